@@ -17,7 +17,7 @@ Example:
 Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by purpose:
 
 - Run a store: `start`, `connect`, `status`, `membership`, `shutdown`; `Config` and `Limits` are its settings.
-- Persist an actor's state: `durable` and `persisted`. Its methods can use `once`, `stale`, `interleaved`, `atomic` and
+- Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `atomic` and
   `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and `delete_durable`.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` build the conditions of a commit.
@@ -104,16 +104,17 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.decorator import atomic as atomic
     from raft_actors.kv.durable_actors.decorator import durable as durable
     from raft_actors.kv.durable_actors.decorator import enqueue as enqueue
-    from raft_actors.kv.durable_actors.decorator import interleaved as interleaved
+    from raft_actors.kv.durable_actors.decorator import exclusive as exclusive
     from raft_actors.kv.durable_actors.decorator import once as once
-    from raft_actors.kv.durable_actors.decorator import persisted as persisted
     from raft_actors.kv.durable_actors.decorator import stale as stale
     from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
     from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError
+    from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
     from raft_actors.kv.durable_actors.inspection import DurableState as DurableState
     from raft_actors.kv.durable_actors.inspection import delete_durable as delete_durable
     from raft_actors.kv.durable_actors.inspection import list_durable as list_durable
     from raft_actors.kv.durable_actors.inspection import read_durable as read_durable
+    from raft_actors.kv.durable_actors.table import Table as Table
     from raft_actors.kv.errors import Cancelled as Cancelled
     from raft_actors.kv.errors import ClaimLost as ClaimLost
     from raft_actors.kv.errors import Conflict as Conflict

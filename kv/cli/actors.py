@@ -20,8 +20,8 @@ from raft_actors.kv.cli.render import document_text, noted
 def actors(common: Common, prefix: str) -> None:
     """List the durable actors.
 
-    A durable actor is a Ray actor that keeps its fields in the store (`@kv.durable`). Each row shows an actor's key,
-    class and field names, whether or not the actor is running. With PREFIX, only actors whose keys start with PREFIX
+    A durable actor is a Ray actor that keeps its attributes in the store (`@kv.durable`). Each row shows an actor's key,
+    class and attribute names, whether or not the actor is running. With PREFIX, only actors whose keys start with PREFIX
     are listed.
     """
     with common.store() as store:
@@ -45,7 +45,7 @@ def actors(common: Common, prefix: str) -> None:
 def actor(common: Common, key: str, deletes: bool, allow_pickle: bool) -> None:
     """Show or delete the stored state of a durable actor.
 
-    KEY is the actor's key, as listed by `raft-kv actors`. The command prints the actor's persisted fields.
+    KEY is the actor's key, as listed by `raft-kv actors`. The command prints the actor's saved attributes.
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """

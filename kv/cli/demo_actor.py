@@ -29,7 +29,8 @@ TIMEOUT_S: Final = 60.0
 class Tickets:
     """Issues consecutive numbers from 1. `run_tickets` makes the class durable, once the store's name is known."""
 
-    issued: int = kv.persisted(0)
+    def __init__(self) -> None:
+        self.issued = 0
 
     def take(self) -> int:
         self.issued += 1

@@ -1,45 +1,46 @@
-"""A call's arguments and result: the id for `kv.once`, a copy of the arguments for a second run, and the size limit."""
+"""A call's arguments: the id for `kv.once`, and a copy for a second run."""
 
 from __future__ import annotations
 
 import contextlib
 import inspect
-import pickle
 import uuid
-from collections.abc import Callable
+from enum import Enum
 from numbers import Integral
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors.fields import as_value
+from raft_actors.kv.durable_actors.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.workspace import IMMUTABLE
-from raft_actors.kv.errors import InvalidArgument, SizeLimitExceeded
-from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.errors import InvalidArgument
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
-RESULT_BYTES_MAX: Final = 96 * 1024
-"""Ray sends a result of up to 100 KiB with the answer. A larger one stays on the actor's node, and if that is lost, Ray
-repeats the call at any later time, when its record may be gone."""
+IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
+ID_LENGTH_MAX: Final = 1024
+"""A longer id is replaced by its fingerprint."""
 
 
-def own_id(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
-    """Returns the id of a call of a method that is marked with `kv.once`. Raises `InvalidArgument`."""
+def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, str]:
+    """Returns the id of a call of a `once` method, and the fingerprint of the other arguments. Raises
+    `InvalidArgument`."""
     assert method.once_by is not None
     bound = inspect.signature(method.function).bind(None, *args, **kwargs)
     bound.apply_defaults()
-    match bound.arguments[method.once_by]:
+    bound.arguments.pop("_ray_trace_ctx", None)  # Ray adds this parameter to the signature of every method
+    match bound.arguments.pop(method.once_by):
         case str(text):
-            return method.name + "/" + text
+            call_id = method.name + "/" + (text if len(text) <= ID_LENGTH_MAX else fingerprint(text))
         case uuid.UUID() as value:
-            return f"{method.name}/{value}"
+            call_id = f"{method.name}/{value}"
         case Integral() as number:
-            return f"{method.name}#{int(number)}"
+            call_id = f"{method.name}#{int(number)}"
         case other:
             raise InvalidArgument(
                 f"{method.once_by} is the id of a call of {method.name}, and cannot be a {type(other).__name__}: pass "
                 "a str, an int or a UUID"
             )
+    return call_id, fingerprint(list(bound.arguments.values()))
 
 
 def copy_arguments(arguments: Arguments) -> Arguments | None:
@@ -49,55 +50,51 @@ def copy_arguments(arguments: Arguments) -> Arguments | None:
     if IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
         return arguments
     try:
-        copied: Arguments = _copy_containers(arguments, _require_constant)
+        copied: Arguments = _copy_containers(arguments, {})
     except (_MayChange, RecursionError):
         return None
     return copied
 
 
-def copy_result(result: Any) -> Any:
-    """Returns a result that is not stored, as it is now: later bodies may run before it leaves the actor."""
-    try:
-        return _copy_containers(result, as_value)
-    except RecursionError:
-        return result
-
-
-def _copy_containers(value: Any, convert_other: Callable[[Any], Any]) -> Any:
+def _copy_containers(value: Any, copies: dict[int, Any]) -> Any:
+    """`copies`: by the id of the original, so that one list in two places stays one list."""
     kind = type(value)
     if kind in IMMUTABLE:
         return value
+    if id(value) in copies:
+        return copies[id(value)]
     if kind is dict:
-        return {key: _copy_containers(entry, convert_other) for key, entry in value.items()}
-    if kind is not tuple and kind is not list and kind is not set:
-        return convert_other(value)
-    if IMMUTABLE.issuperset(map(type, value)):
-        return kind(value)
-    return kind([_copy_containers(element, convert_other) for element in value])
+        copy = {key: _copy_containers(entry, copies) for key, entry in value.items()}
+    elif kind is not tuple and kind is not list and kind is not set:
+        if not (is_constant(value) or _is_read_only(value)):
+            raise _MayChange
+        copy = value
+    elif IMMUTABLE.issuperset(map(type, value)):
+        copy = kind(value)
+    else:
+        copy = kind([_copy_containers(element, copies) for element in value])
+    copies[id(value)] = copy
+    return copy
 
 
 class _MayChange(Exception):
     """An argument is neither constant nor a plain container."""
 
 
-def _require_constant(value: Any) -> Any:
-    """Passes what is hashable by its value, such as a handle or a frozen dataclass, and an array that is read-only."""
-    with contextlib.suppress(Exception):  # the argument's own methods may raise anything
-        if hash(value) not in (object.__hash__(value), id(value)):  # the hash of PyTorch's tensor is its id
-            return value
-    with contextlib.suppress(Exception):
-        if memoryview(value).readonly:
-            return value
-    raise _MayChange
-
-
-def require_small(result: Any, encoded: Encoded) -> None:
-    """Raises `SizeLimitExceeded` if the result might go through Ray's object store."""
-    size_bytes = encoded.size_bytes
-    if encoded.kind in (ValueKind.LIST, ValueKind.OTHER) and size_bytes > RESULT_BYTES_MAX // 32:
-        size_bytes += len(pickle.dumps(result))  # Ray uses msgpack for some parts of a container, and pickles others
-    if size_bytes > RESULT_BYTES_MAX:
-        raise SizeLimitExceeded(
-            f"a call that changes a durable actor may return at most {RESULT_BYTES_MAX:,} bytes, not {size_bytes:,}: "
-            "return the data from a method that changes nothing"
+def is_constant(value: Any) -> bool:
+    """Whether the value is hashable by its content, like a handle or a frozen dataclass, or is a part of the code."""
+    if isinstance(value, type | Enum | ModuleType | CodeType) or value is None:
+        return True
+    if isinstance(value, FunctionType | BuiltinFunctionType):
+        return not getattr(value, "__closure__", None) and isinstance(
+            getattr(value, "__self__", None), ModuleType | None
         )
+    with contextlib.suppress(Exception):  # the value's own methods may raise anything
+        return hash(value) not in (object.__hash__(value), id(value))  # the hash of PyTorch's tensor is its id
+    return False
+
+
+def _is_read_only(value: Any) -> bool:
+    with contextlib.suppress(Exception):
+        return memoryview(value).readonly
+    return False

@@ -1,151 +1,150 @@
-"""The queue of the calls that have ended, and their commits, one at a time (hazards.md#commits-out-of-order).
+"""The queue of checkpoints, and their commits, one at a time (hazards.md#commits-out-of-order).
 
-See also: the argument (docs/internals/adr/0041, rules 3, 4 and 7).
+See also: the argument (docs/internals/adr/0041, rules 4 and 7, and 0053, rules 9 and 10).
 
-A call's changes go into memory when it joins the queue, so that the next body need not wait for the commit. If a call
-leaves the queue without one, all later calls do too, and so does the body that is running.
+The next body does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes
+leaves the queue without a commit, all later ones do too, and the committer is closed.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.errors import OperationError, UnknownGroup
-from raft_actors.kv.durable_actors.layout import CallsRecord
-from raft_actors.kv.durable_actors.loading import StoredState
+from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
-from raft_actors.kv.durable_actors.records import RememberedCalls
-from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.records import RecordsUpdate, RememberedCalls
+from raft_actors.kv.durable_actors.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, new_future
-from raft_actors.kv.durable_actors.workspace import Changes, Memory
-from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
-from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.errors import StoreFull
+
+LOG: Final = logging.getLogger("raft_actors.kv")
 
 CALLS_AT_ONCE: Final = 1000
-"""The most calls that share a commit."""
+"""The most checkpoints that share a commit."""
 GATHER_STEPS: Final = 6
 GATHER_STEP_S_MAX: Final = 0.005
 """With concurrent callers, a commit waits at most `GATHER_STEPS` steps. Each step lasts half as long as the last
 commit took, and at most this many seconds."""
-FORGOTTEN_AT_ONCE: Final = 16
-"""The most records that a commit removes. It adds one, so a backlog shrinks."""
-OWN_KEYS: Final = 2
-"""The keys of a commit besides the fields: the head and the record."""
-
-
-class CallOutcome(Enum):
-    """How a call leaves the queue, unless it fails with an error."""
-
-    COMMITTED = auto()
-    UNDONE = auto()
-    IN_DOUBT = auto()
-    """It is undone in memory, but its commit may have been applied before the head changed."""
 
 
 @dataclass(slots=True, eq=False)
-class EndedCall:
-    """A call whose body has ended."""
+class StateCheckpoint:
+    """All that has changed since the last checkpoint. It may hold parts of calls that are still open."""
 
     changes: Changes = field(default_factory=dict)
-    items: Sequence[OutgoingItem] = ()
-    record: tuple[str, Encoded] | None = None
-    """Its id and its result; None: it is not remembered."""
-    undo: Changes = field(init=False)
-    """Set when it joins the queue."""
-    outcome: CallOutcome | Exception | None = None
+    """By path."""
+    items: list[OutgoingItem] = field(default_factory=list)
+    endings: dict[str, RecordedEnding] = field(default_factory=dict)
+    """By the call's id."""
+    authors: set[ActorCall] = field(default_factory=set)
+    call: ActorCall | None = None
+    """The call that waits for this checkpoint. Set when the checkpoint joins the queue."""
+    is_committed: bool | None = None
     """None: it is in the queue."""
     decided: Future[None] | None = None
-    """Ends when it has its outcome; None: no call has had to wait for that."""
+    """Ends when it has left the queue; None: no call has had to wait for that."""
 
     @property
     def writes(self) -> bool:
-        return bool(self.changes or self.items or self.record)
+        return bool(self.changes or self.items or self.endings)
+
+    def blame(self, failure: Exception) -> None:
+        """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it."""
+        calls = [author for author in self.authors if not author.is_background]
+        if len(calls) < len(self.authors):
+            LOG.error("the changes of a durable actor's background work were undone: %s", failure)
+        for call in calls or filter(None, [self.call]):
+            call.failure = failure
 
 
-def _wake(calls: list[EndedCall]) -> None:
-    """For calls that have their outcomes. The lock is not held: a woken thread would only wait for it."""
-    for call in calls:
-        if call.decided is not None:
-            call.decided.set_result(None)
+def _wake(checkpoints: Collection[StateCheckpoint]) -> None:
+    """For checkpoints that have left the queue. The lock is not held: a woken thread would only wait for it."""
+    for checkpoint in checkpoints:
+        if checkpoint.decided is not None:
+            checkpoint.decided.set_result(None)
 
 
 class Committer:
-    """The state of one load, and the calls on top of it. Thread-safe."""
+    """Commits the checkpoints of one object. Thread-safe."""
 
     def __init__(
-        self, current: CurrentInstance, settings: DurableSettings, state: StoredState, thread: BackgroundThread
+        self,
+        current: CurrentInstance,
+        manifest: ActorManifest,
+        remembered: RememberedCalls,
+        thread: BackgroundThread,
+        on_close: Callable[[], None],
     ) -> None:
+        """`on_close`: called once, in any thread, when the object's memory no longer matches the store."""
         self.current: Final = current
-        self.memory: Final = Memory(state.values)
-        self.is_outdated = False
-        """Whether the head has changed, so that the state has to be loaded again."""
-        self._fields_prefix = current.keys.prefix(state.manifest.fields_generation)
-        self._records_prefix = current.keys.prefix(state.manifest.records_generation)
+        self.is_closed = False
+        self.has_head_changed = False
+        """Whether that is why it is closed."""
+        self._fields_prefix = current.keys.prefix(manifest.fields_generation)
+        self._records_prefix = current.keys.prefix(manifest.records_generation)
+        self._area = StagingArea(current.keys, manifest.fields_generation)
         self._thread = thread
+        self._on_close = on_close
         self._lock = threading.Lock()
-        self._remembered = RememberedCalls(settings, state.records, time.monotonic())
-        self._queue: deque[EndedCall] = deque()
-        """The calls of the commit in flight, and the calls queued after them."""
-        self._open: dict[str, EndedCall] = {}
-        """The calls in the queue that have a record, by id."""
-        self._undone: list[EndedCall] = []
-        """The calls that have left the queue since the last body began, and whose changes are still in memory."""
+        self._remembered = remembered
+        self._queue: deque[StateCheckpoint] = deque()
+        """The checkpoints of the commit in flight, and those after them."""
+        self._queued: dict[str, RecordedEnding] = {}
+        """The latest ending in the queue, by id."""
         self._is_committing = False
         self._gather_s = 0.0
         """One step of `_gather`; 0 if the last commit had only one call, so that a single caller never waits."""
 
     # -- for the holder of the mutex ----------------------------------------------------------------------------------
 
-    def find(self, call_id: str) -> tuple[EndedCall, Encoded] | None:
-        """Returns the call that a repeat waits for, and its result; None if the id is new. For a committed call that is
-        a comparison, because a restore or a deletion may have taken its record away."""
+    def find(self, call_id: str) -> tuple[RecordedEnding | None, bool]:
+        """Returns the latest ending with this id, or None, and whether it is committed."""
         with self._lock:
-            if (call := self._open.get(call_id)) is not None:
-                assert call.record is not None, "it was found by its id"
-                return call, call.record[1]
-            result = self._remembered.result_of(call_id)
-        if result is None:
-            return None
-        self.begin_body()
-        self.end_body(comparison := EndedCall(), is_stale=False)
-        return comparison, result
+            if (queued := self._queued.get(call_id)) is not None:
+                return queued, False
+            found = self._remembered.find(call_id)
+            return found, found is not None
 
-    def last_call(self) -> EndedCall | None:
+    def add(self, checkpoint: StateCheckpoint, *, is_stale: bool = False) -> None:
+        """Puts the checkpoint into the queue, unless its outcome is known already. `is_stale`: it needs no comparison
+        of the head."""
         with self._lock:
-            return self._queue[-1] if self._queue else None
-
-    def begin_body(self) -> None:
-        """Takes undone changes out of memory. That waits until now, so that no body sees memory change."""
-        with self._lock:
-            while self._undone:
-                self.memory.apply(self._undone.pop().undo)
-
-    def end_body(self, call: EndedCall, *, is_stale: bool) -> None:
-        """Puts the call into the queue, unless its outcome is known already."""
-        with self._lock:
-            if self._undone or self.is_outdated:
-                call.outcome = CallOutcome.UNDONE
-            elif is_stale and not any(each.changes for each in self._queue):
-                call.outcome = CallOutcome.COMMITTED
+            if self.is_closed:
+                checkpoint.is_committed = False
+            elif is_stale and not any(each.writes for each in (checkpoint, *self._queue)):
+                checkpoint.is_committed = True
             else:
-                call.undo = self.memory.apply(call.changes)
-                self._queue.append(call)
-                if call.record is not None:
-                    self._open[call.record[0]] = call
+                self._queue.append(checkpoint)
+                self._queued.update(checkpoint.endings)
 
-    # -- committing ---------------------------------------------------------------------------------------------------
+    def close(self) -> None:
+        """Accepts no further checkpoint. Those in the queue are still committed."""
+        with self._lock:
+            was_closed, self.is_closed = self.is_closed, True
+        if not was_closed:
+            self._on_close()
 
-    async def wait(self, waiter: CallWaiter, call: EndedCall) -> CallOutcome | Exception:
-        """Returns the call's outcome. A thread that finds no commit in flight makes the next one itself."""
+    # -- waiting ------------------------------------------------------------------------------------------------------
+
+    async def drain(self, waiter: CallWaiter) -> None:
+        """Returns when the checkpoints that are in the queue now have left it."""
+        with self._lock:
+            last = self._queue[-1] if self._queue else None
+        if last is not None:
+            await self.wait(waiter, last)
+
+    async def wait(self, waiter: CallWaiter, checkpoint: StateCheckpoint) -> bool:
+        """Returns whether the checkpoint is committed. A thread that finds no commit in flight makes the next one."""
         with self._lock:
             is_first = bool(self._queue) and not self._is_committing
             self._is_committing |= is_first
@@ -157,21 +156,22 @@ class Committer:
         elif is_first:
             self._hand_over()
         with self._lock:
-            if call.outcome is not None:
-                return call.outcome
-            decided = call.decided = call.decided or new_future()
+            if checkpoint.is_committed is not None:
+                return checkpoint.is_committed
+            decided = checkpoint.decided = checkpoint.decided or new_future()
         await waiter.wait(decided)
-        assert call.outcome is not None
-        return call.outcome
+        return bool(checkpoint.is_committed)
+
+    # -- committing ---------------------------------------------------------------------------------------------------
 
     def _hand_over(self) -> None:
-        """Leaves the calls in the queue, if any, to the background thread."""
+        """Leaves the checkpoints in the queue, if any, to the background thread."""
         while self._has_more():
             try:
                 self._thread.submit(self._commit_all)
                 return
             except RuntimeError as failure:  # the process can start no thread, and the calls would wait for ever
-                self._undo_all({}, otherwise=failure)
+                self._fail_all(failure)
 
     def _commit_all(self) -> None:
         while self._has_more():
@@ -193,41 +193,36 @@ class Committer:
             return self._is_committing
 
     def _commit_next(self) -> None:
-        """Decides the outcome of at least the first call in the queue."""
+        """Decides the outcome of at least the first checkpoint in the queue."""
         with self._lock:
-            calls = list(islice(self._queue, CALLS_AT_ONCE))
+            checkpoints = list(islice(self._queue, CALLS_AT_ONCE))
         began_s = time.monotonic()
         try:
-            while (rejection := self._try_commit(calls)) is not None and len(calls) > 1:
-                calls = calls[: len(calls) // 2]
+            while (rejection := self._try_commit(checkpoints)) is not None and len(checkpoints) > 1:
+                checkpoints = checkpoints[: len(checkpoints) // 2]
             if rejection is not None:
-                self._undo_all({calls[0]: rejection})
-            self._gather_s = min((time.monotonic() - began_s) / 2, GATHER_STEP_S_MAX) if len(calls) > 1 else 0.0
+                checkpoints[0].blame(rejection)
+                self._undo_all()
+            is_shared = len(checkpoints) > 1
+            self._gather_s = min((time.monotonic() - began_s) / 2, GATHER_STEP_S_MAX) if is_shared else 0.0
         except HeadChanged as changed:
-            self._give_up(calls, CallOutcome.IN_DOUBT if changed.is_in_doubt else CallOutcome.UNDONE)
+            self.has_head_changed = True
+            self._undo_all(in_doubt=checkpoints if changed.is_in_doubt else ())
         except (*OUTAGES, UnknownGroup) as outage:
-            self._undo_all({}, otherwise=outage)
+            self._fail_all(outage)
         except BaseException as failure:  # Ctrl-C, or a bug of ours: only another load can find out what was applied
-            self._give_up(calls, failure if isinstance(failure, Exception) else CallOutcome.IN_DOUBT)
+            for checkpoint in checkpoints if isinstance(failure, Exception) else ():
+                checkpoint.blame(failure)  # type: ignore[arg-type]
+            self._undo_all(in_doubt=checkpoints)
             if not isinstance(failure, Exception):
                 raise
 
-    def _try_commit(self, calls: list[EndedCall]) -> OperationError | None:
-        """Commits the calls and answers them, or returns the store's rejection of something that they do."""
-        record = None
-        expired: Sequence[CallsRecord] = ()
+    def _try_commit(self, checkpoints: list[StateCheckpoint]) -> OperationError | None:
+        """Commits the checkpoints and wakes their calls, or returns the store's rejection of something in them."""
+        update = RecordsUpdate()
         try:
-            changes, items, results = self._merge(calls)
-            if changes or items or results:
-                now_s = time.monotonic()
-                free_keys = max(0, CALL_KEYS_MAX - OWN_KEYS - len(changes) - len(items))
-                expired = self._remembered.expired(now_s, min(free_keys, FORGOTTEN_AT_ONCE))
-                for each in expired:
-                    changes[self._records_prefix + each.name] = MISSING
-                if results:
-                    record = self._remembered.next_record(results, now_s)
-                    changes[self._records_prefix + record.name] = record.encode()
-                self.current.write(changes, items)
+            if any(checkpoint.writes for checkpoint in checkpoints):
+                update = self._write(checkpoints)
             else:
                 self.current.compare()
         except OUTAGES as outage:
@@ -237,44 +232,58 @@ class Committer:
         except OperationError as rejection:
             return rejection
         with self._lock:
-            self._remembered.forget(expired)
-            if record is not None:
-                self._remembered.add(record, time.monotonic())
-            for call in calls:
-                self._queue.popleft().outcome = CallOutcome.COMMITTED
-                if call.record is not None:
-                    del self._open[call.record[0]]
-        _wake(calls)
+            self._remembered.apply(update)
+            for checkpoint in checkpoints:
+                self._queue.popleft().is_committed = True
+                for author in checkpoint.authors:
+                    author.is_committed = True
+                for call_id, ending in checkpoint.endings.items():
+                    if self._queued.get(call_id) is ending:
+                        del self._queued[call_id]
+        _wake(checkpoints)
         return None
 
-    def _merge(self, calls: list[EndedCall]) -> tuple[dict[str, Any], list[OutgoingItem], dict[str, Encoded]]:
-        """Returns the changes of all these calls by key, their items, and their results by id."""
-        changes: dict[str, Any] = {}
-        items: list[OutgoingItem] = []
-        results: dict[str, Encoded] = {}
-        for call in calls:
-            for path, value in call.changes.items():
-                changes[self._fields_prefix + path] = MISSING if value is None else value
-            items += call.items
-            if call.record is not None:
-                results[call.record[0]] = call.record[1]
-        return changes, items, results
+    def _write(self, checkpoints: Sequence[StateCheckpoint]) -> RecordsUpdate:
+        changes = {self._fields_prefix + path: x for each in checkpoints for path, x in each.changes.items()}
+        items = [item for each in checkpoints for item in each.items]
+        endings = {call_id: ending for each in checkpoints for call_id, ending in each.endings.items()}
 
-    def _give_up(self, sent: list[EndedCall], outcome: CallOutcome | Exception) -> None:
-        with self._lock:
-            self.is_outdated = True
-        self._undo_all(dict.fromkeys(sent, outcome))
+        def write_with(update: RecordsUpdate) -> RecordsUpdate:
+            records = {self._records_prefix + path: value for path, value in update.changes.items()}
+            write_atomically(self.current, self._area, changes | records, items)
+            return update
 
-    def _undo_all(
-        self,
-        outcomes: dict[EndedCall, CallOutcome | Exception],
-        otherwise: CallOutcome | Exception = CallOutcome.UNDONE,
-    ) -> None:
+        try:
+            return write_with(self._remembered.prepare(endings, time.monotonic()))
+        except StoreFull:  # perhaps only the record does not fit, and then a call could not even drain the actor
+            if not endings or (in_reserve := self._remembered.prepare_in_reserve(endings)) is None:
+                raise
+            return write_with(in_reserve)
+
+    def _fail_all(self, failure: Exception) -> None:
+        """Fails every checkpoint in the queue, for a reason that none of them has caused."""
         with self._lock:
-            calls = list(self._queue)
-            self._undone += calls
+            checkpoints = list(self._queue)
+            only_reads = not any(checkpoint.writes for checkpoint in checkpoints)
+            for checkpoint in checkpoints:
+                assert checkpoint.call is not None
+                checkpoint.call.failure = failure
+            for _ in checkpoints if only_reads else ():  # then memory still matches the store
+                self._queue.popleft().is_committed = False
+        if only_reads:
+            _wake(checkpoints)
+        else:
+            self._undo_all()
+
+    def _undo_all(self, in_doubt: Collection[StateCheckpoint] = ()) -> None:
+        for checkpoint in in_doubt:
+            for author in checkpoint.authors:
+                author.is_in_doubt = True
+        self.close()
+        with self._lock:
+            checkpoints = list(self._queue)
             self._queue.clear()
-            self._open.clear()
-            for call in calls:
-                call.outcome = outcomes.get(call, otherwise)
-        _wake(calls)
+            self._queued.clear()
+            for checkpoint in checkpoints:
+                checkpoint.is_committed = False
+        _wake(checkpoints)

@@ -1,338 +1,136 @@
-"""What the author of a durable class writes, and how its methods become calls.
-
-See also: what a call does (instance.py).
-
-Ray pickles a class with its methods, and takes only real functions as methods. So each wrapper is a function with its
-method's signature, and refers to nothing but what can be imported.
-"""
+"""What the author of a durable class writes. See also: how its methods become calls (wrappers.py)."""
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import inspect
 import sys
-from collections.abc import Callable
-from types import MethodType
-from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
+from collections.abc import Callable, Collection
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import ray_host
-from raft_actors.kv.durable_actors.errors import DurableActorError, FieldUnavailable
-from raft_actors.kv.durable_actors.fields import INSTANCE, SETTINGS, PersistedField, as_value
-from raft_actors.kv.durable_actors.host import Host, LocalHost
-from raft_actors.kv.durable_actors.instance import Body, DurableInstance
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method, Migration
-from raft_actors.kv.durable_actors.waiting import Blocking, Suspending, is_on_event_loop
-from raft_actors.kv.errors import InvalidArgument, UseAio
+from raft_actors.kv.durable_actors import nested
+from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.instance import DurableInstance
+from raft_actors.kv.durable_actors.live import LiveObject
+from raft_actors.kv.durable_actors.owner import OutgoingItem
+from raft_actors.kv.durable_actors.settings import DurableSettings, Migration, checked_names
+from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
+from raft_actors.kv.durable_actors.wrappers import MARKS, make_durable, target_of
+from raft_actors.kv.errors import Conflict, UseAio
 
 if TYPE_CHECKING:
     from raft_actors.kv.recipes.queue import AsyncQueue, Queue
 
-T = TypeVar("T")
 C = TypeVar("C", bound=type)
 F = TypeVar("F", bound=Callable[..., Any])
-
-MARKS: Final = "_kv_durable_marks"
-"""The attribute of a function that holds its marks, as fields of `Method`."""
-WRAPPED: Final = "_kv_durable_method"
-"""The attribute of a wrapper that holds its `Method`."""
-FORWARDS: Final = "_kv_durable_forwards"
-"""The attribute of an inherited method's wrapper that holds that method."""
-PLAIN_METHODS: Final = "_kv_durable_plain_methods"
-"""The attribute of Ray's subclass that holds the plain methods which it has replaced by coroutine functions."""
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
 
 
+@overload
+def durable(store: C) -> C: ...
+@overload
 def durable(
-    store: str = "default",
+    store: str = ...,
+    *,
+    key: str | Callable[..., str] | None = ...,
+    transient: Collection[str] = ...,
+    version: int = ...,
+    migrate: Migration | None = ...,
+    timeout_s: float | None = ...,
+    allow_pickle: bool = ...,
+    keep_calls: int = ...,
+    keep_bytes: int = ...,
+    keep_after_start_s: float = ...,
+) -> Callable[[C], C]: ...
+def durable(
+    store: Any = "default",
     *,
     key: str | Callable[..., str] | None = None,
+    transient: Collection[str] = (),
     version: int = 1,
     migrate: Migration | None = None,
     timeout_s: float | None = 30.0,
     allow_pickle: bool = True,
     keep_calls: int = 10_000,
     keep_bytes: int = 16 * 1024 * 1024,
-    keep_s: float = 300.0,
     keep_after_start_s: float = 3600.0,
-) -> Callable[[C], C]:
-    """Makes a class save its `persisted` fields in a store, so that they survive a restart of the actor.
+) -> Any:
+    """Makes a class save its attributes in a store, so that they survive a restart of the actor.
 
-    Write this decorator below `@ray.remote`. Each method call commits its changes to the store before the caller gets
-    the result. If Ray retries a call that was already committed, the call returns the stored result and does not run
-    again. If a method raises an exception, its changes to the fields are undone.
+    Write this decorator below `@ray.remote`, with or without arguments. Each method call commits its changes to the
+    store before the caller gets the result or the exception. If Ray retries a call that was already committed, the call
+    returns the stored result and does not run again.
 
-    Methods run one at a time. Subclasses of a durable class are durable too.
+    `__init__` runs at each start, and then the saved attributes replace those that it has created. Async methods
+    overlap as in the plain class, and sync methods run one at a time. Subclasses of a durable class are durable too.
 
     Args:
         store: The store's name.
         key: The name under which the state is stored, or a function that computes this name from the constructor's
             arguments. The default is "namespace/name" of the Ray actor, or the actor's name alone in an anonymous
-            namespace. For an object that is not a Ray actor, the default is the name of the class.
-        version: The version of the class's fields. If the stored state has a higher version, calls raise
+            namespace. The state of an actor without a name lasts as long as that actor. For an object that is not a Ray
+            actor, the default is the name of the class.
+        transient: The names of the attributes that are not saved, and keep the value that `__init__` gives them. List
+            connections, threads, tasks, caches, configuration and secrets here.
+        version: The version of the class's state. If the stored state has a higher version, calls raise
             `DurableActorError`.
-        migrate: Called as `migrate(fields, version)` if the stored state has a lower version. It receives the stored
-            fields as a dict and their version, and returns the fields for the current version. Without it, the stored
-            fields are used unchanged.
+        migrate: Called as `migrate(attributes, version)` if the stored state has a lower version. It receives the saved
+            attributes as a dict and their version, and returns all attributes for the current version. The value
+            `MISSING` resets an attribute. Without this function, the saved attributes are used unchanged.
         timeout_s: Seconds after which a call fails if the store is unavailable, or None for no limit. A call whose
             commit may already have been sent waits until its outcome is known.
-        allow_pickle: Whether fields, results and queue items may be pickled and unpickled.
-        keep_calls: The number of recent calls whose results are kept, so that a retry does not run them again. This
-            covers calls that changed something, and calls of `once` methods.
-        keep_bytes: Fewer than `keep_calls` results are kept if their ids and results together exceed this many bytes.
-        keep_s: Each result is kept for at least this many seconds, regardless of `keep_calls` and `keep_bytes`.
-        keep_after_start_s: After a restart, the stored results are kept for at least this many seconds.
+        allow_pickle: Whether the state, results and queue items may hold objects of any class. If False, the state may
+            hold only built-in data and tables, and loading it imports and runs no code.
+        keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
+            calls that changed something, and calls of `once` methods.
+        keep_bytes: The most bytes of stored results, not counting those of up to 256 bytes. A retry of a call whose
+            result is no longer stored raises `Interrupted`.
+        keep_after_start_s: After a restart, the calls from before it are remembered for at least this many seconds. A
+            result above 256 bytes expires after this time, unless its method has `once`.
 
     Raises:
         ConfigError: An argument is invalid, or the decorator is written above `@ray.remote`. Or the class has a public
-            generator method, hides an inherited persisted field, or is a dataclass with a persisted field.
+            generator method, has a `Table` as a class attribute, or is a subclass of a built-in container.
 
     Example:
         @ray.remote(max_restarts=-1, max_task_retries=-1)
-        @kv.durable(store="jobs")
+        @kv.durable
         class Tickets:
-            issued: int = kv.persisted(0)
+            def __init__(self):
+                self.issued = 0
 
-            def take(self) -> int:
+            def take(self):
                 self.issued += 1
                 return self.issued
 
         tickets = Tickets.options(name="tickets").remote()
     """
+    is_bare = isinstance(store, type) or hasattr(store, "__ray_metadata__")
     settings = DurableSettings(
-        store=store,
+        store="default" if is_bare else store,
         key=key,
+        transient=checked_names(transient),
         version=version,
         migrate=migrate,
         timeout_s=limit_s(timeout_s),
         allow_pickle=allow_pickle,
         keep_calls=keep_calls,
         keep_bytes=keep_bytes,
-        keep_s=keep_s,
         keep_after_start_s=keep_after_start_s,
     )
 
     def decorate(cls: C) -> C:
         if not isinstance(cls, type):
             raise ConfigError("kv.durable decorates a class: write it below @ray.remote, directly above `class`")
-        if not hasattr(cls, SETTINGS):
-            _extend_to_subclasses(cls)
-        setattr(cls, SETTINGS, settings)
-        _wrap_methods(cls)
+        make_durable(cls, settings)
         return cls
 
-    return decorate
-
-
-@overload
-def persisted(default: type[dict[Any, Any]]) -> dict[str, Any]: ...
-@overload
-def persisted(default: Callable[[], T]) -> T: ...
-@overload
-def persisted(default: T) -> T: ...
-def persisted(default: Any) -> Any:
-    """Declares a field of a `durable` class whose value is saved in the store.
-
-    The field can hold any value that the store can hold, but not an actor handle.
-
-    Args:
-        default: The initial value, or a function without arguments that returns it. Pass `dict`, or a dict, to declare
-            a mapping with str keys: its entries are saved individually and iterated in key order. Any other field is
-            saved as a single value.
-    """
-    return PersistedField(default)
-
-
-def _extend_to_subclasses(cls: type[Any]) -> None:
-    own_hook = vars(cls).get("__init_subclass__")
-
-    def hook(subclass: type, /, **options: Any) -> None:
-        if own_hook is None:
-            super(cls, subclass).__init_subclass__(**options)
-        else:
-            own_hook.__get__(None, subclass)(**options)
-        _adapt_subclass(subclass)
-
-    cls.__init_subclass__ = classmethod(hook)  # type: ignore[assignment]
-
-
-def _adapt_subclass(cls: Any) -> None:
-    if ray_host.is_actor_factory(cls):
-        return
-    if not ray_host.is_actor_class(cls):
-        _wrap_methods(cls)
-        return
-    if cls.__repr__ is not object.__repr__:
-        cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
-    if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
-        cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
-    if _is_async(cls):
-        # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
-        methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
-        plain = {name: each for name, each in methods.items() if not inspect.iscoroutinefunction(each)}
-        for name, wrapper in plain.items():
-            setattr(cls, name, _suspending(getattr(wrapper, WRAPPED)))
-        setattr(cls, PLAIN_METHODS, plain)
-
-
-def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
-    """Ray takes the actor's `repr` after a start, and its truth after any exception. An error there ends the process.
-    But fields are not available then, and the constructor may have been put off."""
-
-    def guarded(self: Any) -> T:
-        try:
-            return method(self)
-        except (AttributeError, FieldUnavailable):
-            return fallback
-
-    return guarded
-
-
-def _has_length(actor: Any) -> bool:
-    return len(actor) > 0
-
-
-def _functions(cls: type) -> dict[str, Any]:
-    """Returns the methods that can be calls: no static or class methods, and of the special ones only `__call__`."""
-    names = [name for name in dir(cls) if name == "__call__" or not (name.startswith("__") and name.endswith("__"))]
-    members = {name: inspect.getattr_static(cls, name, None) for name in names}
-    return {name: member for name, member in members.items() if inspect.isfunction(member)}
-
-
-def _is_async(cls: type) -> bool:
-    """Whether Ray runs the class on an event loop."""
-    members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
-    functions = [getattr(member, "__func__", member) for member in members]
-    return any(inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in functions)
-
-
-def _wrap_methods(cls: type[Any]) -> None:
-    _require_fields_usable(cls)
-    for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
-        definition = _definition(cls, name)
-        if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
-            continue
-        function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
-        if name == "__init__":
-            setattr(cls, name, _constructor(function))
-        elif not (inspect.isgeneratorfunction(definition) or inspect.isasyncgenfunction(definition)):
-            marks = getattr(definition, MARKS, {})
-            method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(definition), **marks)
-            setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
-        elif name == "__call__" or not name.startswith(
-            "_"
-        ):  # a helper runs as a part of the call that iterates over it
-            raise ConfigError(
-                f"{cls.__name__}.{name} is a generator, whose items would reach the caller before the call is "
-                "committed: return a list, or begin its name with _ if only other methods use it"
-            )
-
-
-def _require_fields_usable(cls: type) -> None:
-    for name in {name for base in cls.__mro__ for name, each in vars(base).items() if isinstance(each, PersistedField)}:
-        if not isinstance(inspect.getattr_static(cls, name), PersistedField):
-            raise ConfigError(
-                f"{cls.__name__}.{name} hides a persisted field of a base class: declare it with kv.persisted too"
-            )
-        if name in getattr(cls, "__dataclass_fields__", ()):
-            raise ConfigError(
-                f"{cls.__name__} is a dataclass, whose constructor would reset the field {name} at each start: "
-                "leave out @dataclass"
-            )
-
-
-def _definition(cls: type, name: str) -> Any:
-    """Returns the method that the class would have without forwarders."""
-    members = (vars(base)[name] for base in cls.__mro__ if name in vars(base))
-    return next(member for member in members if not hasattr(member, FORWARDS))
-
-
-def _forwarder(cls: type, name: str, definition: Any) -> Callable[..., Any]:
-    """Stands for an inherited method. It goes through `super`, so that a subclass with further bases keeps its
-    order."""
-
-    @functools.wraps(_no_constructor if definition is object.__init__ else definition)
-    def forward(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return getattr(super(cls, self), name)(*args, **kwargs)
-
-    setattr(forward, FORWARDS, definition)
-    return forward
-
-
-def _no_constructor(self: object) -> None:
-    """Loads the persisted fields."""
-
-
-def _constructor(init: Callable[..., None]) -> Callable[..., None]:
-    @functools.wraps(init)
-    def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        if INSTANCE in vars(self):  # called by a subclass's constructor
-            init(self, *args, **kwargs)
-        else:
-            _start(self, init, args, kwargs)
-
-    construct.__name__ = "__init__"
-    setattr(construct, WRAPPED, None)
-    return construct
-
-
-def _start(actor: object, init: Callable[..., None], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-    cls = type(actor)
-    key = getattr(cls, SETTINGS).key
-    instance = vars(actor)[INSTANCE] = DurableInstance(
-        cls,
-        choose_host(cls),
-        key(*args, **kwargs) if callable(key) else key,
-        functools.partial(init, actor, *args, **kwargs),
-        is_async=_is_async(cls),
-    )
-    for name, method in getattr(cls, PLAIN_METHODS, {}).items():  # Ray calls the class's, and the actor calls these
-        vars(actor)[name] = MethodType(method, actor)
-    run(instance.start(Blocking()))
-
-
-def choose_host(cls: type) -> Host:
-    return ray_host.RayHost() if ray_host.is_actor_class(cls) else LocalHost(cls.__name__)
-
-
-def _instance_of(actor: object) -> DurableInstance:
-    instance = getattr(actor, INSTANCE, None)
-    if not isinstance(instance, DurableInstance):
-        raise InvalidArgument(
-            f"a {type(actor).__name__} is not an object of a durable class: decorate the class with @kv.durable, "
-            "and pass `self` from one of its methods"
-        )
-    return instance
-
-
-def _blocking(method: Method) -> Callable[..., Any]:
-    @functools.wraps(method.function)
-    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        instance = _instance_of(self)
-        if not instance.is_new_call():
-            return method.function(self, *args, **kwargs)
-        return run(instance.call(Blocking(), method, self, args, kwargs)).unwrap()
-
-    setattr(call, WRAPPED, method)
-    return call
-
-
-def _suspending(method: Method) -> Callable[..., Any]:
-    @functools.wraps(method.function)
-    async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        instance = _instance_of(self)
-        if not instance.is_new_call():
-            result = method.function(self, *args, **kwargs)
-            return await result if method.is_async else result
-        return (await instance.call(Suspending(), method, self, args, kwargs)).unwrap()
-
-    setattr(call, WRAPPED, method)
-    return call
+    return decorate(store) if is_bare else decorate
 
 
 # -- marks of a method ------------------------------------------------------------------------------------------------
@@ -343,14 +141,18 @@ def once(*, by: str) -> Callable[[F], F]:
 
     Use this if the caller can itself be restarted: a restarted caller repeats its call with a new task id, so the
     method would run twice. With `once`, a second call with the same value returns the result of the first call, as long
-    as that result is kept (see `keep_calls` of `durable`).
+    as that call is remembered (see `keep_calls` of `durable`). That also holds if another method of the actor makes the
+    call. A second call with the same value and other arguments raises `InvalidArgument`. A call that raised an
+    exception runs again only if it had changed nothing.
+
+    Like an `exclusive` method, the method runs alone.
 
     Args:
         by: The argument's name. Its value is a str, an int or a UUID. Different methods may use the same value
             independently.
 
     Raises:
-        ConfigError: The method has no such argument, or already has `once`, `stale` or `interleaved`.
+        ConfigError: The method has no such argument, or already has `once`, `stale` or `exclusive`.
     """
 
     def mark(method: F) -> F:
@@ -370,31 +172,33 @@ def once(*, by: str) -> Callable[[F], F]:
 def stale(method: F) -> F:
     """Marks a read-only method that answers from memory, without a request to the store.
 
-    The method sees only committed changes. However, if another instance has taken over the actor's state, the replaced
-    instance may still answer with outdated values.
+    The method's result shows only committed changes. However, if another instance has taken over the actor's
+    state, the replaced instance may still answer with outdated values. If the method changes something after all, that
+    is committed as in any call.
 
     Args:
         method: A method of a `durable` class.
 
     Raises:
-        ConfigError: The method already has `once`, `stale` or `interleaved`.
+        ConfigError: The method already has `once`, `stale` or `exclusive`.
     """
     return _mark(method, is_stale=True)
 
 
-def interleaved(method: F) -> F:
-    """Marks a method that runs concurrently with other calls, for example to wait for them or for slow I/O.
+def exclusive(method: F) -> F:
+    """Marks an async method that runs alone from its beginning to its end, and so takes effect exactly once.
 
-    The method may use persisted fields only inside `atomic` blocks. Each block is a separate commit. If Ray retries the
-    call, all of its blocks run again.
+    While the method runs, new calls wait, and open calls are held at their `await`. No commit holds a part of the
+    method, so after a crash Ray's retry runs it again or returns its result, and never raises `Interrupted`. The method
+    must not wait for another call of the actor, for a lock that such a call holds, or for the actor's background tasks.
 
     Args:
         method: A method of a `durable` class.
 
     Raises:
-        ConfigError: The method already has `once`, `stale` or `interleaved`.
+        ConfigError: The method already has `once`, `stale` or `exclusive`.
     """
-    return _mark(method, is_interleaved=True)
+    return _mark(method, is_exclusive=True)
 
 
 def _mark(method: F, **marks: bool) -> F:
@@ -406,7 +210,7 @@ def _mark(method: F, **marks: bool) -> F:
 def _require_unmarked(method: object) -> None:
     if not inspect.isfunction(method) or hasattr(method, MARKS):
         raise ConfigError(
-            "kv.once, kv.stale and kv.interleaved each mark an ordinary method, and cannot be combined: use only "
+            "kv.once, kv.stale and kv.exclusive each mark an ordinary method, and cannot be combined: use only "
             "one of them, directly above `def`"
         )
 
@@ -417,10 +221,10 @@ def _require_unmarked(method: object) -> None:
 def enqueue(
     actor: object, queue: str | Queue | AsyncQueue, item: Any, *, key: str | None = None, delay_s: float = 0
 ) -> None:
-    """Adds an item to a queue, in the same commit as the changes of the running call or `atomic` block.
+    """Adds an item to a queue, in the same commit as the changes that the running code has made so far.
 
     This function returns at once and is not awaited. If the queue is full at the commit, the actor's call raises `Full`
-    and its changes are undone.
+    and its changes are undone. What `__init__` enqueues is added only at the start that creates the state.
 
     Args:
         actor: The durable object, usually `self`.
@@ -430,26 +234,40 @@ def enqueue(
         delay_s: Seconds from the commit until the item can be claimed.
 
     Raises:
-        DurableActorError: No call or `atomic` block is running, or the running method is `__init__` or a `stale`
-            method.
+        DurableActorError: `actor` is not a durable object.
     """
-    _instance_of(actor).workspace().enqueue(queue, as_value(item), key, delay_s)
+    live = run(_live_object(actor, Blocking()))
+    run(nested.enqueue(live, OutgoingItem(queue, live.current.encode_item(item), key, delay_s)))
+
+
+async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:
+    target = target_of(actor)
+    if isinstance(target, DurableInstance):
+        return await target.ready(waiter, ActorCall("kv.atomic"))
+    if target is None:
+        raise DurableActorError(
+            f"this {type(actor).__name__} is not a durable object, or its state has been loaded into a new one: "
+            "decorate the class with @kv.durable, and pass `self` from one of its methods"
+        )
+    return target
 
 
 class atomic:
-    """A `with` or `async with` block that may use the persisted fields, and commits its changes when it exits.
+    """A `with` or `async with` block that runs alone, and commits its changes when it exits.
 
-    Use it in `interleaved` methods, background tasks and tests. The code in the block must not await. Inside an
-    ordinary call or another block, the block becomes part of that call or block.
+    A thread of the actor must make its changes inside such a block, or a commit could hold half of them. An async
+    method or a background task uses it to keep several changes together across an `await`, or to have them committed
+    before it continues. Inside a sync method, an `exclusive` method or another block, the block is part of that.
 
-    If the block has read state that was then undone or replaced, leaving the block raises `Conflict`.
+    An exception undoes nothing. If the commit is rejected, leaving the block raises the store's error. If the actor has
+    loaded its state again since the thread or task was started, the block raises `Conflict`, and the thread should end.
 
     Example:
-        @kv.interleaved
-        async def fetch(self, url):
-            page = await download(url)
-            async with kv.atomic(self):
-                self.sizes[url] = len(page)
+        def _poll(self):  # runs in a thread
+            while True:
+                price = fetch_price()
+                with kv.atomic(self):
+                    self.prices.append(price)
     """
 
     def __init__(self, actor: object) -> None:
@@ -458,41 +276,38 @@ class atomic:
         Args:
             actor: An object of a `durable` class, usually `self`.
         """
-        self._instance = _instance_of(actor)
+        self._actor = actor
         self._function = sys._getframe(1).f_code.co_name
-        self._body: Body | None = None
-        """None: the block is part of a call."""
-        self._has_awaited = False
+        self._block: nested.AtomicBlock | None = None
+        """None: the block is part of a step or a hold."""
 
     def __enter__(self) -> None:
-        if not self._instance.holds_mutex():
-            if self._instance.is_async and is_on_event_loop():
-                raise UseAio(
-                    "`with kv.atomic(...)` would block the event loop, so nothing was done: write `async with`"
-                )
-            self._body = run(self._instance.begin_block(Blocking(), self._function))
+        live = run(_live_object(self._actor, Blocking()))
+        if live.scheduler.holds_mutex():
+            return
+        if live.is_async and is_on_event_loop():
+            raise UseAio("`with kv.atomic(...)` would block the event loop, so nothing was done: write `async with`")
+        live.has_blocks_in_threads |= self._actor is live.actor
+        self._block = nested.AtomicBlock(live, Blocking(), self._function)
+        run(self._block.begin())
 
     def __exit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        body, self._body = self._body, None
-        if body is not None:
-            run(self._instance.end_block(Blocking(), body, failure))
+        run(self._end(Blocking(), failure))
 
     async def __aenter__(self) -> None:
-        if not self._instance.holds_mutex():
-            self._body = await self._instance.begin_block(Suspending(), self._function)
-            self._has_awaited = False
-            self._probe = asyncio.get_running_loop().call_soon(setattr, self, "_has_awaited", True)
+        live = await _live_object(self._actor, Suspending())
+        if not live.scheduler.is_alone():
+            self._block = nested.AtomicBlock(live, Suspending(), self._function)
+            await self._block.begin()
 
     async def __aexit__(self, kind: object, failure: BaseException | None, traceback: object) -> None:
-        body, self._body = self._body, None
-        if body is None:
-            return
-        self._probe.cancel()
-        if failure is None and self._has_awaited:
-            rejection = DurableActorError(
-                "a kv.atomic block awaited, which keeps all other calls waiting, so its changes were undone: await "
-                "before it or after it"
-            )
-            await self._instance.end_block(Suspending(), body, rejection)
-            raise rejection
-        await self._instance.end_block(Suspending(), body, failure)
+        await self._end(Suspending(), failure)
+
+    async def _end(self, waiter: CallWaiter, failure: BaseException | None) -> None:
+        try:
+            if self._block is not None:
+                await self._block.end(failure)
+        except Conflict:
+            if isinstance(instance := target_of(self._actor), DurableInstance):
+                await instance.ready(waiter, ActorCall("kv.atomic"))  # an instance that has lost raises that instead
+            raise

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from raft_actors.errors import OperationError
+from typing import ClassVar
+
+from raft_actors.errors import OperationError, Outcome
 
 
 class DurableActorError(OperationError):
-    """A durable actor has no name, its class does not fit its stored state, or it used a persisted field or `kv.atomic`
-    where that is not allowed.
+    """A durable actor's class does not fit its stored state, or does something that would not survive a restart.
 
     What to do: Change the actor's code as the message says.
     """
@@ -20,12 +21,21 @@ class ActorReplaced(DurableActorError):
     """
 
 
+class Interrupted(DurableActorError):
+    """A call of a durable actor has taken effect, in part or in whole, but has no result. It was not run again.
+
+    Either the actor was restarted while an async method was waiting, after some of the method's changes had been
+    committed. Or the call was repeated when its result was no longer stored.
+
+    What to do: Read the actor's state to see what the call did. Mark an async method with `@kv.exclusive` if it must
+    take effect as a whole.
+    """
+
+    default_outcome: ClassVar[Outcome] = "unknown"
+
+
 # -- not public: cases that only our own code tells apart. A caller catches the base class -----------------------------
 
 
 class MigrationFailed(DurableActorError):
     """The stored state does not fit the class, and no migration has made it fit. The state is unchanged."""
-
-
-class FieldUnavailable(DurableActorError):
-    """A persisted field was used outside a call and outside `kv.atomic`, where no commit would save its changes."""

@@ -18,8 +18,15 @@ class Host(Protocol):
     def is_restarted(self) -> bool:
         """Whether an earlier process of this actor may have run the calls that arrive."""
 
-    def is_call(self) -> bool:
-        """Whether a method that begins now was invoked by a caller, and not by a thread of the actor's own."""
+    def will_restart(self) -> bool:
+        """False only if it is known that this actor ends with its process."""
+
+    def is_dead(self, actor_id: str) -> bool:
+        """True only if Ray reports that this actor is dead."""
+
+    def is_other_tenant(self, actor_id: str) -> bool:
+        """Whether that actor lives in another namespace, and shares the default key only because the key leaves the
+        namespace out. Raises `HeadUnreachable`."""
 
     def call_id(self, method: str) -> str | None:
         """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
@@ -44,14 +51,20 @@ class LocalHost:
     def is_restarted(self) -> bool:
         return False
 
-    def is_call(self) -> bool:
+    def will_restart(self) -> bool:
         return True
+
+    def is_dead(self, actor_id: str) -> bool:
+        return False
+
+    def is_other_tenant(self, actor_id: str) -> bool:
+        return False
 
     def call_id(self, method: str) -> str | None:
         return None
 
     def restart(self) -> None:
-        raise AssertionError("no other instance has this object's random actor id")
+        """Nothing would restart this process, so it continues."""
 
     def end(self) -> None:
         """The object stays, and each of its calls raises `ActorReplaced`."""

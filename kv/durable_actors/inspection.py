@@ -2,30 +2,38 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import islice
-from typing import Any
+from itertools import chain, islice
+from typing import Any, Final
 
 from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.layout import INDEX, KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.pickling import StateCodec
+from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots, read_index
+from raft_actors.kv.durable_actors.staging import StagingArea, apply_changes
+from raft_actors.kv.durable_actors.unpickling import readable_attributes, readable_fields
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
+
+ASKED_MAX: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
 class DurableState:
-    """Describes the stored state of one durable actor. `read_durable` returns the values of its fields."""
+    """Describes the stored state of one durable actor. `read_durable` returns the values of its attributes."""
 
     key: str
-    """The actor's "namespace/name", its name, or the `key` that was passed to `durable`."""
+    """The actor's "namespace/name", its name, the `key` that was passed to `durable`, or ".unnamed/" and its id."""
     class_name: str
     """The name of the class that most recently started with this state."""
     version: int
     """The version of that class."""
     fields: tuple[str, ...]
-    """The names of the stored fields."""
+    """The names of the saved attributes."""
 
 
 def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
@@ -35,17 +43,26 @@ def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
         store: A client of the store.
         prefix: Lists only the actors whose key begins with this prefix.
     """
-    manifests = {key: ActorManifest.decode(value) for key, value in store.scan_iter(MANIFESTS + _checked(prefix))}
-    return [
-        DurableState(key.removeprefix(MANIFESTS), each.class_name, each.version, tuple(sorted(each.fields)))
-        for key, each in manifests.items()
-    ]
+    states = []
+    for name, value in store.scan_iter(MANIFESTS + _checked(prefix)):
+        key, manifest = name.removeprefix(MANIFESTS), ActorManifest.decode(value)
+        states.append(DurableState(key, manifest.class_name, manifest.version, _names(store, ActorKeys(key), manifest)))
+    return states
+
+
+def _names(store: Client, keys: ActorKeys, manifest: ActorManifest) -> tuple[str, ...]:
+    if manifest.fields is not None:
+        return tuple(sorted(manifest.fields))
+    index = store.get(keys.prefix(manifest.fields_generation) + INDEX, None)
+    return tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial))
 
 
 def read_durable(store: Client, key: str) -> dict[str, Any]:
-    """Returns an actor's committed fields by name, as they were between two of its calls.
+    """Returns an actor's saved attributes by name, as of its last commit.
 
-    As in `scan`, a value that this process cannot decode is returned as a `kv.Encoded`, and a warning names the cause.
+    An attribute that holds a `Table` is returned as a dict. Attributes of built-in data are readable without the
+    actor's classes, and with `allow_pickle=False`. Any other attribute or entry that this process cannot unpickle, or
+    may not, is returned as a `kv.Encoded`.
 
     Args:
         store: A client of the store.
@@ -56,20 +73,34 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     """
     keys = ActorKeys(_checked(key))
     while (manifest := _read_manifest(store, keys)) is not None:
-        if (values := read_fields(store, keys, manifest)) is not None:
-            return manifest.assemble(values)
+        if (stored := read_generation(store, keys, manifest)) is not None:
+            return _opened(manifest, stored, allow_pickle=store._requests.allow_pickle)
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 
 
-def read_fields(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:
-    """Returns the values by path, all from one moment, even while an instance writes. Returns None if the manifest
-    has changed meanwhile."""
-    prefix, values = keys.prefix(manifest.fields_generation), {}
+def _opened(manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool) -> dict[str, Any]:
+    if manifest.fields is not None:
+        return readable_fields(manifest, stored, allow_pickle=allow_pickle)
+    snapshots = ObjectSnapshots(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
+    attributes = readable_attributes(snapshots, allow_pickle=allow_pickle)
+    tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
+    return {name: tables.get(id(value), value) for name, value in attributes.items()}
+
+
+def read_generation(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:
+    """Returns the attributes' generation by path, all from one moment, even while an instance writes. Returns None if
+    the manifest has changed meanwhile."""
+    prefix, stored = keys.prefix(manifest.fields_generation), {}
     with store.watch(prefix) as watch:  # a watch reads all keys at one moment, which a scan does not
         while not watch.synced:
             change = next(watch)
-            values[change.key.removeprefix(prefix)] = change.value
-    return dict(sorted(values.items())) if _read_manifest(store, keys) == manifest else None
+            stored[change.key] = change.value
+    if _read_manifest(store, keys) != manifest:
+        return None
+    if manifest.fields is None:
+        for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
+            apply_changes(stored, step)
+    return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
 
 
 def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
@@ -78,10 +109,10 @@ def _read_manifest(store: Client, keys: ActorKeys) -> ActorManifest | None:
 
 
 def delete_durable(store: Client, key: str) -> bool:
-    """Deletes an actor's fields and its stored call results. The deletion takes effect for all readers at once.
+    """Deletes an actor's attributes and its stored call results. The deletion takes effect for all readers at once.
 
-    If the actor is still running, it continues with the initial values of its fields. If this call is interrupted, call
-    it again to free the remaining space.
+    If the actor is still running, it continues with the initial values of its attributes. If this call is interrupted,
+    call it again to free the remaining space.
 
     Args:
         store: A client of the store.
@@ -97,6 +128,16 @@ def delete_durable(store: Client, key: str) -> bool:
             if not store.commit(compare=version_of(keys.head) == 0, then=dict.fromkeys(page, MISSING)).held:
                 break  # an instance has started, and removes the rest itself
     return existed
+
+
+def delete_dead(store: Client, own_key: str, is_dead: Callable[[str], bool]) -> None:
+    """Deletes the states of unnamed actors that are dead, which no actor can ever load again. It asks about a few of
+    them, those after its own random key, so that many actors that start together do not all ask about each other."""
+    prefix = MANIFESTS + UNNAMED
+    after = store.scan_iter(prefix, start_after=MANIFESTS + own_key, limit=ASKED_MAX)
+    for name in dict(islice(chain(after, store.scan_iter(prefix, limit=ASKED_MAX)), ASKED_MAX)):
+        if re.fullmatch("[0-9a-f]{32}", actor_id := name.removeprefix(prefix)) and is_dead(actor_id):
+            delete_durable(store, UNNAMED + actor_id)
 
 
 def _checked(key: str) -> str:

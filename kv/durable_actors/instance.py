@@ -1,381 +1,277 @@
-"""One durable object, and the path of a call: acquire the mutex, run the body, commit, answer.
+"""One durable actor in one process, and the path of a call: run the body, make a checkpoint, wait for its commit.
 
-See also: the argument (docs/internals/adr/0041), and how methods get here (decorator.py).
+See also: the argument (docs/internals/adr/0053), and how methods get here (wrappers.py).
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import copy
-import threading
+import logging
+import time
+import weakref
 from collections.abc import Callable
-from contextvars import ContextVar, Token
-from dataclasses import dataclass
+from concurrent.futures import Future
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError, Superseded, UnknownGroup
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.arguments import Arguments, copy_arguments, copy_result, own_id, require_small
-from raft_actors.kv.durable_actors.committer import CallOutcome, Committer, EndedCall
-from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.fields import SETTINGS, as_value, copy_kept_dicts, fields_of
+from raft_actors.kv.durable_actors.arguments import Arguments, copy_arguments, identify
+from raft_actors.kv.durable_actors.calls import ENDINGS, ActorCall, BodyEnding, interrupted, replay, undone
+from raft_actors.kv.durable_actors.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.host import Host
-from raft_actors.kv.durable_actors.loading import Loader
+from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.live import LiveObject
 from raft_actors.kv.durable_actors.mutex import BodyMutex
-from raft_actors.kv.durable_actors.owner import LOG, OUTAGES, CurrentInstance, OutageWait
+from raft_actors.kv.durable_actors.owner import OUTAGES
+from raft_actors.kv.durable_actors.scheduler import Scope
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.waiting import BackgroundThread, Blocking, CallWaiter, current_flow, is_on_event_loop
-from raft_actors.kv.durable_actors.workspace import IMMUTABLE, Workspace, unavailable
-from raft_actors.kv.errors import Conflict, InvalidArgument, UseAio
-from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.durable_actors.starting import ClassFailed, Construction, ObjectBuilder
+from raft_actors.kv.durable_actors.waiting import CallWaiter, new_future, run_later
+from raft_actors.kv.errors import InvalidArgument
 
-MAY_ONLY_READ: Final = (
-    " may read persisted fields, but neither change them nor enqueue: give the initial value to kv.persisted, and make "
-    "changes in an ordinary method"
-)
+LOG: Final = logging.getLogger("raft_actors.kv")
 
-
-@dataclass(slots=True)
-class BodyEnding:
-    """How a body has ended. The exception is a value here, because a coroutine could not pass on a `StopIteration`."""
-
-    result: Any = None
-    failure: Exception | None = None
-
-    def unwrap(self) -> Any:
-        if self.failure is not None:
-            raise self.failure
-        return self.result
-
-
-@dataclass(slots=True)
-class Scope:
-    """Marks the thread or task in which a body runs, and the tasks that it starts."""
-
-    workspace: Workspace | None
-    """None: the body of an interleaved method."""
-    flow: object = None
-    """The task or thread of the body itself."""
-
-
-@dataclass(slots=True)
-class Body:
-    """A running body, which holds the mutex."""
-
-    committer: Committer
-    workspace: Workspace
-    token: Token[Scope | None]
+REBUILD_S: Final = 1.0
+"""Seconds after which a discarded object with background work is built again, if no call has done so."""
 
 
 class DurableInstance:
     """What makes one object durable. Thread-safe."""
 
-    def __init__(self, cls: type, host: Host, key: str | None, init: Callable[[], None], *, is_async: bool) -> None:
-        """`key`: None if the host supplies it. `init`: the class's own constructor, with its arguments."""
-        self.is_async: Final = is_async
-        """Whether the class has a coroutine method."""
-        self._settings: DurableSettings = getattr(cls, SETTINGS)
-        self._class = cls
+    def __init__(
+        self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]
+    ) -> None:
+        """`on_built`: called with each new object of the user's class."""
+        self.live: LiveObject | None = None
+        """The latest object, which may be discarded; None: none could be built yet."""
+        self._class_name = construction.cls.__name__
         self._host = host
-        self._key = key
-        self._init: Callable[[], None] | None = init
-        """None: it has run."""
-        self._scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
-        self._mutex = BodyMutex()
-        self._thread = BackgroundThread()
-        self._load_lock = threading.Lock()
-        """Needed because a load continues after the call that started it is cancelled and releases the mutex."""
-        self._current: CurrentInstance | None = None
-        self._committer: Committer | None = None
-
-    # -- what the running code is part of -----------------------------------------------------------------------------
-
-    def is_new_call(self) -> bool:
-        """Whether a method that begins now is a call. If not, it is part of one, or of the actor's background work."""
-        return self._scope.get() is None and self._host.is_call()
-
-    def workspace(self) -> Workspace:
-        """Returns the workspace of the running body. Raises `FieldUnavailable`."""
-        scope = self._scope.get()
-        if scope is None or scope.workspace is None or not scope.workspace.is_open:
-            raise unavailable()
-        return scope.workspace
-
-    def holds_mutex(self) -> bool:
-        """Whether this very task or thread is running a body."""
-        scope = self._scope.get()
-        return bool(scope and scope.workspace and scope.workspace.is_open and scope.flow is current_flow())
-
-    # -- starting -----------------------------------------------------------------------------------------------------
-
-    async def start(self, waiter: CallWaiter) -> None:
-        """Loads the state and runs the class's constructor. Ray would never restart an actor whose constructor has
-        raised, so a failure to load is left for the calls to meet. So is an error of ours
-        in the class's constructor, unless it is a mistake that shows at the first start."""
-        await self._acquire(waiter, "__init__")
-        try:
-            try:
-                committer = await self._loaded(waiter)
-            except Exception as failure:
-                LOG.warning(
-                    "%s could not load its durable state, and will try again at each call: %s",
-                    self._class.__name__,
-                    failure,
-                )
-                return
-            try:
-                self._initialise(committer)
-            except RaftActorsError as failure:
-                if not isinstance(failure, (*OUTAGES, UnknownGroup, Superseded)) and not self._host.is_restarted():
-                    raise
-        finally:
-            self._mutex.release()
-
-    async def _ready(self, waiter: CallWaiter) -> Committer:
-        """Returns the current state of an object whose constructor has run. The caller holds the mutex."""
-        committer = await self._loaded(waiter)
-        self._initialise(committer)
-        return committer
-
-    async def _loaded(self, waiter: CallWaiter) -> Committer:
-        if self._committer is None or self._committer.is_outdated:
-            if waiter.may_call_store:
-                self._load()
-            else:
-                await waiter.wait(loading := self._thread.submit(self._load))
-                loading.result()
-        assert self._committer is not None
-        return self._committer
-
-    def _load(self) -> None:
-        """Waits through any outage: a call may repeat one that is committed, and must not fail as not done."""
-        outage = OutageWait(self._settings.store)
-        with self._load_lock:
-            try:
-                while self._committer is None or self._committer.is_outdated:
-                    self._try_load(outage)
-            except RaftActorsError as failure:
-                if self._committer is None and self._host.is_restarted():
-                    _mark_unknown(failure)
-                raise
-
-    def _try_load(self, outage: OutageWait) -> None:
-        try:
-            self._current = self._current or CurrentInstance(self._settings, self._host, self._checked_key())
-            state = Loader(self._current, self._settings, self._class.__name__, fields_of(self._class)).load()
-            self._committer = Committer(self._current, self._settings, state, self._thread)
-        except OUTAGES as failure:
-            if self._current is not None:
-                self._current.require_store()
-            outage.pause(failure)
-
-    def _checked_key(self) -> str:
-        if self._settings.key is None:
-            return self._host.default_key()
-        if not isinstance(self._key, str) or not self._key:
-            raise DurableActorError(
-                f"key= has returned {self._key!r:.80} in kv.durable of {self._class.__name__}: let it return a str "
-                "that is not empty"
-            )
-        return self._key
-
-    def _initialise(self, committer: Committer) -> None:
-        if self._init is not None:
-            body = self._begin_body(committer, read_only="__init__" + MAY_ONLY_READ)
-            try:
-                self._init()
-                body.workspace.changes()
-                copy_kept_dicts(body.workspace)
-            finally:
-                self._close(body)
-            self._init = None
-
-    # -- bodies -------------------------------------------------------------------------------------------------------
-
-    async def _acquire(self, waiter: CallWaiter, method: str) -> None:
-        name = f"{self._class.__name__}.{method}"
-        if not (self.is_async and isinstance(waiter, Blocking) and is_on_event_loop()):
-            await self._mutex.acquire(waiter, name)
-        elif not self._mutex.try_acquire(name):
-            raise UseAio(
-                f"{name} would block the event loop on which another call of this object runs, and nothing was done: "
-                "await that call first, or make this method `async def`"
-            )
-
-    def _begin_body(self, committer: Committer, read_only: str | None = None) -> Body:
-        committer.begin_body()
-        allow_pickle = self._settings.allow_pickle
-        workspace = Workspace(committer.memory, committer.current, allow_pickle=allow_pickle, read_only=read_only)
-        return Body(committer, workspace, self._scope.set(Scope(workspace, current_flow())))
-
-    def _close(self, body: Body) -> None:
-        body.workspace.is_open = False
-        self._scope.reset(body.token)
+        self._on_built = on_built
+        self._builder = ObjectBuilder(construction, settings, host)
+        self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
+        self._outage: tuple[float, Exception] | None = None
+        """When a build last failed because the store was down, and how."""
+        self._open: dict[str, Future[None] | None] = {}
+        """The ids of the open async calls, each with what its repeats wait for."""
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
     async def call(
-        self, waiter: CallWaiter, method: Method, actor: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor."""
-        if method.is_interleaved:
-            return await self._call_interleaved(waiter, method, actor, args, kwargs)
-        call_id = self._host.call_id(method.name) if method.once_by is None else own_id(method, args, kwargs)
-        arguments: Arguments | None = args, kwargs
-        """For the next run of the body; None: there can be none."""
-        outcome: CallOutcome | Exception | None = None
-        is_in_doubt = False
+        name = f"{self._class_name}.{method.name}"
+        if method.once_by is not None:
+            return await self._call(waiter, method, ActorCall(name, *identify(method, args, kwargs)), (args, kwargs))
+        call = ActorCall(name, self._host.call_id(method.name))
+        if call.id is None or method.runs_alone:  # the mutex keeps a repeat of such a call waiting
+            return await self._call(waiter, method, call, (args, kwargs))
+        while call.id in self._open:
+            call.is_duplicate = True
+            ended = self._open[call.id] = self._open[call.id] or new_future()
+            await waiter.wait(ended)
+        self._open[call.id] = None
+        try:
+            return await self._call(waiter, method, call, (args, kwargs))
+        finally:
+            if (waited_for := self._open.pop(call.id)) is not None:
+                waited_for.set_result(None)
+
+    async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
+        """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
+        spare: Arguments | None = arguments
+        """The arguments for the next run of the body; None: there can be none."""
         while True:
-            await self._acquire(waiter, method.name)
-            try:
-                committer = await self._ready_again(waiter, is_in_doubt) if outcome else await self._ready(waiter)
-                found = None if call_id is None else committer.find(call_id)
-                if found is not None:
-                    call, ending = found[0], BodyEnding(decode(found[1], self._settings.allow_pickle))
-                elif arguments is None or (is_in_doubt and call_id is None):
-                    raise _undone(is_in_doubt)
-                else:
-                    (args, kwargs), arguments = arguments, copy_arguments(arguments)
-                    call, ending = await self._run(committer, method, call_id, actor, args, kwargs)
-            finally:
-                self._mutex.release()
-            outcome = await committer.wait(waiter, call)
-            was_committed = found is not None and not call.writes  # then it must not fail as not done
-            if outcome is CallOutcome.COMMITTED or (was_committed and isinstance(outcome, Exception)):
+            live = await self.ready(waiter, call)
+            given, spare = spare, spare and copy_arguments(spare)
+            ending, checkpoint = await self._attempt(waiter, live, method, call, given)
+            if await live.committer.wait(waiter, checkpoint):
+                _note_raised(live, call, ending)
                 return ending
-            if isinstance(outcome, Exception):
-                raise _own_copy(outcome)
-            is_in_doubt |= was_committed or (outcome is CallOutcome.IN_DOUBT and call.writes)
+            await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
+            if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
+                return ending
+            if call.failure is not None:
+                if call.is_committed and not call.has_run:  # a repeat, which must not fail as not done
+                    return ending
+                raise interrupted(call.name, call.failure) if call.is_committed else _own_copy(call.failure)
+            spare = spare if call.has_run else given
+            call = call.next_run()
 
-    async def _ready_again(self, waiter: CallWaiter, is_in_doubt: bool) -> Committer:
-        """Like `_ready`, after a call was undone. The queue runs empty first, so no other call undoes it again."""
-        try:
-            committer = await self._ready(waiter)
-            while (last := committer.last_call()) is not None:
-                await committer.wait(waiter, last)
-                committer = await self._ready(waiter)
-        except RaftActorsError as failure:
-            if is_in_doubt:
-                _mark_unknown(failure)
-            raise
-        return committer
+    async def _attempt(
+        self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments | None
+    ) -> tuple[BodyEnding, StateCheckpoint]:
+        """Runs the body on this object, unless the call is remembered. Returns what has to be committed before the
+        ending may leave."""
+        scheduler = live.scheduler
+        with scheduler.scoped(Scope(call, None, frozenset() if call.arguments is None else frozenset({str(call.id)}))):
+            await scheduler.mutex.acquire(waiter, call.name)
+            try:
+                if call.is_rerun:  # at the front of the queue, no other call's rejection can undo it again
+                    await live.committer.drain(waiter)
+            except BaseException:
+                scheduler.mutex.release()
+                raise
+            scheduler.begin_step()
+            try:
+                recorded, is_committed = (None, False) if call.id is None else live.find(call.id)
+                if live.is_discarded:
+                    return BodyEnding(), live.checkpoint(call)
+                if recorded is not None and not _may_run_again(call, recorded):
+                    call.is_committed = is_committed
+                    return replay(recorded, live.codec, call.name, call.arguments), live.end_repeat(call)
+                _require_runnable(call, arguments)
+                assert arguments is not None
+                ending = await self._run_body(live, method, call, arguments)
+                is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
+                return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
+            finally:
+                call.is_open = False
+                scheduler.leave()
 
-    async def _run(
-        self,
-        committer: Committer,
-        method: Method,
-        call_id: str | None,
-        actor: object,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> tuple[EndedCall, BodyEnding]:
-        """Runs the body, and puts the call into the queue. The caller holds the mutex."""
-        body = self._begin_body(committer, "a stale method" + MAY_ONLY_READ if method.is_stale else None)
+    async def _run_body(self, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
+        call.has_run = True
         try:
-            result = method.function(actor, *args, **kwargs)
-            result = as_value(await result if method.is_async else result)
+            with live.scheduler.hold() if method.runs_alone else contextlib.nullcontext():
+                result = method.function(live.actor, *arguments[0], **arguments[1])
+                if method.is_async:
+                    result = await live.scheduler.run_body(result)
             if discard_coroutine(result):  # it would run after the commit, and beside other calls
                 raise InvalidArgument(
-                    f"{self._class.__name__}.{method.name} has returned a coroutine, which has not run: give its "
-                    "decorator an `async def` wrapper that awaits the method"
+                    f"{call.name} has returned a coroutine, which has not run: give its decorator an `async def` "
+                    "wrapper that awaits the method"
                 )
-            call = EndedCall(body.workspace.changes(), body.workspace.items)
-            if call.writes or method.once_by is not None:
-                encoded = committer.current.encode(result)
-                if type(result) not in IMMUTABLE:
-                    result = decode(encoded)  # what a repeat gets, and no later call can change it
-                require_small(result, encoded)
-                call.record = None if call_id is None else (call_id, encoded)
-            else:
-                result = copy_result(result)
-            copy_kept_dicts(body.workspace)
-            ending = BodyEnding(result)
-        except Exception as failure:  # it may show what the body has seen, so it waits like a result
-            call, ending = EndedCall(), BodyEnding(failure=failure)
-        finally:
-            self._close(body)
-        committer.end_body(call, is_stale=method.is_stale)
-        return call, ending
+        except ENDINGS as failure:
+            return BodyEnding(failure=failure).copy()
+        except BaseException:  # the body was abandoned half-way, as by a crash
+            live.committer.close()
+            raise
+        return BodyEnding(result).copy()
 
-    async def _call_interleaved(
-        self, waiter: CallWaiter, method: Method, actor: object, args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> BodyEnding:
-        if self._init is not None or self._committer is None or self._committer.is_outdated:
-            await self._acquire(waiter, method.name)
-            try:
-                await self._ready(waiter)
-            finally:
-                self._mutex.release()
-        token = self._scope.set(Scope(None))
+    # -- building the object ------------------------------------------------------------------------------------------
+
+    async def start(self, waiter: CallWaiter) -> None:
+        """Builds the first object. Ray would never restart an actor whose constructor has raised, so only the class's
+        own failure is raised here, as by the plain class. Any other is left for the calls to meet."""
         try:
-            result = method.function(actor, *args, **kwargs)
-            return BodyEnding(await result if method.is_async else result)
+            await self._build(waiter, waits=True)
+        except ClassFailed as failed:
+            failure = failed.failure
+            is_ours = isinstance(failure, RaftActorsError)
+            if not (
+                isinstance(failure, (*OUTAGES, UnknownGroup, Superseded)) or (is_ours and self._host.is_restarted())
+            ):
+                raise failure from failure.__cause__
         except Exception as failure:
-            return BodyEnding(failure=failure)
-        finally:
-            self._scope.reset(token)
+            LOG.warning(
+                "%s could not load its durable state, and will try again at each call: %s", self._class_name, failure
+            )
 
-    # -- explicit blocks ----------------------------------------------------------------------------------------------
-
-    async def begin_block(self, waiter: CallWaiter, name: str) -> Body:
-        """Acquires the mutex. `name`: the function that contains the block."""
-        await self._acquire(waiter, name)
+    async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+        """Returns an object that is not discarded, and builds one for this call if necessary."""
+        if self.live is not None and not self.live.is_discarded:
+            return self.live
+        arrived_s = time.monotonic()
+        await self._build_mutex.acquire(waiter, f"{self._class_name}.__init__")
         try:
-            return self._begin_body(await self._ready(waiter))
-        except BaseException:
-            self._mutex.release()
+            if (old := self.live) is not None and not old.is_discarded:
+                return old
+            if old is not None:
+                await old.committer.drain(waiter)
+            may_have_run = self._may_have_run(call)
+            if not may_have_run and self._outage is not None and self._outage[0] > arrived_s:
+                raise _own_copy(self._outage[1])  # the call has waited for that build, and does not wait again
+            return await self._build_for_a_call(waiter, may_have_run=may_have_run)
+        finally:
+            self._build_mutex.release()
+
+    def _may_have_run(self, call: ActorCall) -> bool:
+        """Whether a commit may hold this call, which must then not fail as not done."""
+        if self.live is None:
+            return self._host.is_restarted()
+        return call.was_sent or (call.id is not None and self.live.committer.find(call.id)[1])
+
+    async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
+        try:
+            try:
+                return await self._build(waiter, waits=may_have_run)
+            except ClassFailed as failed:
+                self._restart_if_stuck(failed.failure)
+                raise failed.failure from failed.failure.__cause__
+        except RaftActorsError as failure:
+            if may_have_run:
+                failure.add_note("an earlier attempt of this call may have been committed")
+                failure.outcome = "unknown"
+            elif isinstance(failure, OUTAGES):
+                self._outage = time.monotonic(), failure
             raise
 
-    async def end_block(self, waiter: CallWaiter, body: Body, failure: BaseException | None) -> None:
-        """Commits the block, or undoes it if it has raised `failure`. Returns once its ending may be acted on."""
-        call, rejection = EndedCall(), None
+    def _restart_if_stuck(self, failure: BaseException) -> None:
+        """An `__init__` that has worked once may fail the second time because the discarded object still has its port,
+        or its memory. Only a new process helps then."""
+        if self.live is not None and not isinstance(failure, RaftActorsError) and self._host.will_restart():
+            LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
+            self._host.restart()
+
+    async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
+        old, instance = self.live, weakref.ref(self)
+        self.live = await self._builder.build(waiter, lambda live: _discard(live, instance), waits=waits)
+        self._on_built(self.live.actor)
+        if old is not None and old.committer.has_head_changed:
+            LOG.warning(
+                "the state %r was restored or deleted under the running %s, which has run __init__ again and continues "
+                "from what the store holds now",
+                self.live.current.key,
+                self._class_name,
+            )
+        return self.live
+
+
+def _discard(live: LiveObject, instance: weakref.ref[DurableInstance]) -> None:
+    """Discards the object. Its background work would stay cancelled until the next call, so a timer builds the next."""
+
+    async def rebuild(waiter: CallWaiter) -> None:
         try:
-            try:
-                if failure is None:
-                    call = EndedCall(body.workspace.changes(), body.workspace.items)
-            except OperationError as error:
-                rejection = error
-            finally:
-                self._close(body)
-            if not isinstance(failure, Exception | None):
-                return
-            body.committer.end_body(call, is_stale=False)
-        finally:
-            self._mutex.release()
-        outcome = await body.committer.wait(waiter, call)
-        if isinstance(outcome, Exception):
-            raise _own_copy(outcome)
-        if outcome is not CallOutcome.COMMITTED:
-            is_in_doubt = outcome is CallOutcome.IN_DOUBT and call.writes
-            await self._acquire(waiter, "atomic")
-            try:
-                await self._ready_again(waiter, is_in_doubt)  # an instance that has lost ends here
-            finally:
-                self._mutex.release()
-            raise _undone(is_in_doubt)
-        if rejection is not None:
-            raise rejection
+            if (alive := instance()) is not None:
+                await alive.ready(waiter, ActorCall("the timer that restarts background work"))
+        except OUTAGES:
+            run_later(live.scheduler.loop, REBUILD_S, rebuild)
+        except Exception as failure:
+            LOG.error("the background work of %s has stopped: %s", type(live.actor).__name__, failure)
+
+    has_background_work = live.has_background_work
+    live.discard()
+    if has_background_work:
+        run_later(live.scheduler.loop, REBUILD_S, rebuild)
+
+
+_STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit)
+"""A call that ends with one of these never runs again."""
+
+
+def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:
+    """Ray's `retry_exceptions` repeats a call under its old id. Only the process that has raised the exception knows
+    that this is such a retry, and not a repeat after a lost answer (hazards.md#recorded-exception)."""
+    return recorded.was_raised and call.arguments is None and not call.is_duplicate
+
+
+def _note_raised(live: LiveObject, call: ActorCall, ending: BodyEnding) -> None:
+    if ending.failure is not None and call.id is not None:
+        recorded, is_committed = live.committer.find(call.id)
+        if recorded is not None and is_committed and recorded.kind == "raised" and (call.has_run or recorded.data):
+            recorded.was_raised = True
+
+
+def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
+    """A call without an id has no record that could show what became of its earlier run."""
+    if call.id is None and call.had_committed_part:
+        raise interrupted(call.name)
+    if arguments is None or (call.id is None and call.was_sent):
+        raise undone(is_in_doubt=call.was_sent)
 
 
 def _own_copy(failure: Exception) -> Exception:
     """Several calls may fail for one reason, and each gives the error its own traceback."""
-    return copy.copy(failure) if isinstance(failure, OperationError) else failure
-
-
-def _mark_unknown(failure: RaftActorsError) -> None:
-    """Marks the error of a call that may have been committed before."""
-    failure.add_note("an earlier attempt of this call may have been committed")
-    failure.outcome = "unknown"
-
-
-def _undone(is_in_doubt: bool) -> Conflict:
-    if is_in_doubt:
-        return Conflict(
-            "the actor's state was restored, deleted or taken over during this commit, which may have been applied "
-            "before: read the fields before you try again",
-            outcome="unknown",
-        )
-    return Conflict(
-        "the durable actor's state that this call or block has seen was not committed, or is no longer current, "
-        "and nothing was done: "
-        "try again"
-    )
+    return copy.copy(failure) if isinstance(failure, OperationError) and not failure.__cause__ else failure

@@ -7,20 +7,36 @@ from __future__ import annotations
 
 import contextlib
 import os
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 from urllib.parse import quote
 
 from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
-from raft_actors.kv.protocol.encoded import Encoded, Versioned
+from raft_actors.kv.protocol.encoded import Versioned
 
-FORMAT: Final = 1
+FORMAT: Final = 2
 MANIFESTS: Final = ".durable/actors/"
+UNNAMED: Final = ".unnamed/"
+"""The key of an actor without a name or key is this prefix, and the actor's id."""
 KEYS_AT_ONCE: Final = 2000
-"""Keys of one page, and of one commit of a migration or a clean-up."""
+"""Keys of one page, and of one step of a staged change or a clean-up."""
+REPLACED_MAX: Final = 32
+"""The number of replaced actors that a manifest lists."""
+NO_ACTOR: Final = "-" * 32
 
-FieldKind: TypeAlias = Literal["value", "dict"]
+# A *path* is a key within a generation. These are the paths of the attributes' generation:
+INDEX: Final = "index"
+ATTRIBUTES: Final = "a/"
+TABLES: Final = "t/"
+CHUNKS: Final = "c/"
+# And these, beside the records, are the paths of the records' generation:
+RESULTS: Final = "r/"
+RESERVE: Final = "reserve"
+
+Changes: TypeAlias = dict[str, Any]
+"""New values by path or by key. `MISSING` removes the key."""
 
 
 class ActorKeys:
@@ -38,11 +54,6 @@ class ActorKeys:
 
 def new_generation() -> str:
     return os.urandom(6).hex()
-
-
-def entry_path(field: str, key: str) -> str:
-    """Returns the *path* of a dict's entry: its key within a generation. That of any other field is its name."""
-    return field + "/" + key
 
 
 class ActorHead(NamedTuple):
@@ -66,7 +77,7 @@ class ActorHead(NamedTuple):
             instance, actor, began, serial, *_ = found.value.split(" ")
             return ActorHead(instance, actor, int(began, 16) or found.version, int(serial, 16))
         except (AttributeError, TypeError, ValueError):
-            raise _damaged("head") from None
+            raise damaged("head") from None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -75,19 +86,28 @@ class ActorManifest:
 
     class_name: str
     version: int
-    fields: dict[str, FieldKind]
     fields_generation: str
     records_generation: str
     """A migration keeps it, and a deletion does not."""
+    initial: dict[str, str] = field(default_factory=dict)
+    """The attributes that `__init__` has created, each with the fingerprint of its first value."""
+    replaced: tuple[str, ...] = (NO_ACTOR,) * REPLACED_MAX
+    """The Ray actors that have lost the state, latest first. The size is constant, as the head's is."""
+    fields: dict[str, str] | None = None
+    """Only in format 1: whether each declared field is a "value" or a "dict"."""
 
     def encode(self) -> dict[str, Any]:
         return {
-            "format": FORMAT,
             "class": self.class_name,
             "version": self.version,
-            "fields": self.fields,
             "fields_generation": self.fields_generation,
             "records_generation": self.records_generation,
+            "replaced": self.replaced,
+            **(
+                {"format": FORMAT, "initial": self.initial}
+                if self.fields is None
+                else {"format": 1, "fields": self.fields}
+            ),
         }
 
     @staticmethod
@@ -99,31 +119,39 @@ class ActorManifest:
                     f"this durable actor's state has format {number}, and this release reads up to {FORMAT}: install "
                     "a newer raft-actors"
                 )
+            case {"format": 1, "fields": dict(fields)} if all(kind in ("value", "dict") for kind in fields.values()):
+                details: dict[str, Any] = {"fields": fields, "initial": dict.fromkeys(fields, "")}
+            case {"format": 2, "initial": dict(initial)}:
+                details = {"initial": initial}
+            case _:
+                raise damaged("manifest")
+        if isinstance(value.get("replaced"), tuple):
+            details["replaced"] = value["replaced"]
+        match value:
             case {
-                "format": int(),
                 "class": str(class_name),
                 "version": int(version),
-                "fields": dict(fields),
                 "fields_generation": str(fields_generation),
                 "records_generation": str(records_generation),
-            } if all(kind in ("value", "dict") for kind in fields.values()):
+            }:
                 return ActorManifest(
                     class_name=class_name,
                     version=version,
-                    fields=fields,
                     fields_generation=fields_generation,
                     records_generation=records_generation,
+                    **details,
                 )
             case _:
-                raise _damaged("manifest")
+                raise damaged("manifest")
 
-    def assemble(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Turns values by path into values by field."""
+    def assemble(self, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Turns the values of format 1, by path, into values by field."""
+        assert self.fields is not None
         fields: dict[str, Any] = {name: {} if kind == "dict" else None for name, kind in self.fields.items()}
-        for path, value in values.items():
+        for path, value in sorted(values.items()):
             name, slash, key = path.partition("/")
             if self.fields.get(name) != ("dict" if slash else "value"):
-                raise _damaged("fields")
+                raise damaged("fields")
             if slash:
                 fields[name][key] = value
             else:
@@ -131,8 +159,41 @@ class ActorManifest:
         return fields
 
 
+@dataclass(slots=True, eq=False)
+class RecordedEnding:
+    """What an actor remembers of one call."""
+
+    kind: Literal["returned", "raised", "partial"]
+    """"partial": the call was still open at the snapshot."""
+    data: bytes | None = None
+    """The encoded result or exception. None: it could not be encoded, or is no longer kept."""
+    arguments: str | None = None
+    """The fingerprint of the arguments of a `once` call. None: the call is identified by Ray's task id."""
+    paths: tuple[str, ...] = ()
+    """Where the pieces of `data` are stored, if `data` is too large to be part of the record."""
+    was_raised: bool = False
+    """Whether this process has raised the exception. This is not stored."""
+
+    def encode(self) -> Any:
+        if self.kind == "returned" and self.data is not None and self.arguments is None and not self.paths:
+            return self.data
+        return [self.kind, self.paths or self.data, self.arguments]
+
+    @staticmethod
+    def decode(value: Any, pieces: Mapping[str, Any]) -> RecordedEnding:
+        match value:
+            case bytes():
+                return RecordedEnding("returned", value)
+            case [kind, tuple(paths), arguments, *_] if all(path in pieces for path in paths):
+                return RecordedEnding(kind, b"".join(pieces[path] for path in paths), arguments, paths)
+            case [kind, data, arguments, *_]:
+                return RecordedEnding(kind, data if isinstance(data, bytes) else None, arguments)
+            case _:
+                raise damaged("records")
+
+
 class CallsRecord(NamedTuple):
-    """The ids and results of the calls of one commit."""
+    """The ids and endings of calls that were committed together."""
 
     number: int
     """Counts the actor's records. It is the last part of the key."""
@@ -140,33 +201,29 @@ class CallsRecord(NamedTuple):
     """The actor's age at the commit (records.py)."""
     start_ms: int
     """Its age at the start of the instance that made the commit."""
-    results: dict[str, Encoded]
+    endings: dict[str, RecordedEnding]
 
     @property
     def name(self) -> str:
         return f"{self.number:016x}"
 
-    @property
-    def size_bytes(self) -> int:
-        return sum(len(call_id) + result.size_bytes for call_id, result in self.results.items())
-
     def encode(self) -> list[Any]:
-        return [self.age_ms, self.start_ms, {call_id: result.data for call_id, result in self.results.items()}]
+        return [self.age_ms, self.start_ms, {call_id: ending.encode() for call_id, ending in self.endings.items()}]
 
     @staticmethod
-    def decode(name: str, value: Any) -> CallsRecord:
-        """Raises `ValueUnreadable`."""
+    def decode(name: str, values: Mapping[str, Any]) -> CallsRecord:
+        """`values`: the records' generation, by path. Raises `ValueUnreadable`."""
         with contextlib.suppress(ValueError):
-            match value:
-                case [int(age_ms), int(start_ms), dict(results), *_]:
-                    encoded = {call_id: Encoded(data) for call_id, data in results.items()}
-                    return CallsRecord(int(name, 16), age_ms, start_ms, encoded)
+            match values[name]:
+                case [int(age_ms), int(start_ms), dict(stored), *_]:
+                    endings = {call_id: RecordedEnding.decode(each, values) for call_id, each in stored.items()}
+                    return CallsRecord(int(name, 16), age_ms, start_ms, endings)
                 case _:
                     pass
-        raise _damaged("records")
+        raise damaged("records")
 
 
-def _damaged(part: str) -> ValueUnreadable:
+def damaged(part: str) -> ValueUnreadable:
     return ValueUnreadable(
         f"something else has written to the {part} of this durable actor, under .durable/: restore a backup, or remove "
         "the state with kv.delete_durable"

@@ -1,25 +1,32 @@
-"""The start of an instance: take the head, read the state, and make it fit the class.
+"""Takes the head of an actor's state, and reads the state (docs/internals/adr/0041, rule 1).
 
 Each step is safe to repeat, and every write compares the head. So after any failure the whole load begins again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
 from raft_actors.errors import GenerationChanged
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.fields import PersistedField, checked_entries
-from raft_actors.kv.durable_actors.inspection import read_fields
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorManifest, CallsRecord, entry_path, new_generation
+from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.inspection import read_generation
+from raft_actors.kv.durable_actors.layout import (
+    KEYS_AT_ONCE,
+    NO_ACTOR,
+    REPLACED_MAX,
+    ActorHead,
+    ActorManifest,
+    new_generation,
+)
 from raft_actors.kv.durable_actors.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
+from raft_actors.kv.durable_actors.staging import StagingArea, apply_changes, in_steps
+from raft_actors.kv.durable_actors.versions import require_compatible
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.encoded import Encoded
-from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.protocol.encoded import Versioned
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,149 +34,126 @@ class StoredState:
     """What the store holds of an actor."""
 
     manifest: ActorManifest
-    values: dict[str, Encoded]
-    """The fields, by path."""
-    records: list[CallsRecord]
-    """Oldest first."""
+    exists: bool
+    """False: the manifest is a new one, which is not stored yet."""
+    is_inherited: bool
+    """Whether the state comes from another Ray actor."""
+    attributes: dict[str, Any]
+    """The keys of the attributes' generation, by path."""
+    records: dict[str, Any]
+    """The keys of the records' generation, by path."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Admission:
+    """What a start has read before it takes the head."""
+
+    found: Versioned[Any] | None
+    manifest: ActorManifest | None
+    head_version: int | None
+    predecessor: str | None
+    """The other Ray actor that the head names."""
 
 
 @dataclass(frozen=True, slots=True)
 class Loader:
-    """Loads the state for one class."""
+    """Loads the state for one class. Its calls block."""
 
     current: CurrentInstance
     settings: DurableSettings
+    host: Host
     class_name: str
-    fields: Mapping[str, PersistedField]
 
-    def load(self) -> StoredState:
-        """Raises `ActorReplaced`, `DurableActorError`, `MigrationFailed`, and the store's errors."""
+    def admit(self) -> _Admission:
+        """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
+        and the store's errors."""
+        found = self.current.store.get_versioned(self.current.keys.manifest)
+        head_version = self.current.require_latest()  # second, so that a start which this misses changes `found`
+        manifest = None if found is None else ActorManifest.decode(found.value)
+        head = self.current.store.get_versioned(self.current.keys.head)
+        owner = None if head is None else ActorHead.decode(head)
+        if owner is not None and owner.actor == self.host.actor_id:
+            owner = None
+        if owner is not None and not self.current.has_begun:
+            self._require_successor(owner, manifest)
+        admission = _Admission(found, manifest, head_version, owner and owner.actor)
+        if manifest is not None:
+            self._check(
+                admission, lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key)
+            )
+        return admission
+
+    def _require_successor(self, owner: ActorHead, manifest: ActorManifest | None) -> None:
+        """A start normally replaces the owner. But Ray also restarts an idle actor that was replaced long ago."""
+        if manifest is not None:
+            may_be_unlisted = NO_ACTOR not in manifest.replaced and self.host.is_restarted()
+            if self.host.actor_id in manifest.replaced or (may_be_unlisted and not self.host.is_dead(owner.actor)):
+                self.current.yield_to(owner)
+        if self.host.is_other_tenant(owner.actor):
+            raise DurableActorError(
+                f"an actor in another namespace is using the durable state {self.current.key!r}, because a namespace "
+                "that looks like an anonymous one is not part of the key: give each of them its own key= in kv.durable"
+            )
+
+    def _check(self, admission: _Admission, check: Callable[[], object]) -> None:
+        try:
+            check()
+        except MigrationFailed:
+            assert admission.found is not None
+            self.current.note_attempt(admission.found.version)
+            raise
+
+    def load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
+        """`trial` raises `MigrationFailed` if the class cannot use these attributes. Raises that, and what `admit`
+        does."""
         while True:
             try:
-                state = self._read(self._take())
-                if self._has_to_migrate(state.manifest):
-                    state = self._migrate(state)
-                state = self._complete(state)
+                state = self._read(self._take(trial))
                 self.current.compare()  # the pages were of one state only if no successor wrote between them
                 return state
             except (HeadChanged, GenerationChanged):
                 continue
 
-    def _take(self) -> ActorManifest | None:
+    def _take(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
         """Takes the head, unless this class could not use the state: it would supersede an instance that can."""
-        found = self.current.store.get_versioned(self.current.keys.manifest)
-        head_version = self.current.require_latest()  # second, so that a start which this misses changes `found`
-        manifest = None
-        if found is not None:
-            manifest = ActorManifest.decode(found.value)
-            try:
-                self._require_usable(manifest)
-            except MigrationFailed:
-                self.current.note_attempt(found.version)
-                raise
-        self.current.take(head_version, found)
-        return manifest
-
-    def _has_to_migrate(self, manifest: ActorManifest) -> bool:
-        return self.settings.migrate is not None and manifest.version < self.settings.version
-
-    def _require_usable(self, manifest: ActorManifest) -> None:
-        version = self.settings.version
-        if manifest.version > version:
-            raise DurableActorError(
-                f"the state of {self.current.key!r} has version {manifest.version}, and {self.class_name} has "
-                f"{version}: "
-                "create the actor from the newer class"
-            )
-        if self._has_to_migrate(manifest):
-            if (values := read_fields(self.current.store, self.current.keys, manifest)) is None:
+        admission = self.admit()
+        found, old = admission.found, admission.manifest
+        if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
+            if (attributes := read_generation(self.current.store, self.current.keys, old)) is None:
                 raise HeadChanged
-            self._migrated(manifest, values)  # a trial: the current instance may still change the fields
-        else:
-            for name, field in self.fields.items():
-                if (kind := manifest.fields.get(name, field.kind)) != field.kind:
-                    raise MigrationFailed(
-                        f"the field {name} of {self.current.key!r} is stored as a {kind}, and declared as a "
-                        f"{field.kind}: raise the class's version, and convert the field with migrate="
-                    )
-
-    def _read(self, manifest: ActorManifest | None) -> StoredState:
-        """Reads the current generations, and removes what an interrupted migration or deletion has left."""
-        manifest = manifest or ActorManifest(
-            class_name="",
+            self._check(admission, lambda: trial(old, attributes))  # the current instance may still change them
+        manifest = old or ActorManifest(
+            class_name=self.class_name,
             version=self.settings.version,
-            fields={},
             fields_generation=new_generation(),
             records_generation=new_generation(),
         )
-        state, prefix, leftovers = StoredState(manifest, {}, []), self.current.keys.data, []
-        for key, value in self.current.store.scan_iter(prefix, limit=KEYS_AT_ONCE):
-            generation, _, name = key.removeprefix(prefix).partition("/")
+        replaced = [
+            each for each in (admission.predecessor, *manifest.replaced) if each not in (None, self.host.actor_id)
+        ]
+        manifest = replace(manifest, replaced=(*replaced, NO_ACTOR)[:REPLACED_MAX])
+        if found is not None and old is not None and manifest.replaced != old.replaced:
+            found = replace(found, value=found.value | {"replaced": manifest.replaced})
+        self.current.take(admission.head_version, found)
+        return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {})
+
+    def _read(self, state: StoredState) -> StoredState:
+        """Reads the current generations. Completes a staged change, and removes what an interrupted one has left."""
+        keys, manifest = self.current.keys, state.manifest
+        stored = dict(self.current.store.scan_iter(keys.data, limit=KEYS_AT_ONCE))
+        if manifest.fields is None:
+            for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
+                self.current.write(step)
+                apply_changes(stored, step)
+        leftovers = []
+        for key, value in stored.items():
+            generation, _, path = key.removeprefix(keys.data).partition("/")
             if generation == manifest.fields_generation:
-                state.values[name] = self.current.encode(value)
+                state.attributes[path] = value
             elif generation == manifest.records_generation:
-                state.records.append(CallsRecord.decode(name, value))
+                state.records[path] = value
             else:
                 leftovers.append((key, MISSING))
-        self._write_in_steps(leftovers)
+        for step in in_steps(leftovers):
+            self.current.write(step)
         return state
-
-    def _migrated(self, old: ActorManifest, values: Mapping[str, Any]) -> tuple[ActorManifest, dict[str, Encoded]]:
-        """Runs the class's `migrate` on values by path, and returns the new generation. Raises `MigrationFailed`."""
-        assert self.settings.migrate is not None
-        try:
-            opened = {path: decode(value, self.settings.allow_pickle) for path, value in values.items()}
-            fields: Any = self.settings.migrate(old.assemble(opened), old.version)
-            if not isinstance(fields, Mapping) or not fields.keys() <= self.fields.keys():
-                raise TypeError(f"migrate must return a dict with no other keys than {', '.join(self.fields)}")
-            encoded = self._encode(fields)
-        except Exception as failure:  # the user's function may raise anything
-            raise MigrationFailed(
-                f"the state of {self.current.key!r} stays at version {old.version}, because its migration raised "
-                f"{type(failure).__name__}: fix the migrate= function, and create the actor again"
-            ) from failure
-        kinds = {name: self.fields[name].kind for name in fields}
-        return replace(old, version=self.settings.version, fields=kinds, fields_generation=new_generation()), encoded
-
-    def _migrate(self, old: StoredState) -> StoredState:
-        """Writes the migrated fields as a new generation, and switches to it by one commit."""
-        manifest, values = self._migrated(old.manifest, old.values)
-        prefix, old_prefix = map(self.current.keys.prefix, (manifest.fields_generation, old.manifest.fields_generation))
-        self._write_in_steps([(prefix + path, value) for path, value in values.items()])
-        self.current.write({self.current.keys.manifest: manifest.encode()})
-        self._write_in_steps([(old_prefix + path, MISSING) for path in old.values])
-        return StoredState(manifest, values, old.records)
-
-    def _complete(self, state: StoredState) -> StoredState:
-        """Stores the first value of each new field, so that it is computed once. Undeclared fields stay."""
-        new = {name: field for name, field in self.fields.items() if name not in state.manifest.fields}
-        kinds = state.manifest.fields | {name: field.kind for name, field in new.items()}
-        manifest = replace(state.manifest, class_name=self.class_name, version=self.settings.version, fields=kinds)
-        if manifest == state.manifest:
-            return state
-        values = self._encode({name: field.first_value() for name, field in new.items()})
-        prefix = self.current.keys.prefix(manifest.fields_generation)
-        changes = {prefix + path: value for path, value in values.items()}
-        self.current.write({self.current.keys.manifest: manifest.encode(), **changes})
-        return StoredState(manifest, state.values | values, state.records)
-
-    def _encode(self, fields: Mapping[str, Any]) -> dict[str, Encoded]:
-        """Turns values by field into encoded values by path."""
-        values: dict[str, Any] = {}
-        for name, value in fields.items():
-            if self.fields[name].kind == "dict":
-                values |= {entry_path(name, key): entry for key, entry in checked_entries(name, value).items()}
-            else:
-                values[name] = value
-        return {path: self.current.encode(value) for path, value in values.items()}
-
-    def _write_in_steps(self, changes: list[tuple[str, Any]]) -> None:
-        done_count, step = 0, KEYS_AT_ONCE
-        while done_count < len(changes):
-            try:
-                self.current.write(dict(changes[done_count : done_count + step]))
-                done_count += step
-            except SizeLimitExceeded as rejection:
-                if step == 1 or rejection.code != BATCH_TOO_LARGE.code:
-                    raise
-                step //= 2

@@ -1,4 +1,4 @@
-"""The mutex that lets one method body run at a time. Threads and coroutines acquire it in order of arrival."""
+"""The mutex under which an actor's code runs. Threads and coroutines acquire it in order of arrival."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.kv.durable_actors.waiting import CallWaiter, new_future
+from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, new_future
+from raft_actors.kv.errors import UseAio
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -31,7 +32,8 @@ class _Ticket:
 class BodyMutex:
     """The first ticket holds the mutex. Thread-safe."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_used_on_a_loop: bool) -> None:
+        self._is_used_on_a_loop = is_used_on_a_loop
         self._lock = threading.Lock()
         self._tickets: deque[_Ticket] = deque()
 
@@ -43,9 +45,14 @@ class BodyMutex:
             return True
 
     async def acquire(self, waiter: CallWaiter, name: str) -> None:
-        """`name`: what the log calls this body."""
+        """`name`: what the log calls this body. Raises `UseAio`."""
         if self.try_acquire(name):
             return
+        if self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store:
+            raise UseAio(
+                f"{name} would block the event loop on which another call of this object runs, and nothing was done: "
+                "await that call first, or make this method `async def`"
+            )
         granted = new_future()
         ticket = _Ticket(name, granted)
         try:
@@ -84,8 +91,8 @@ class BodyMutex:
             was_logged, holder.is_logged = holder.is_logged, True
         if not was_logged:
             LOG.warning(
-                "%s has kept the other calls of its durable actor waiting for %g s: if it waits for one of them, or "
-                "for something slow, mark it with @kv.interleaved",
+                "%s has kept the other calls of its durable actor waiting for %g s: it runs alone, so if it waits for "
+                "one of them, make it an `async def` method without @kv.exclusive or @kv.once",
                 holder.name,
                 SLOW_S,
             )

@@ -11,7 +11,7 @@ import logging
 import os
 import time
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raft_actors.errors import (
     ClientClosed,
@@ -57,6 +57,13 @@ class OutgoingItem(NamedTuple):
     delay_s: float
 
 
+class Expiring(NamedTuple):
+    """A value that the store removes after `ttl_s` seconds."""
+
+    value: bytes
+    ttl_s: float
+
+
 class OutageWait:
     """Pauses between attempts that continue without a time limit, with a warning in the log once a minute."""
 
@@ -93,9 +100,14 @@ class CurrentInstance:
         self._replaced: str | None = None
         """Why this instance has lost; None: it has not, as far as it knows."""
 
-    def encode(self, value: Any, *, allow_handles: bool = False) -> Encoded:
-        """Encodes a value within the store's limits. Any thread may call this."""
-        return self._encoder.encode(value, allow_handles=allow_handles)
+    @property
+    def has_begun(self) -> bool:
+        """Whether this instance has ever taken the head."""
+        return bool(self._head.began)
+
+    def encode_item(self, item: Any) -> Encoded:
+        """Encodes an item for a queue. Any thread may call this."""
+        return self._encoder.encode(item)
 
     def require_store(self) -> None:
         """Raises `UnknownGroup` if the store is not merely down, but gone."""
@@ -109,14 +121,14 @@ class CurrentInstance:
     def require_latest(self) -> int | None:
         """Ends this instance if the head names a later one. Otherwise returns the head's version, for `take`; None at a
         start. Raises `ActorReplaced`."""
-        if not (began := self._head.began or self._tried_at):
+        if not (began := self._head.began or self._tried_at) and self._replaced is None:
             return None
         if self._replaced is None:
             found = self.store.get_versioned(self.keys.head)
             head = None if found is None else ActorHead.decode(found)
             if head is None or head.instance == self._head.instance or head.began < began:
                 return _version(found) if self._head.began else None
-            self._yield_to(head)
+            self.yield_to(head)
         raise ActorReplaced(str(self._replaced))
 
     def note_attempt(self, version: int) -> None:
@@ -125,7 +137,8 @@ class CurrentInstance:
         ones."""
         self._tried_at = self._tried_at or version
 
-    def _yield_to(self, successor: ActorHead) -> None:
+    def yield_to(self, successor: ActorHead) -> NoReturn:
+        """Ends this instance, which has lost. Raises `ActorReplaced`."""
         if successor.actor == self._head.actor:
             LOG.warning(
                 "another process of the durable actor %r has taken over its state, so this process exits and Ray "
@@ -139,6 +152,7 @@ class CurrentInstance:
         )
         LOG.error("%s", self._replaced)
         self._host.end()
+        raise ActorReplaced(self._replaced)
 
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
         """Names this instance in the head, provided that both keys are as they were read. Raises `HeadChanged`.
@@ -183,7 +197,7 @@ class CurrentInstance:
         while True:
             head = self._next_head()
             try:
-                if items:
+                if items or Expiring in map(type, changes.values()):
                     self._transact(head, changes, items)
                 else:
                     self._commit_if(self._is_unchanged(), head, changes)
@@ -204,6 +218,8 @@ class CurrentInstance:
                 for key, value in changes.items():
                     if value is MISSING:
                         transaction.delete(key)
+                    elif type(value) is Expiring:
+                        transaction.put(key, value.value, ttl_s=value.ttl_s)
                     else:
                         transaction.put(key, value)
                 for queue, value, item_key, delay_s in items:

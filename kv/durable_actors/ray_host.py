@@ -1,18 +1,22 @@
-"""All that durable actors know of Ray: an actor's identity, a call's id, and two ways to end."""
+"""All that durable actors know of Ray: an actor's identity, a call's id, references, and two ways to end."""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import re
 import threading
-from typing import Final
+from functools import lru_cache
+from typing import Any, Final
 
 import ray
-from ray.actor import ActorClass
+from ray.actor import ActorClass, ActorHandle
+from ray.core.generated.gcs_pb2 import ActorTableData
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.layout import UNNAMED
 from raft_actors.network.actors import head_timeout, runtime_context, was_restarted
 from raft_actors.network.head import ask_head
 
@@ -33,8 +37,58 @@ def is_actor_class(cls: type) -> bool:
     return hasattr(cls, "__ray_ready__")
 
 
-def _find_actor(name: str, namespace: str) -> object:
-    return ask_head(lambda: ray.get_actor(name, namespace))
+def users_class(cls: type) -> type:
+    """Returns the class that the user wrote, if `cls` is Ray's subclass of it."""
+    return vars(cls).get("__ray_actor_class__", cls)  # type: ignore[no-any-return]
+
+
+# -- references and handles -------------------------------------------------------------------------------------------
+
+
+def is_reference(value: object) -> bool:
+    return isinstance(value, ray.ObjectRef)
+
+
+def is_handle(value: object) -> bool:
+    return isinstance(value, ActorHandle)
+
+
+def value_of(reference: Any, timeout_s: float) -> Any:
+    return ray.get(reference, timeout=None if timeout_s == math.inf else timeout_s)
+
+
+def reference_to(value: Any) -> Any:
+    return ray.put(value)
+
+
+def name_of(handle: Any) -> tuple[str, str | None] | None:
+    """Returns an actor's name, and its namespace unless that is the job's. None: the actor has no name."""
+    return _name_by_id(handle._actor_id.hex())
+
+
+@lru_cache(10_000)
+def _name_by_id(actor_id: str) -> tuple[str, str | None] | None:
+    if (row := _actor_row(actor_id)) is None or not row.name:
+        return None
+    return row.name, None if row.ray_namespace == runtime_context().namespace else row.ray_namespace
+
+
+def find_actor(name: str, namespace: str | None) -> object:
+    """Raises `ValueError` if there is no such actor, and `HeadUnreachable`."""
+    with head_timeout():
+        return ask_head(lambda: ray.get_actor(name, namespace))
+
+
+def _actor_row(actor_id: str) -> Any:
+    """Returns what Ray's head knows of an actor, or None. Ray's public state API needs the dashboard. Raises
+    `HeadUnreachable`."""
+    wanted = ray.ActorID.from_hex(actor_id)
+    with head_timeout():
+        data = ask_head(lambda: ray._private.state.state._connect_and_get_accessor().get_actor_info(wanted))
+    return None if data is None else ActorTableData.FromString(data)
+
+
+# -- the host ---------------------------------------------------------------------------------------------------------
 
 
 class RayHost:
@@ -43,24 +97,26 @@ class RayHost:
     def __init__(self) -> None:
         self._context = runtime_context()
         self.actor_id: str = self._context.get_actor_id()
+        self._omitted_namespace: str | None = None
+        """The actor's namespace, if the default key leaves it out."""
 
     def default_key(self) -> str:
         name: str = self._context.get_actor_name()
         if not name:
-            raise DurableActorError(
-                "a durable actor needs a name under which its state is kept: create it with .options(name=...), or "
-                "give kv.durable a key"
-            )
+            return UNNAMED + self.actor_id
         with head_timeout():
             namespace = self._find_namespace(name)
-        return name if ANONYMOUS_NAMESPACE.fullmatch(namespace) else f"{namespace}/{name}"
+        if namespace == self._context.namespace and ANONYMOUS_NAMESPACE.fullmatch(namespace):
+            self._omitted_namespace = namespace
+            return name
+        return f"{namespace}/{name}"
 
     def _find_namespace(self, name: str) -> str:
         """The runtime context has only the job's namespace, and not the one of `.options(namespace=...)`."""
         rows = ask_head(lambda: ray.util.list_named_actors(all_namespaces=True))
         for namespace in (row["namespace"] for row in rows if row["name"] == name):
             with contextlib.suppress(ValueError):  # an actor of that name has just ended
-                if _find_actor(name, namespace) == self._context.current_actor:
+                if find_actor(name, namespace) == self._context.current_actor:
                     return str(namespace)
         raise DurableActorError(f"Ray no longer knows this actor by the name {name!r}: create the actor again")
 
@@ -71,8 +127,20 @@ class RayHost:
         except HeadUnreachable:
             return True
 
-    def is_call(self) -> bool:
-        return bool(self._context.get_task_function_name())  # in any other thread Ray makes up a task id, but no name
+    def will_restart(self) -> bool:
+        with contextlib.suppress(HeadUnreachable):
+            return (row := _actor_row(self.actor_id)) is None or bool(row.max_restarts)
+        return True
+
+    def is_dead(self, actor_id: str) -> bool:
+        with contextlib.suppress(HeadUnreachable):
+            return (row := _actor_row(actor_id)) is not None and row.state == ActorTableData.DEAD
+        return False
+
+    def is_other_tenant(self, actor_id: str) -> bool:
+        if self._omitted_namespace is None or (row := _actor_row(actor_id)) is None:
+            return False
+        return bool(row.state != ActorTableData.DEAD and row.ray_namespace != self._omitted_namespace)
 
     def call_id(self, method: str) -> str | None:
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method

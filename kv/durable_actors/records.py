@@ -1,4 +1,4 @@
-"""The calls that an instance remembers, and when it may forget them.
+"""The calls that an instance remembers, and when it forgets them or their results.
 
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
 actor's *age*: for how long its instances have run, each up to its last record. So no wall clock is compared, and time
@@ -7,13 +7,42 @@ in which the actor was down does not count.
 
 from __future__ import annotations
 
+import hashlib
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
+from typing import Any, Final
 
-from raft_actors.kv.durable_actors.layout import CallsRecord
+from raft_actors.kv.durable_actors.chunks import split
+from raft_actors.kv.durable_actors.layout import RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
+from raft_actors.kv.durable_actors.owner import Expiring
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.protocol.encoded import Encoded
+from raft_actors.kv.protocol.conditions import MISSING
+
+SMALL_RESULT_BYTES: Final = 256
+"""A result up to this size is part of its record. A larger one has keys of its own."""
+RESULT_TTL_S_MIN: Final = 60.0
+RECORD_CALLS_MAX: Final = 200
+FORGOTTEN_AT_ONCE: Final = 16
+"""The most records that a commit removes for each record that it adds, so a backlog shrinks."""
+RESERVE_CALLS: Final = 1024
+HASH_BYTES: Final = 8
+EMPTY_RESERVE: Final = bytes(RESERVE_CALLS * HASH_BYTES)
+
+
+@dataclass(slots=True)
+class RecordsUpdate:
+    """What one commit does to the records."""
+
+    changes: Changes = field(default_factory=dict)
+    """By path."""
+    endings: Mapping[str, RecordedEnding] = field(default_factory=dict)
+    added: list[CallsRecord] = field(default_factory=list)
+    expired: list[CallsRecord] = field(default_factory=list)
+    dropped: list[RecordedEnding] = field(default_factory=list)
+    """The endings that lose their results."""
+    reserve: dict[bytes, RecordedEnding] | None = None
 
 
 class _Records:
@@ -22,75 +51,169 @@ class _Records:
     def __init__(self) -> None:
         self._records: deque[tuple[CallsRecord, float]] = deque()
         self.call_count = 0
-        self.size_bytes = 0
 
     def append(self, record: CallsRecord, until_ms: float) -> None:
         self._records.append((record, until_ms))
-        self.call_count += len(record.results)
-        self.size_bytes += record.size_bytes
+        self.call_count += len(record.endings)
 
     def drop_oldest(self) -> None:
         record, _ = self._records.popleft()
-        self.call_count -= len(record.results)
-        self.size_bytes -= record.size_bytes
+        self.call_count -= len(record.endings)
 
-    def surplus(self, age_ms: int, keep_calls: int, keep_bytes: int) -> Iterator[CallsRecord]:
-        """Yields the oldest records whose time is over, while those that are left have so many calls or bytes."""
-        call_count, size_bytes = self.call_count, self.size_bytes
+    def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
+        """Yields the oldest records whose time is over, while those that are left have so many calls."""
+        call_count = self.call_count
         for record, until_ms in self._records:
-            if age_ms < until_ms:
-                return
-            call_count, size_bytes = call_count - len(record.results), size_bytes - record.size_bytes
-            if call_count < keep_calls and size_bytes < keep_bytes:
+            call_count -= len(record.endings)
+            if age_ms < until_ms or call_count < keep_calls:
                 return
             yield record
 
 
 class RememberedCalls:
-    """The results of the committed calls, by id. Not thread-safe."""
+    """The endings of the committed calls, by id. Not thread-safe."""
 
-    def __init__(self, settings: DurableSettings, found: Sequence[CallsRecord], now_s: float) -> None:
-        """`found`: the stored records, oldest first. `now_s`, here and below: a monotonic clock."""
+    def __init__(self, settings: DurableSettings, stored: Mapping[str, Any], now_s: float) -> None:
+        """`stored`: the records' generation, by path. `now_s`, here and below: a monotonic clock. Raises
+        `ValueUnreadable`."""
+        names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
+        found = [CallsRecord.decode(name, stored) for name in names]
         self._settings = settings
         self._number = found[-1].number if found else 0
         self._start_ms = found[-1].age_ms + 1 if found else 0
         """The actor's age when this instance loaded."""
         self._loaded_s = now_s
-        self._results = {call_id: result for record in found for call_id, result in record.results.items()}
+        self._endings: dict[str, RecordedEnding] = {}
+        self._large: dict[RecordedEnding, int] = {}
+        """The sizes of the results that have keys of their own, oldest first."""
+        self._large_bytes = 0
+        self._open: set[str] = set()
+        """The ids of this instance's calls with a partial ending. These calls are still open, and are never
+        forgotten."""
+        self._reserve = {each: RecordedEnding("returned") for each in _hashes(stored.get(RESERVE, b""))}
+        """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._found = _Records()
         """The loaded records. Their repeats may still be on their way."""
         self._own = _Records()
         """The later ones."""
-        kept_ms = 1000 * max(settings.keep_after_start_s, settings.keep_s)
         # The time runs from the first start that found a record, or frequent restarts would keep it for ever.
         next_start_ms = dict(pairwise([*dict.fromkeys(record.start_ms for record in found), self._start_ms]))
         for record in found:
-            self._found.append(record, next_start_ms[record.start_ms] + kept_ms)
+            self._found.append(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
+            self._remember(record)
+        used = {path for ending in self._large for path in ending.paths}
+        self.repairs: Final[Changes] = {
+            path: MISSING for path in stored if path.startswith(RESULTS) and path not in used
+        }
+        """What the start has to write, by path."""
+        if RESERVE not in stored:
+            self.repairs[RESERVE] = EMPTY_RESERVE
 
-    def result_of(self, call_id: str) -> Encoded | None:
-        return self._results.get(call_id)
+    def find(self, call_id: str) -> RecordedEnding | None:
+        """The reserve comes first: a record with the same id may be older, and permit another run."""
+        return (self._reserve and self._reserve.get(_hash(call_id))) or self._endings.get(call_id)
 
-    def next_record(self, results: dict[str, Encoded], now_s: float) -> CallsRecord:
-        return CallsRecord(self._number + 1, self._age_ms(now_s), self._start_ms, results)
+    # -- preparing a commit, which may still be rejected --------------------------------------------------------------
 
-    def add(self, record: CallsRecord, now_s: float) -> None:
-        """Remembers a record that is committed. Its retention period starts now, because the commit may have taken
-        long."""
-        self._number = record.number
-        self._results.update(record.results)
-        self._own.append(record, self._age_ms(now_s) + 1000 * self._settings.keep_s)
-
-    def expired(self, now_s: float, count_max: int) -> list[CallsRecord]:
-        """Returns records that may be forgotten."""
-        age_ms, calls, size_bytes = self._age_ms(now_s), self._settings.keep_calls, self._settings.keep_bytes
-        found = self._found.surplus(age_ms, calls - self._own.call_count, size_bytes - self._own.size_bytes)
-        return list(islice(chain(found, self._own.surplus(age_ms, calls, size_bytes)), count_max))
-
-    def forget(self, expired: Sequence[CallsRecord]) -> None:
+    def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
+        """Returns the update that records these endings, and keeps the records within their bounds."""
+        age_ms, keep_calls = self._age_ms(now_s), self._settings.keep_calls
+        surplus = chain(
+            self._found.surplus(age_ms, keep_calls - self._own.call_count), self._own.surplus(age_ms, keep_calls)
+        )
+        expired = list(islice(surplus, FORGOTTEN_AT_ONCE * (1 + len(endings) // RECORD_CALLS_MAX)))
+        still_open = {
+            each: RecordedEnding("partial") for record in expired for each in record.endings if each in self._open
+        }
+        update = RecordsUpdate(endings=endings, expired=expired)
         for record in expired:
+            update.changes[record.name] = MISSING
+            update.dropped += [ending for ending in record.endings.values() if ending.paths]
+        free_bytes, pending = self._settings.keep_bytes, iter({**still_open, **endings}.items())
+        while batch := dict(islice(pending, RECORD_CALLS_MAX)):
+            record = CallsRecord(self._number + 1 + len(update.added), age_ms, self._start_ms, batch)
+            free_bytes = self._move_large_results(record, free_bytes, update.changes)
+            update.changes[record.name] = record.encode()
+            update.added.append(record)
+        self._drop_results(update, free_bytes)
+        return update
+
+    def _move_large_results(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
+        """Gives each large result keys of its own, as far as `free_bytes` go. Returns what is left of them."""
+        ttl_s = max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
+        for position, (call_id, ending) in enumerate(record.endings.items()):
+            if ending.data is None or len(ending.data) <= SMALL_RESULT_BYTES:
+                continue
+            if len(ending.data) > free_bytes:
+                record.endings[call_id] = replace(ending, data=None)
+                continue
+            free_bytes -= len(ending.data)
+            pieces = {f"{RESULTS}{record.number:x}-{position}-{n}": x for n, x in enumerate(split(ending.data))}
+            record.endings[call_id] = replace(ending, paths=tuple(pieces))
+            is_once = ending.arguments is not None  # any later actor may be asked for that result
+            changes.update({path: piece if is_once else Expiring(piece, ttl_s) for path, piece in pieces.items()})
+        return free_bytes
+
+    def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
+        """Drops the oldest results until the others fit into `free_bytes`."""
+        size_bytes = self._large_bytes - sum(self._large[ending] for ending in update.dropped)
+        for ending, result_bytes in self._large.items():
+            if size_bytes <= free_bytes:
+                break
+            if ending not in update.dropped:
+                update.dropped.append(ending)
+                size_bytes -= result_bytes
+        update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
+
+    def prepare_in_reserve(self, endings: Mapping[str, RecordedEnding]) -> RecordsUpdate | None:
+        """Returns an update that remembers the ids without growing the store. None: they are too many."""
+        newest = {_hash(call_id): RecordedEnding("partial") for call_id in self._open}
+        newest |= {_hash(call_id): replace(ending, data=None) for call_id, ending in endings.items()}
+        if len(newest) > RESERVE_CALLS // 2:
+            return None
+        older = [(each, ending) for each, ending in self._reserve.items() if each not in newest]
+        reserve = dict([*older, *newest.items()][-RESERVE_CALLS:])
+        return RecordsUpdate({RESERVE: b"".join(reserve).ljust(len(EMPTY_RESERVE), b"\0")}, endings, reserve=reserve)
+
+    # -- after the commit ---------------------------------------------------------------------------------------------
+
+    def apply(self, update: RecordsUpdate) -> None:
+        for ending in update.dropped:
+            self._large_bytes -= self._large.pop(ending)
+            ending.data, ending.paths = None, ()
+        for record in update.expired:
             (self._own if record.start_ms == self._start_ms else self._found).drop_oldest()
-            for call_id in record.results:
-                del self._results[call_id]
+            for call_id, ending in record.endings.items():
+                if self._endings.get(call_id) is ending:
+                    del self._endings[call_id]
+        for record in update.added:
+            self._number = record.number
+            self._own.append(record, 0)
+            self._remember(record)
+        if update.reserve is not None:
+            self._reserve = update.reserve
+        for call_id, ending in update.endings.items():
+            if ending.kind == "partial":
+                self._open.add(call_id)
+            else:
+                self._open.discard(call_id)
+            if update.added and self._reserve and _hash(call_id) in self._reserve:
+                self._reserve[_hash(call_id)] = self._endings[call_id]
+
+    def _remember(self, record: CallsRecord) -> None:
+        for call_id, ending in record.endings.items():
+            self._endings[call_id] = ending
+            if ending.paths:
+                self._large[ending] = len(ending.data or b"")
+                self._large_bytes += self._large[ending]
 
     def _age_ms(self, now_s: float) -> int:
         return self._start_ms + int(1000 * (now_s - self._loaded_s))
+
+
+def _hash(call_id: str) -> bytes:
+    return hashlib.sha256(call_id.encode(errors="surrogatepass")).digest()[:HASH_BYTES]
+
+
+def _hashes(reserve: bytes) -> list[bytes]:
+    return [each for start in range(0, len(reserve), HASH_BYTES) if any(each := reserve[start : start + HASH_BYTES])]

@@ -20,18 +20,16 @@ class DurableSettings:
 
     store: str
     key: str | Callable[..., str] | None
+    transient: frozenset[str]
     version: int
     migrate: Migration | None
     timeout_s: float
     allow_pickle: bool
     keep_calls: int
     keep_bytes: int
-    keep_s: float
     keep_after_start_s: float
 
     def __post_init__(self) -> None:
-        if isinstance(self.store, type):
-            raise ConfigError('kv.durable takes arguments: write @kv.durable(store="name")')
         if not isinstance(self.store, str):
             raise ConfigError(f'store= is a {type(self.store).__name__}: give the store\'s name, as in store="jobs"')
         check_group(self.store)
@@ -42,14 +40,22 @@ class DurableSettings:
             )
         if not (self.migrate is None or callable(self.migrate)):
             raise ConfigError(
-                f"kv.durable: migrate={self.migrate!r:.80} must be a function of the fields and their version"
+                f"kv.durable: migrate={self.migrate!r:.80} must be a function of the attributes and their version"
             )
         for name in ("version", "keep_calls", "keep_bytes"):
             if type(value := getattr(self, name)) is not int or not 1 <= value < 2**63:
                 raise ConfigError(f"kv.durable: {name}={value!r:.80} must be a whole number above 0")
-        for name in ("keep_s", "keep_after_start_s"):
-            if type(value := getattr(self, name)) not in (int, float) or not 0 <= value < math.inf:
-                raise ConfigError(f"kv.durable: {name}={value!r:.80} must be seconds, finite and at least 0")
+        if type(value := self.keep_after_start_s) not in (int, float) or not 0 <= value < math.inf:
+            raise ConfigError(f"kv.durable: keep_after_start_s={value!r:.80} must be seconds, finite and at least 0")
+
+
+def checked_names(transient: Any) -> frozenset[str]:
+    """Raises `ConfigError`."""
+    if not isinstance(transient, tuple | list | set | frozenset) or not all(isinstance(x, str) for x in transient):
+        raise ConfigError(
+            f'kv.durable: transient={transient!r:.80} must be a tuple of attribute names, as in transient=("model",)'
+        )
+    return frozenset(transient)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,6 +66,11 @@ class Method:
     function: Callable[..., Any]
     is_async: bool
     is_stale: bool = False
-    is_interleaved: bool = False
+    is_exclusive: bool = False
     once_by: str | None = None
     """The argument that is the call's id; None: Ray's task id is."""
+
+    @property
+    def runs_alone(self) -> bool:
+        """Whether the method keeps the mutex from its beginning to its end."""
+        return not self.is_async or self.is_exclusive or self.once_by is not None

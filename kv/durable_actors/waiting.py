@@ -10,10 +10,13 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from concurrent.futures import wait as wait_for_futures
+from contextvars import Context
 from typing import Any, Final, Protocol
+
+from raft_actors.kv.calls import run
 
 IDLE_S: Final = 2.0
 """Seconds without a job after which the background thread ends."""
@@ -30,21 +33,16 @@ def is_on_event_loop() -> bool:
     return asyncio._get_running_loop() is not None  # exported by asyncio; its twin raises
 
 
-def current_flow() -> object:
-    """Returns the running task, or else the thread."""
-    return (asyncio.current_task() if is_on_event_loop() else None) or threading.current_thread()
-
-
 class BackgroundThread:
     """Runs jobs in order, in a thread that is started on demand. An executor's thread would keep the process from
     exiting while a job waits through an outage."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
-        self._jobs: deque[tuple[Callable[[], None], Future[None]]] = deque()
+        self._jobs: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._is_running = False
 
-    def submit(self, job: Callable[[], None]) -> Future[None]:
+    def submit(self, job: Callable[[], Any]) -> Future[Any]:
         future = new_future()
         with self._changed:
             if not self._is_running:
@@ -62,11 +60,10 @@ class BackgroundThread:
                     return
                 job, future = self._jobs.popleft()
             try:
-                job()
+                future.set_result(job())
             except BaseException as failure:  # whoever waits for the job raises it
                 future.set_exception(failure)
-            else:
-                future.set_result(None)
+            del job, future  # a result may be a whole state
 
 
 class CallWaiter(Protocol):
@@ -116,3 +113,25 @@ class Suspending:
         finally:
             if timer is not None:
                 timer.cancel()
+
+
+_TIMER_TASKS: Final[set[asyncio.Task[None]]] = set()
+"""An event loop refers to its tasks only weakly."""
+
+
+def run_later(
+    loop: asyncio.AbstractEventLoop | None, delay_s: float, job: Callable[[CallWaiter], Coroutine[Any, Any, None]]
+) -> None:
+    """Runs the job after a delay, outside any call: on the actor's event loop, or in a thread if the actor has none."""
+    if loop is None:
+        timer = threading.Timer(delay_s, lambda: run(job(Blocking())))
+        timer.daemon = True
+        timer.start()
+        return
+
+    def begin() -> None:
+        _TIMER_TASKS.add(task := loop.create_task(job(Suspending())))
+        task.add_done_callback(_TIMER_TASKS.discard)
+
+    with contextlib.suppress(RuntimeError):  # the loop is closed, and the actor's tasks have ended with it
+        loop.call_soon_threadsafe(loop.call_later, delay_s, begin, context=Context())

@@ -1,6 +1,7 @@
 """Pickles that outlive their writer's job (ADR 46).
 
-Here:   `dumps`, `pickler` and `loads`; the stored definition of a class; how enums, exceptions and methods are stored.
+Here:   `dumps`, `pickler`, `loads` and `load_each`; the stored definition of a class; how enums, exceptions and
+        methods are stored.
 Never:  which class a name means (classes.py); the store's limits and errors (values.py); an import of Ray.
 
 cloudpickle writes a class of the user's script into the pickle, and every load builds that class or overwrites it.
@@ -30,6 +31,9 @@ from raft_actors.kv.protocol.classes import ClassName
 Reducer: TypeAlias = Callable[[Any], Any]
 """Sees each object first, like `pickle.Pickler.reducer_override`: returns a reduction or `NotImplemented`, or raises.
 Definitions are cached for each reducer, so pass a function of a module, not a new closure for each pickle."""
+
+Finder: TypeAlias = Callable[[str, str, Callable[[str, str], Any]], Any]
+"""Returns what a pickle's module and name shall mean. Its last argument is the function that imports them."""
 
 FORWARDED_MAX: Final = 1000
 """Stand-ins whose instances other picklers, such as Ray's, write by name. These stand-ins stay in memory."""
@@ -190,6 +194,21 @@ def loads(data: bytes) -> Any:
     return _load(data, {})
 
 
+def load_each(data: bytes, count: int, values: list[Any], find: Finder | None = None) -> None:
+    """Opens `count` dumps of one `pickler`, and puts their values into `values`. After a failure, `values` has those
+    before the dump that failed. Runs the writer's code, unless `find` replaces every class and function."""
+    names: dict[str, ClassName] = {}
+    while True:  # as in `_load`
+        with contextlib.suppress(_Mistaken):
+            values.clear()
+            unpickler = _Unpickler(io.BytesIO(data))
+            builder = unpickler.builder = _Builder(names)
+            unpickler.find = find
+            values.extend(unpickler.load() for _ in range(count))
+            builder.complete()
+            return
+
+
 def _load_class(definition: bytes, *fields: Any) -> type:
     name = ClassName(*fields[: len(ClassName._fields)])
     if (cls := classes.find(name)) is not None:
@@ -216,8 +235,14 @@ class _Unpickler(pickle.Unpickler):
     """Puts a `_Builder` in place of cloudpickle's functions that create and fill a class."""
 
     builder: _Builder
+    find: Finder | None = None
 
     def find_class(self, module: str, name: str) -> Any:
+        if self.find is None:
+            return self._import(module, name)
+        return self.find(module, name, self._import)
+
+    def _import(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
         if name in _BUILDER_STEPS and "cloudpickle" in module:
             return partial(_BUILDER_STEPS[name], self.builder, found)

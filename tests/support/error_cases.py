@@ -11,7 +11,6 @@ import pytest
 from raft_actors import errors
 from raft_actors.kv import errors as store
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.instance import MAY_ONLY_READ
 from raft_actors.serve.errors import TaskFailed
 
 
@@ -96,13 +95,11 @@ NOT_A_NUMBER = _rejection(store.NOT_A_NUMBER)
 COUNTER_OVERFLOW = _rejection(store.COUNTER_OVERFLOW)
 SETTINGS_DIFFER = _rejection(store.SETTINGS_DIFFER)
 SETTING_MISSING = _rejection(store.SETTING_MISSING)
-RESULT_TOO_LARGE = Case(store.SizeLimitExceeded, "may return at most|have this prefix|fit in one answer")
+RESULT_TOO_LARGE = Case(store.SizeLimitExceeded, "have this prefix|fit in one answer")
 VALUE_NOT_NATIVE = Case(store.TypeMismatch, "the value holds|is of no use")
 WRITE_IN_TRANSACTION = Case(store.InvalidArgument, "inside a transaction")
 
-ACTOR_UNNAMED = Case(DurableActorError, "key= has returned|no longer knows this actor|needs a name")
+ACTOR_UNNAMED = Case(DurableActorError, "key= has returned|no longer knows this actor")
 CLASS_OUTDATED = Case(DurableActorError, "from the newer class")
-FIELD_READ_ONLY = Case(DurableActorError, re.escape(MAY_ONLY_READ))
-BLOCK_AWAITED = Case(DurableActorError, "await before it")
 TASK_INTERRUPTED = Case(TaskFailed, "its replica was lost")
 TIME_LIMIT_EXCEEDED = Case(TaskFailed, "time_limit")

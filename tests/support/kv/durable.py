@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
+from functools import wraps
 from typing import Any, TypeAlias
 
 from raft_actors import kv
@@ -17,7 +18,8 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.fields import INSTANCE
+from raft_actors.kv.durable_actors.live import LiveObject
+from raft_actors.kv.durable_actors.wrappers import instance_of
 from raft_actors.kv.recipes.renewal import process_renewer
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
@@ -46,8 +48,14 @@ class PlayedHost:
     def is_restarted(self) -> bool:
         return self._is_restarted
 
-    def is_call(self) -> bool:
+    def will_restart(self) -> bool:
         return True
+
+    def is_dead(self, actor_id: str) -> bool:
+        return False
+
+    def is_other_tenant(self, actor_id: str) -> bool:
+        return False
 
     def call_id(self, method: str) -> str | None:
         return _call_id.get()
@@ -74,9 +82,30 @@ def begin(call_id: str, method: Callable[..., Any], *args: Any) -> asyncio.Task[
     return task
 
 
+def on_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+    @wraps(test)
+    def run(*args: Any, **fixtures: Any) -> None:
+        asyncio.run(asyncio.wait_for(test(*args, **fixtures), 3 * LONG_S))
+
+    return run
+
+
+async def settle() -> None:
+    """Lets all tasks run as far as they can without another thread."""
+    for _ in range(50):
+        await asyncio.sleep(0)
+
+
+def live(actor: object) -> LiveObject:
+    instance = instance_of(actor)
+    assert instance is not None
+    assert instance.live is not None
+    return instance.live
+
+
 def queued(actor: object) -> int:
     """How many calls wait for a commit."""
-    return len(vars(actor)[INSTANCE]._committer._queue)
+    return len(live(actor).committer._queue)
 
 
 class DurableRig:
@@ -97,6 +126,12 @@ class DurableRig:
         self.actor = 1
         """The Ray actor whose process the next object is."""
         self.senders: list[GroupClient] = []
+        self._crashed: list[Calls] = []
+
+    def crash(self, actor: object) -> None:
+        """From now on the object's requests do not reach the store. Its open calls raise `Exited`."""
+        self._crashed.append(live(actor).current.store._calls)
+        live(actor).discard()
 
     def make_client(self) -> GroupClient:
         self.senders.append(GroupClient(self.name, self.servers))
@@ -113,6 +148,8 @@ class DurableRig:
         def intercepted(calls: Calls, request: Any, timeout_s: float | UseDefault | None = USE_DEFAULT) -> Any:
             if calls.requests.allow_pickle:
                 return wait(calls, request, timeout_s)
+            if calls in self._crashed:
+                raise Exited
             self.sent.append(request)
             faults = self.writes if request.read is None else self.reads
             return (faults.popleft() if faults else passes)(lambda: wait(calls, request, timeout_s))
@@ -135,6 +172,10 @@ def answer_lost(send: Callable[[], Any]) -> None:
 
 def request_lost(_: Callable[[], Any]) -> None:
     raise kv.Timeout("the request is lost")
+
+
+def die(_: Callable[[], Any]) -> None:
+    raise Exited
 
 
 def down(_: Callable[[], Any]) -> None:

@@ -16,8 +16,9 @@ from tests.support.releases import NAME
 
 @kv.durable(store=NAME)
 class Ledger:
-    balances: dict[str, int] = kv.persisted(dict)
-    transfers: int = kv.persisted(0)
+    def __init__(self) -> None:
+        self.balances = kv.Table[str, int]()
+        self.transfers = 0
 
     @kv.once(by="transfer")
     def pay(self, transfer: str, account: str, amount: int) -> int:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import nullcontext
-from typing import Any
+from fractions import Fraction
 
 import pytest
 from click.testing import CliRunner
@@ -17,8 +17,9 @@ from raft_actors.kv.cli.options import Common
 
 @kv.durable(key="app/tracker", version=3)
 class Tracker:
-    tasks: dict[str, Any] = kv.persisted({"a": {1}})
-    finished: int = kv.persisted(1)
+    def __init__(self) -> None:
+        self.tasks = kv.Table({"a": Fraction(1, 2)})
+        self.finished = 1
 
 
 @pytest.mark.usefixtures("kv_store")
@@ -34,7 +35,7 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
     assert json.loads(invoke("actors", "--format=json")[1])[0]["fields"] == ["finished", "tasks"]
     fields = json.loads(invoke("actor", "app/tracker")[1])
     assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["kv:pickle"])
-    assert "{1}" in invoke("actor", "app/tracker", "--allow-pickle")[1]
+    assert "Fraction(1, 2)" in invoke("actor", "app/tracker", "--allow-pickle")[1]
     codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]
     assert codes == [0, 1, 1]
 

@@ -9,7 +9,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors import decorator
+from raft_actors.kv.durable_actors import wrappers
 from tests.support.kv.durable import DurableRig
 from tests.support.kv.watched import WatchedServers
 
@@ -17,7 +17,7 @@ from tests.support.kv.watched import WatchedServers
 @pytest.fixture
 def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[DurableRig]:
     rig = DurableRig(servers)
-    monkeypatch.setattr(decorator, "choose_host", rig.choose_host)
+    monkeypatch.setattr(wrappers, "choose_host", rig.choose_host)
     monkeypatch.setattr(Calls, "wait", rig.intercept(Calls.wait))
     with stand_ins.installed(rig, any_name=False):
         yield rig

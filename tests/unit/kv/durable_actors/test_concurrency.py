@@ -1,23 +1,24 @@
-"""Calls that overlap, on an event loop and in threads: turns, shared commits, and what a rejection undoes."""
+"""Calls that overlap, on an event loop and in threads: whose changes a commit holds, and what a rejection undoes."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
+import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
-from functools import wraps
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import committer, mutex
-from raft_actors.kv.durable_actors.errors import FieldUnavailable
+from raft_actors.kv.durable_actors import committer, instance, mutex
+from raft_actors.kv.durable_actors import live as live_module
 from raft_actors.kv.durable_actors.waiting import BackgroundThread
-from tests.support import error_cases
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -26,30 +27,58 @@ from tests.support.kv.durable import (
     begin,
     call,
     down,
+    live,
+    on_a_loop,
     passes,
     queued,
     request_lost,
+    settle,
 )
 from tests.support.kv.waiters import LONG_S, until
 
 pytestmark = pytest.mark.usefixtures("rig")
 
+RUNS: list[str] = []
 
-@kv.durable()
+
+@kv.durable(keep_calls=5)
 class Counter:
-    count: int = kv.persisted(0)
-
     def __init__(self) -> None:
-        self.runs = 0
+        self.count = 0
+        self.go = asyncio.Event()
+        self.jobs = asyncio.Queue[Any]()
+        self.lock, self.slots = asyncio.Lock(), asyncio.Semaphore(2)
+        self.table = kv.Table({"job": {"tags": list[int]()}})
 
-    async def add(self, pause: asyncio.Event | None = None, queue: str = "") -> int:
-        self.runs += 1
-        count = self.count
-        await (asyncio.sleep(0) if pause is None else pause.wait())
-        self.count = count + 1
+    async def add(self, queue: str = "") -> int:
+        RUNS.append("add")
+        self.count += 1
         if queue:
             kv.enqueue(self, queue, self.count)
         return self.count
+
+    async def add_around(self) -> int:
+        self.count += 1
+        try:
+            await self.go.wait()
+        finally:
+            self.count += 10
+        return self.count
+
+    @kv.exclusive
+    async def do_alone(self, body: Callable[[Any], Any]) -> Any:
+        return await body(self)
+
+    async def do(self, body: Callable[[Any], Any]) -> Any:
+        return await body(self)
+
+    async def take(self) -> Any:
+        job = await asyncio.wait_for(self.jobs.get(), LONG_S)
+        await self.go.wait()
+        return job
+
+    def run(self, body: Callable[[Any], Any]) -> Any:
+        return body(self)
 
     async def get(self) -> int:
         return self.plain_get()
@@ -64,41 +93,232 @@ class Counter:
     async def peek(self) -> int:
         return self.count
 
-    async def do(self, body: Callable[[], Any]) -> Any:
-        return await body()
 
-    @kv.interleaved
-    async def do_beside(self, body: Callable[[], Any]) -> Any:
-        return await body()
+@pytest.fixture(autouse=True)
+def _no_runs() -> None:
+    RUNS.clear()
 
 
-def on_a_loop(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
-    @wraps(test)
-    def run(*args: Any, **fixtures: Any) -> None:
-        asyncio.run(asyncio.wait_for(test(*args, **fixtures), 3 * LONG_S))
-
-    return run
+def open_the_way(self: Any) -> None:
+    self.go.set()
 
 
-async def settle() -> None:
-    """Lets all tasks run as far as they can without another thread."""
-    for _ in range(50):
-        await asyncio.sleep(0)
+async def eventually(holds: Callable[[], bool]) -> None:
+    await asyncio.to_thread(until, holds)
 
 
 async def hold(rig: DurableRig, counter: Counter, gate: Gate, queue: str = "") -> asyncio.Task[Any]:
     """Returns a call whose commit is in flight."""
     rig.writes.append(gate)
-    first = begin("first", counter.add, None, queue)
+    first = begin("first", counter.add, queue)
     await gate.reached()
     return first
+
+
+async def restarted(rig: DurableRig, counter: Counter, *calls: asyncio.Task[Any]) -> Counter:
+    rig.crash(counter)
+    assert all(isinstance(each, Exited) for each in await asyncio.gather(*calls, return_exceptions=True))
+    return Counter()
+
+
+# -- overlapping calls and crashes ------------------------------------------------------------------------------------
+
+
+@on_a_loop
+async def test_calls_overlap_and_wait_for_one_another() -> None:
+    counter = Counter()
+    calls = [begin(name, counter.add_around) for name in "aba"]
+    assert await counter.get() == 2
+    counter.run(open_the_way)
+    assert await asyncio.gather(*calls) == [12, 22, 12]
+    assert await begin("b", Counter().add_around) == 22
+
+
+@on_a_loop
+async def test_only_a_call_of_which_a_commit_holds_a_part_is_interrupted(rig: DurableRig) -> None:
+    counter = Counter()
+    calls = [begin("took", counter.take), begin("waits", counter.take), begin("added", counter.add_around)]
+    await settle()
+    counter.run(lambda self: self.jobs.put_nowait("job"))
+    await settle()
+    for number in range(10):  # more than `keep_calls`
+        await begin(str(number), counter.add)
+    calls.append(begin("unsaved", counter.add_around))
+    await settle()
+    counter = await restarted(rig, counter, *calls)
+    counter.run(lambda self: (self.go.set(), self.jobs.put_nowait("next")))
+    for name, method in (("took", counter.take), ("added", counter.add_around)):
+        with pytest.raises(kv.Interrupted, match="a part of its changes") as raised:
+            await begin(name, method)
+        assert raised.value.outcome == "unknown"
+    assert (await begin("waits", counter.take), await begin("unsaved", counter.add_around)) == ("next", 22)
+
+
+@on_a_loop
+async def test_an_exclusive_call_holds_the_open_ones_and_no_commit_holds_a_part_of_it(rig: DurableRig) -> None:
+    counter, outside = Counter(), asyncio.Event()
+
+    async def body(self: Any) -> int:
+        self.go.set()
+        await asyncio.gather(self.add(), self.add())
+        await outside.wait()
+        return int(await self.add())
+
+    held = begin("held", counter.add_around)
+    calls = [held, begin("alone", counter.do_alone, body), begin("later", counter.get)]
+    await settle()
+    assert (counter.count, rig.write_count) == (3, 2)
+    outside.set()
+    assert (await asyncio.gather(*calls))[1] == 4
+
+
+@on_a_loop
+async def test_an_exclusive_call_may_depend_on_the_background_task_of_a_library() -> None:
+    requests, tasks = asyncio.Queue[asyncio.Future[int]](), list[Any]()
+
+    async def serve() -> None:
+        (await requests.get()).set_result(7)
+
+    async def ask(_: Any) -> int:
+        requests.put_nowait(answer := asyncio.get_running_loop().create_future())
+        return int(await answer)
+
+    counter = Counter()
+    counter.run(lambda _: tasks.append(asyncio.create_task(serve())))
+    assert await counter.do_alone(ask) == 7
+
+
+@contextlib.asynccontextmanager
+async def a_slot(self: Any) -> AsyncIterator[None]:
+    async with self.slots:
+        yield
+
+
+async def in_blocks(self: Any) -> None:
+    async with a_slot(self), self.lock:
+        await self.go.wait()
+
+
+async def by_hand(self: Any) -> None:
+    await self.slots.acquire()
+    await self.lock.acquire()
+    await self.go.wait()
+    self.lock.release()
+    self.slots.release()
+
+
+@pytest.mark.parametrize("body", [in_blocks, by_hand])
+@on_a_loop
+async def test_what_an_open_call_holds_is_saved_as_free_and_is_no_change(body: Any, rig: DurableRig) -> None:
+    counter = Counter()
+    calls = [begin(name, counter.do, body) for name in "abc"]
+    await settle()
+    await counter.add()
+    counter = await restarted(rig, counter, *calls)
+    assert counter.run(lambda self: (self.go.set(), self.slots._value, self.lock.locked())) == (None, 2, False)
+    await asyncio.gather(*(begin(name, counter.do, body) for name in "abc"))
+
+
+@on_a_loop
+async def test_a_new_semaphore_is_saved_as_free_also_by_a_block_inside_it(store: kv.Client) -> None:
+    async def body(self: Any) -> Any:
+        self.new = asyncio.Semaphore(1)
+        async with self.new, kv.atomic(self):
+            self.count += 1
+        async with self.new:
+            return await asyncio.to_thread(lambda: kv.read_durable(store, "it")["new"]._value)
+
+    assert await Counter().do(body) == 1
+
+
+@on_a_loop
+async def test_a_permit_that_is_handed_to_a_waiter_is_free_and_one_that_a_call_has_left_acquired_is_state() -> None:
+    async def acquire(self: Any) -> None:
+        await self.slots.acquire()
+
+    counter = Counter()
+    await asyncio.gather(counter.do(acquire), counter.do(acquire), counter.do(lambda self: self.lock.acquire()))
+    counter = Counter()
+    assert (counter.slots.locked(), counter.lock.locked()) == (True, True)
+    waiter = begin("a", counter.do, acquire)
+    await settle()
+    counter.run(lambda self: self.slots.release())
+    assert Counter().slots._value == 1
+    with pytest.raises(Exited):
+        await waiter
+
+
+@on_a_loop
+async def test_an_entry_stays_live_until_its_call_has_ended(store: kv.Client) -> None:
+    async def tag(self: Any) -> None:
+        tags = self.table["job"]["tags"]
+        await self.go.wait()
+        tags.append(1)
+
+    counter = Counter()
+    tagging = begin("a", counter.do, tag)
+    await settle()
+    await counter.add()
+    counter.run(open_the_way)
+    await tagging
+    assert Counter().table == {"job": {"tags": [1]}}
+
+
+@on_a_loop
+async def test_a_method_in_a_thread_is_part_of_its_call(rig: DurableRig) -> None:
+    has_added, may_end = threading.Event(), threading.Event()
+
+    def add(self: Any) -> None:
+        self.count += 1
+        has_added.set()
+        may_end.wait(LONG_S)
+
+    counter = Counter()
+    adding = begin("a", counter.do, lambda self: asyncio.to_thread(self.run, add))
+    await settle()
+    await eventually(has_added.is_set)
+    await counter.get()
+    may_end.set()
+    with pytest.raises(kv.Interrupted):
+        await begin("a", (await restarted(rig, counter, adding)).get)
+
+
+@on_a_loop
+async def test_a_cancelled_call_commits_what_it_has_changed() -> None:
+    counter = Counter()
+    cancelled = begin("a", counter.add_around)
+    await settle()
+    cancelled.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await cancelled
+    assert Counter().count == 11
+
+
+@on_a_loop
+async def test_a_result_and_an_exception_are_as_they_were_when_their_method_ended(rig: DurableRig) -> None:
+    async def append(self: Any, *, fails: bool = False) -> Any:
+        (tags := self.table["job"]["tags"]).append(1)
+        if fails:
+            raise KeyError(tags)
+        return SimpleNamespace(tags=tags)
+
+    counter, gate = Counter(), Gate()
+    await hold(rig, counter, gate)
+    calls = [begin(name, counter.do, partial(append, fails=name == "b")) for name in "abc"]
+    await settle()
+    gate.open()
+    first, second, third = await asyncio.gather(*calls, return_exceptions=True)
+    assert (first, second.args, third) == (SimpleNamespace(tags=[1]), ([1, 1],), SimpleNamespace(tags=[1, 1, 1]))
+
+
+# -- shared commits and rejections ------------------------------------------------------------------------------------
 
 
 @on_a_loop
 async def test_calls_that_end_during_a_commit_share_the_next_and_none_answers_early(rig: DurableRig) -> None:
     counter, gate = Counter(), Gate()
     first = await hold(rig, counter, gate)
-    readers = [begin("r", method) for method in (counter.peek, counter.get, counter.fail)]
+    readers = [begin(f"r{n}", method) for n, method in enumerate((counter.peek, counter.get, counter.fail))]
     others = [begin(name, counter.add) for name in ("a", "b", "first", "c", "a")]
     rig.sent.clear()
     await settle()
@@ -107,15 +327,15 @@ async def test_calls_that_end_during_a_commit_share_the_next_and_none_answers_ea
     assert await asyncio.gather(first, *others, *readers[:2]) == [1, 2, 3, 1, 4, 2, 1, 1]
     with pytest.raises(ValueError, match="1"):
         await readers[2]
-    assert (rig.write_count, counter.runs) == (1, 4)
+    assert (rig.write_count, len(RUNS)) == (1, 4)
 
 
 @on_a_loop
-async def test_a_rejection_fails_its_own_call_and_those_behind_it_run_again(rig: DurableRig, store: kv.Client) -> None:
+async def test_a_rejection_fails_its_own_call_and_the_later_ones_run_again(rig: DurableRig, store: kv.Client) -> None:
     await store.aio.queue("full", maxsize=1).put("there")
     counter, gate = Counter(), Gate()
     first = await hold(rig, counter, gate)
-    calls = [begin(str(n), counter.add, None, queue) for n, queue in enumerate(["", "q", "full", "", "full", "q"])]
+    calls = [begin(str(n), counter.add, queue) for n, queue in enumerate(["", "q", "full", "", "full", "q"])]
     reader = begin("r", counter.peek)
     await settle()
     gate.open()
@@ -123,36 +343,72 @@ async def test_a_rejection_fails_its_own_call_and_those_behind_it_run_again(rig:
     assert [isinstance(result, kv.Full) for result in results] == [False] * 3 + [True, False, True, False]
     assert [result for result in results if isinstance(result, int)] == [1, 2, 3, 4, 5]
     assert await reader <= 5
-    assert counter.runs == 7 + 3  # none runs a third time
+    assert len(RUNS) == 7 + 3  # none runs a third time
     assert await store.aio.queue("q").get_nowait_batch(2) == [3, 5]
 
 
 @on_a_loop
-async def test_a_body_that_is_running_when_a_commit_fails_is_undone_too(rig: DurableRig) -> None:
-    counter, gate, pause = Counter(), Gate(down), asyncio.Event()
-    first = await hold(rig, counter, gate)
-    behind, running = begin("a", counter.add), begin("b", counter.do, lambda: counter.add(pause))
+async def test_after_a_rejection_open_calls_run_again_or_raise(rig: DurableRig, store: kv.Client) -> None:
+    await store.aio.queue("full", maxsize=1).put("there")
+    counter = Counter()
+    committed, without_id = begin("committed", counter.add_around), asyncio.create_task(counter.add_around())
+    waiter, uncopied = begin("waiter", counter.take), begin("uncopied", counter.do, lambda _: counter.go.wait())
     await settle()
-    gate.open()
-    for failed in (first, behind):
-        with pytest.raises(kv.NoQuorum):
-            await failed
-    pause.set()
-    with pytest.raises(kv.Conflict):  # its argument is a function, which cannot be copied
-        await running
-    assert await counter.add() == 1
+    await counter.get()
+    with pytest.raises(kv.Full):
+        await counter.add("full")
+    for task, error in ((committed, kv.Interrupted), (without_id, kv.Interrupted), (uncopied, kv.Conflict)):
+        with pytest.raises(error):
+            await task
+    await counter.do(lambda self: (self.go.set(), self.jobs.put("job"))[1])
+    assert (await waiter, await counter.get()) == ("job", 2)  # the `finally` of the cancelled calls has no effect
 
 
 @on_a_loop
-async def test_a_cancelled_call_is_undone_before_its_commit_and_continues_after_it(rig: DurableRig) -> None:
-    counter, gate, pause = Counter(), Gate(), asyncio.Event()
-    first = await hold(rig, counter, gate)
-    running, waiting, last = begin("a", counter.add, pause), begin("b", counter.add), begin("c", counter.add)
-    await settle()
-    for task in (first, running, waiting):
-        task.cancel()
+async def test_the_call_that_has_made_a_rejected_change_gets_the_error(store: kv.Client) -> None:
+    async def enqueue(self: Any) -> None:
+        kv.enqueue(self, "full", 1)
+        await self.go.wait()
+
+    async def open_a_future(self: Any) -> None:
+        self.future = asyncio.get_running_loop().create_future()
+        await self.future
+
+    await store.aio.queue("full", maxsize=1).put("there")
+    counter = Counter()
+    for body, error in ((enqueue, kv.Full), (open_a_future, kv.TypeMismatch)):
+        guilty = begin("a", counter.do, body)
+        await settle()
+        assert await counter.get() == 0
+        with pytest.raises(error):
+            await guilty
+
+
+@on_a_loop
+async def test_an_outage_that_meets_only_a_read_interrupts_nothing(rig: DurableRig) -> None:
+    counter = Counter()
+    adding = begin("a", counter.add_around)
+    await counter.do(lambda _: settle())
+    rig.reads.append(down)
+    with pytest.raises(kv.NoQuorum):
+        await counter.get()
+    await counter.do(lambda self: asyncio.sleep(0, self.go.set()))
+    assert await adding == 11
+
+
+@on_a_loop
+async def test_calls_do_not_wait_for_the_store_one_after_another(rig: DurableRig) -> None:
+    counter, gate = Counter(), Gate(down)
+    rig.writes.append(down)
+    with pytest.raises(kv.NoQuorum):
+        await counter.add()
+    rig.reads.append(gate)
+    calls = [begin(name, counter.add) for name in "abc"]
+    await gate.reached()
     gate.open()
-    assert (await last, await begin("first", counter.add)) == (2, 1)
+    failures = await asyncio.gather(*calls, return_exceptions=True)
+    assert [(type(each), each.outcome) for each in failures] == [(kv.NoQuorum, "not_done")] * 3
+    assert await counter.add() == 1
 
 
 @on_a_loop
@@ -169,80 +425,18 @@ async def test_a_process_that_can_start_no_thread_fails_that_call_alone(monkeypa
 
 
 @on_a_loop
-async def test_an_interleaved_method_waits_for_other_calls_and_commits_by_blocks(rig: DurableRig) -> None:
-    counter, go = Counter(), asyncio.Event()
-
-    async def body() -> int:
-        with pytest.raises(FieldUnavailable):
-            counter.plain_get()
-        with pytest.raises(kv.UseAio), kv.atomic(counter):
-            pass
-        await go.wait()
-        async with kv.atomic(counter):
-            counter.count += 10
-        with error_cases.BLOCK_AWAITED.raises():
-            async with kv.atomic(counter):
-                await counter.add()
-        async with kv.atomic(counter):
-            return counter.plain_get()
-
-    beside = begin("a", counter.do_beside, body)
-    await settle()
-    assert await counter.add() == 1
-    go.set()
-    assert (await beside, await Counter().get()) == (11, 11)
-
-
-@on_a_loop
-async def test_a_background_task_is_no_part_of_the_call_that_started_it() -> None:
-    counter, tasks = Counter(), list[asyncio.Task[Any]]()
-
-    async def in_a_block() -> None:
-        async with kv.atomic(counter):
-            counter.count += 10
-        await counter.add()
-
-    async def start() -> None:
-        tasks.append(asyncio.create_task(in_a_block()))
-        await settle()
-        await asyncio.gather(counter.add())
-        raise KeyError
-
-    with pytest.raises(KeyError):
-        await begin("a", counter.do, start)
-    with pytest.raises(FieldUnavailable):
-        await tasks[0]
-    assert counter.plain_get() == 10
-
-
-@on_a_loop
 async def test_a_body_that_keeps_others_waiting_is_logged_by_name_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(mutex, "SLOW_S", 0.01)
     counter, pause = Counter(), asyncio.Event()
-    calls = [begin("a", counter.add, pause), begin("b", counter.get), begin("c", counter.get)]
-    await asyncio.to_thread(until, lambda: bool(caplog.records))
+    calls = [begin("a", counter.do_alone, lambda _: pause.wait()), begin("b", counter.get), begin("c", counter.get)]
+    await eventually(lambda: bool(caplog.records))
     with pytest.raises(kv.UseAio):
         counter.plain_get()
     pause.set()
-    assert await asyncio.gather(*calls) == [1, 1, 1]
-    assert caplog.text.count("Counter.add has kept") == 1
-
-
-@on_a_loop
-async def test_a_result_is_as_it_was_when_its_method_ended(rig: DurableRig) -> None:
-    counter, gate, seen = Counter(), Gate(), list[int]()
-
-    async def append() -> Any:
-        seen.append(counter.count)
-        return {"seen": seen}
-
-    await hold(rig, counter, gate)
-    calls = [begin(name, counter.do, append) for name in "ab"]
-    await settle()
-    gate.open()
-    assert await asyncio.gather(*calls) == [{"seen": [1]}, {"seen": [1, 1]}]
+    assert await asyncio.gather(*calls) == [True, 0, 0]
+    assert caplog.text.count("Counter.do_alone has kept") == 1
 
 
 @on_a_loop
@@ -260,9 +454,69 @@ async def test_only_a_burst_of_callers_waits_for_more_calls(rig: DurableRig, mon
     assert len(pauses) == 1
 
 
-@kv.durable()
+# -- background work --------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def quick_timers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_module, "AUTOSAVE_S", 0.01)
+    monkeypatch.setattr(instance, "REBUILD_S", 0.01)
+
+
+@pytest.mark.usefixtures("quick_timers")
+@on_a_loop
+async def test_a_background_task_is_saved_by_a_timer_and_begins_again_with_a_new_object(
+    rig: DurableRig, store: kv.Client
+) -> None:
+    outside = asyncio.Queue[int]()
+
+    @kv.durable(transient=("task",))
+    class Worker:
+        def __init__(self) -> None:
+            self.done = list[int]()
+            self.task = asyncio.create_task(self._work())
+
+        async def _work(self) -> None:
+            while True:
+                number = await outside.get()
+                self.done.append(number)
+
+    worker = Worker()
+    outside.put_nowait(1)
+    await eventually(lambda: kv.read_durable(store, "it") == {"done": [1]})
+    first_task = worker.task
+    rig.writes.append(down)
+    outside.put_nowait(2)
+    await eventually(lambda: worker.task is not first_task)
+    outside.put_nowait(3)
+    await eventually(lambda: kv.read_durable(store, "it") == {"done": [1, 3]})
+    assert first_task.cancelled()
+
+
+@on_a_loop
+async def test_a_block_runs_alone_and_commits_at_its_end(store: kv.Client) -> None:
+    counter, outside = Counter(), asyncio.Event()
+
+    async def body(self: Any) -> Any:
+        async with kv.atomic(self):
+            self.count += 1
+            await outside.wait()
+            self.count += 1
+        return await asyncio.to_thread(kv.read_durable, store, "it")
+
+    calls = [begin("a", counter.do, body), begin("b", counter.get)]
+    await settle()
+    with pytest.raises(kv.UseAio), kv.atomic(counter):
+        pass
+    outside.set()
+    stored, count = await asyncio.gather(*calls)
+    assert (stored["count"], count) == (2, 2)
+
+
+@kv.durable
 class Threaded:
-    count: int = kv.persisted(0)
+    def __init__(self) -> None:
+        self.count = 0
 
     def add(self, meanwhile: Callable[[], None] = lambda: None) -> int:
         count = self.count
@@ -270,15 +524,64 @@ class Threaded:
         self.count = count + 1
         return self.count
 
+    def in_a_thread(self, body: Callable[[Any], Any]) -> threading.Thread:
+        (thread := threading.Thread(target=self._run, args=(body,))).start()
+        return thread
+
+    def _run(self, body: Callable[[Any], Any]) -> None:
+        body(self)
+
+
+@pytest.mark.usefixtures("quick_timers")
+def test_a_thread_that_changes_the_state_outside_a_block_is_logged(
+    store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    def in_a_block(self: Any) -> None:
+        with kv.atomic(self):
+            self.count += 1
+
+    def outside(self: Any) -> None:
+        until(lambda: has_returned.is_set())
+        self.count += 1
+        until(lambda: kv.read_durable(store, "it") == {"count": 2})
+
+    counter, has_returned = Threaded(), threading.Event()
+    counter.in_a_thread(in_a_block).join()
+    assert (kv.read_durable(store, "it"), caplog.text) == ({"count": 1}, "")
+    thread = counter.in_a_thread(outside)
+    has_returned.set()
+    thread.join()
+    assert "a thread of Threaded has changed a saved attribute" in caplog.text
+
+
+def test_the_thread_of_a_discarded_object_cannot_change_the_next(rig: DurableRig) -> None:
+    counter, has_failed, errors = Threaded(), threading.Event(), list[Any]()
+
+    def late(self: Any) -> None:
+        has_failed.wait(LONG_S)
+        self.count += 10
+        with pytest.raises(kv.Conflict) as raised, kv.atomic(self):
+            pass
+        errors.append(raised.value)
+
+    thread = counter.in_a_thread(late)
+    rig.writes.append(down)
+    with pytest.raises(kv.NoQuorum):
+        counter.add()
+    assert counter.add() == 1
+    has_failed.set()
+    thread.join()
+    assert (counter.add(), len(errors)) == (2, 1)
+
 
 def test_threads_take_turns_and_share_commits(rig: DurableRig) -> None:
     counter, gate = Threaded(), Gate()
     rig.writes.append(gate)
     rig.sent.clear()
     with ThreadPoolExecutor(6) as pool:
-        turns = vars(counter)["_kv_durable"]._mutex._tickets
-        calls = [pool.submit(call, "first", counter.add, lambda: until(lambda: len(turns) == 6))]
-        until(lambda: bool(turns))
+        tickets = live(counter).scheduler.mutex._tickets
+        calls = [pool.submit(call, "first", counter.add, lambda: until(lambda: len(tickets) == 6))]
+        until(lambda: bool(tickets))
         calls += [pool.submit(call, name, counter.add) for name in "abcde"]
         until(lambda: queued(counter) == 6)
         gate.open()
@@ -289,7 +592,8 @@ def test_threads_take_turns_and_share_commits(rig: DurableRig) -> None:
 @pytest.mark.parametrize("seed", range(4))
 @on_a_loop
 async def test_under_random_faults_and_restarts_each_call_counts_once(seed: int, rig: DurableRig) -> None:
-    rng, counters = random.Random(seed), [Counter()]
+    remembering: Any = kv.durable(type("Remembering", (Counter,), {}))
+    rng, counters = random.Random(seed), [remembering()]
 
     async def as_ray_calls(call_id: str) -> Any:
         """Repeats the call at the newest process after a death, and sometimes because its answer is lost."""
@@ -303,7 +607,7 @@ async def test_under_random_faults_and_restarts_each_call_counts_once(seed: int,
 
     async def attempt(counter: Counter) -> int | None:
         try:
-            return await counter.add(None, "q")
+            return await counter.add("q")
         except Exited:
             return None
 
@@ -312,7 +616,7 @@ async def test_under_random_faults_and_restarts_each_call_counts_once(seed: int,
         for count in range(10):
             rig.writes.append(rng.choice([passes, passes, answer_lost, request_lost, down]))
             if rng.random() < 0.1:
-                counters.append(Counter())
+                counters.append(remembering())
             results.append(await as_ray_calls(f"{name}-{count}"))
         return results
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import uuid
 from collections.abc import Callable
@@ -14,7 +15,9 @@ import pytest
 
 from raft_actors import UnknownGroup, kv
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors import committer
+from raft_actors.kv.durable_actors import committer, starting
+from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
+from raft_actors.kv.durable_actors.pickling import StateCodec
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
 from tests.support.kv.durable import (
@@ -22,24 +25,25 @@ from tests.support.kv.durable import (
     DurableRig,
     Exited,
     Fault,
+    PlayedHost,
     after,
     answer_lost,
     call,
+    die,
     down,
     passes,
     request_lost,
 )
-from tests.support.kv.waiters import restore
+from tests.support.kv.waiters import restore, until
 
 pytestmark = pytest.mark.usefixtures("rig")
 
 
-@kv.durable(keep_calls=3, keep_s=10, keep_after_start_s=100)
+@kv.durable(transient=("runs",), keep_calls=3, keep_after_start_s=100)
 class Counter:
-    count: int = kv.persisted(0)
-    entries: dict[str, int] = kv.persisted(dict)
-
     def __init__(self) -> None:
+        self.count = 0
+        self.entries = kv.Table[str, int]()
         self.runs = 0
 
     def add(self, queue: str = "") -> int:
@@ -90,19 +94,82 @@ def test_repeats_in_any_order_get_their_results_also_from_the_next_process() -> 
 def test_an_own_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> None:
     counter = Counter()
     assert [call("a", counter.finish, 0, 7), call("b", counter.finish, 5), call("c", counter.finish, 5)] == [0, 5, 5]
-    assert Counter().finish(task=7, amount=1) == 0
+    assert Counter().finish(task=7, amount=0) == 0
     counter = Counter()
     assert counter.finish(1, "7") == 6
     with pytest.raises(kv.InvalidArgument, match="task is the id"):
         counter.finish(1, None)
 
 
+def test_an_own_id_with_other_arguments_is_rejected() -> None:
+    class Amount(int):
+        parts: Any
+
+    def amount(parts: Any) -> int:
+        (made := Amount(1)).parts = parts
+        return made
+
+    assert Counter().finish(amount({"a": {1, 9}, "b": np.ones(2)})) == 1
+    assert Counter().finish(amount({"b": np.ones(2), "a": {9, 1}})) == 1
+    with pytest.raises(kv.InvalidArgument, match="other arguments"):
+        Counter().finish(amount({"a": {1, 9}, "b": np.zeros(2)}))
+
+
+class Failing(Counter):
+    def add_and_fail(self, amount: int = 1) -> None:
+        self.runs += 1
+        self.count += amount
+        raise ValueError(self.count)
+
+    @kv.once(by="task")
+    def charge(self, task: str, amount: int) -> None:
+        self.add_and_fail(amount)
+
+    def run_all(self, *steps: tuple[Any, ...]) -> list[Any]:
+        results = []
+        for name, *args in steps:
+            self.entries["steps"] = self.entries.get("steps", 0) + 1
+            try:
+                results.append(getattr(self, name)(*args))
+            except ValueError as failure:
+                results.append(f"raised {failure}")
+        return results
+
+
+def raised(method: Callable[..., Any], call_id: str, *args: Any) -> Any:
+    with pytest.raises(ValueError, match=r"^\d+$") as failure:
+        call(call_id, method, *args)
+    return failure.value.args[0]
+
+
+def test_only_the_process_that_has_raised_an_exception_runs_its_id_again() -> None:
+    first = Failing()
+    assert [raised(first.add_and_fail, "a"), raised(first.add_and_fail, "a")] == [1, 2]
+    second = Failing()
+    assert [raised(second.add_and_fail, "a"), raised(second.add_and_fail, "a")] == [2, 3]
+    assert call("a", second.get) == call("a", Failing().add_and_fail) == 3  # a retry that succeeds is remembered
+
+
+def test_a_once_call_that_raised_runs_again_only_if_it_changed_nothing() -> None:
+    failing = Failing()
+    assert [raised(failing.charge, name, task, n) for task, n in (("x", 0), ("y", 1)) for name in "ab"] == [0, 0, 1, 1]
+    assert failing.runs == 3
+
+
+def test_a_once_method_that_another_method_calls_runs_once() -> None:
+    failing = Failing()
+    steps = [("finish", 1, "x"), ("charge", "y", 0), ("charge", "z", 1)]
+    assert failing.run_all(*steps, *steps) == [1, "raised 1", "raised 2", 1, "raised 2", "raised 2"]
+    assert (failing.runs, failing.finish(1, "x"), failing.finish(1, "w")) == (3, 1, 3)
+    assert Failing().run_all(("finish", 1, "x"), ("finish", 1, "w"), ("get",)) == [1, 3, 3]
+
+
 def test_a_call_sends_one_request_whatever_the_size_of_the_state(rig: DurableRig, monkeypatch: Any) -> None:
     counter = Counter()
     counter.fill(2000)
     rig.sent.clear()
-    encoded, encode = list[Any](), kv.Client.encode
-    monkeypatch.setattr(kv.Client, "encode", lambda *args, **options: encoded.append(0) or encode(*args, **options))
+    encoded, encode = list[Any](), StateCodec.encode
+    monkeypatch.setattr(StateCodec, "encode", lambda *args, **options: encoded.append(0) or encode(*args, **options))
     assert (call("a", counter.touch), call("b", counter.get), call("c", counter.peek)) == (None, 0, 0)
     assert [(request.op, len(request.keys)) for request in rig.sent] == [("commit", 3), ("get", 0)]
     assert len(encoded) == 2  # the entry and the result
@@ -160,7 +227,7 @@ def test_a_store_that_another_cluster_has_taken_over_ends_each_wait_by_name(rig:
         rig.reads.extend(writes[1:])
         with pytest.raises(kv.Superseded) as raised:
             call("a", counter.add)
-        assert raised.value.outcome == outcome
+        assert (raised.value.outcome, counter.get()) == (outcome, 0)
     assert call("a", counter.add) == 1
 
 
@@ -218,13 +285,14 @@ def test_an_outage_in_the_constructors_own_code_puts_it_off() -> None:
 
 
 def test_a_constructor_that_the_library_rejects_at_a_restart_leaves_the_actor_alive() -> None:
-    class Resetting(Counter):
+    class Opening(Counter):
         def __init__(self) -> None:
-            self.count = 0
+            self.lines = (line for line in ())
 
-    Counter()
-    restarted = Resetting()
-    with error_cases.FIELD_READ_ONLY.raises():
+    with pytest.raises(kv.TypeMismatch, match=r"Opening\.lines"):
+        Opening()
+    restarted = Opening()
+    with pytest.raises(kv.TypeMismatch, match=r"Opening\.lines"):
         restarted.get()
 
 
@@ -283,9 +351,6 @@ def test_a_busy_predecessor_cannot_keep_a_start_from_taking_over(rig: DurableRig
 def test_the_late_start_of_a_dead_actor_does_not_supersede_a_later_actor(
     has_state: bool, writes: int, rig: DurableRig
 ) -> None:
-    def die(_: object) -> None:
-        raise Exited
-
     if has_state:
         Counter()
     late = Delayed()
@@ -318,9 +383,58 @@ def test_a_start_that_has_lost_its_answer_does_not_supersede_a_later_actor(has_s
 
 def test_a_load_that_a_successor_has_overtaken_is_not_used(rig: DurableRig) -> None:
     Counter().add()
-    rig.reads.extend([passes, after(lambda: Counter().add())])  # before the scan
+    rig.reads.extend([*[passes] * 4, after(lambda: Counter().add())])  # before the scan
     with pytest.raises(Exited):
         Counter()
+
+
+@pytest.mark.parametrize("successors", [1, REPLACED_MAX + 1])
+def test_a_restart_of_a_replaced_actor_does_not_take_the_state_back(successors: int, rig: DurableRig) -> None:
+    Counter().add()
+    for rig.actor in range(2, 2 + successors):  # noqa: B020
+        new = Counter()
+    rig.actor = 1
+    with pytest.raises(kv.ActorReplaced):
+        Counter().add()
+    assert (rig.hosts[-1].has_ended, new.add()) == (True, 2)
+
+
+def test_a_new_actor_that_died_before_it_took_the_state_takes_it_at_its_restart(rig: DurableRig) -> None:
+    Counter().add()
+    rig.actor = 2
+    rig.writes.append(die)
+    with pytest.raises(Exited):
+        Counter()
+    assert Counter().add() == 2
+
+
+def test_a_living_owner_in_another_namespace_keeps_its_state(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    tenant = Counter()
+    rig.actor = 2
+    monkeypatch.setattr(PlayedHost, "is_other_tenant", lambda *_: True)
+    with pytest.raises(kv.DurableActorError, match="key="):
+        Counter().add()
+    assert tenant.add() == 1
+
+
+def test_only_the_states_of_unnamed_actors_that_are_dead_are_cleaned_up(
+    rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def start(actor: int) -> None:
+        rig.actor = actor
+        Counter().add()
+        until(lambda: all(thread.name != "kv-durable-clean-up" for thread in threading.enumerate()))
+
+    start(1)
+    monkeypatch.setattr(PlayedHost, "default_key", lambda host: UNNAMED + host.actor_id)
+    for actor in (2, 3, 5):
+        start(actor)
+    assert not caplog.text
+    monkeypatch.setattr(PlayedHost, "is_dead", lambda _, actor_id: int(actor_id, 16) in (1, 2, 5))
+    monkeypatch.setattr(PlayedHost, "will_restart", lambda _: False)
+    start(4)
+    assert [state.key[-2:] for state in kv.list_durable(store)] == ["03", "04", "it"]
+    assert "Ray will not restart the durable actor Counter" in caplog.text
 
 
 # -- a store that goes back -------------------------------------------------------------------------------------------
@@ -337,6 +451,20 @@ def test_a_living_actor_continues_from_a_restored_state(rig: DurableRig, store: 
     assert [call(name, counter.add) for name in "cab"] == [3, 2, 4]
     restore(rig.servers, before_its_start, pause_ms=0)
     assert (counter.get(), counter.add(), count_in(store)) == (1, 2, 2)
+
+
+def test_a_constructor_that_cannot_run_twice_in_one_process_restarts_the_process(store: kv.Client) -> None:
+    ports = [80]
+
+    class Listening(Counter):
+        def __init__(self) -> None:
+            super().__init__()
+            ports.pop()
+
+    listening = Listening()
+    kv.delete_durable(store, "it")
+    with pytest.raises(Exited):
+        listening.add()
 
 
 def test_a_restore_between_two_pages_of_a_load_begins_it_again(
@@ -361,7 +489,7 @@ def test_a_remembered_call_compares_the_head_too_unless_the_store_is_down(rig: D
     counter = Counter()
     assert counter.finish(2) == 2
     rig.reads.append(down)
-    assert counter.finish(3) == 2
+    assert counter.finish(2) == 2
     kv.delete_durable(store, "it")
     assert (counter.finish(3), count_in(store)) == (3, 3)
     rig.actor = 2
@@ -416,38 +544,21 @@ def test_a_call_without_an_id_whose_commit_is_in_doubt_does_not_run_again(rig: D
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now_s=time.monotonic() // 1)
-    monkeypatch.setattr(committer, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    for module in (committer, starting):
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
     return clock
 
 
 def remembered(store: kv.Client) -> str:
-    records = [value for value in store.scan(".durable/data/").values() if isinstance(value, list)]
+    records = [value for key, value in store.scan(".durable/data/").items() if "/00000" in key]
     return "".join(call_id for record in records for call_id in record[2])
 
 
-def test_the_last_calls_and_all_recent_ones_are_remembered(clock: SimpleNamespace, store: kv.Client) -> None:
+def test_the_last_calls_are_remembered(store: kv.Client) -> None:
     counter = Counter()
-    for name in "abcde":
+    for name in "abcdefg":
         call(name, counter.add)
-    clock.now_s += 9
-    call("f", counter.add)
-    assert remembered(store) == "abcdef"
-    clock.now_s += 1000
-    call("g", counter.add)
     assert (remembered(store), call("d", counter.add), call("c", counter.add)) == ("defg", 4, 8)
-
-
-def test_large_results_and_large_commits_do_not_keep_old_records(store: kv.Client) -> None:
-    @kv.durable(keep_s=0, keep_bytes=1500)
-    class Large(Counter):
-        def change_all(self, count: int) -> bytes:
-            self.entries.update(dict.fromkeys(map(str, range(1100)), count))
-            return bytes(1000)
-
-    large = Large()
-    for count, name in enumerate("abcde"):
-        call(name, large.change_all, count)
-    assert remembered(store) == "cde"
 
 
 def test_records_outlast_a_start_but_not_all_later_ones(clock: SimpleNamespace, store: kv.Client) -> None:

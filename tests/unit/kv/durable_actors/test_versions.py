@@ -2,39 +2,44 @@
 
 from __future__ import annotations
 
+import json
+from collections import defaultdict, deque
 from collections.abc import Callable
 from fractions import Fraction
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raft_actors import IncompatibleVersion, kv
-from raft_actors.kv.durable_actors import inspection, loading
+from raft_actors.kv.durable_actors import inspection, staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from tests.support import error_cases
-from tests.support.kv.durable import DurableRig, Exited, after, call, passes
+from tests.support.kv.durable import DurableRig, Exited, after, call, die, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 
 
-@kv.durable()
+@kv.durable
 class First:
-    names: list[str] = kv.persisted(list)
+    def __init__(self) -> None:
+        self.names: list[Any] = []
 
-    def add(self, *names: str) -> int:
+    def add(self, *names: Any) -> int:
         self.names += names
         return len(self.names)
 
 
-def to_a_dict(fields: dict[str, Any], version: int) -> dict[str, Any]:
-    return {"names": dict.fromkeys(fields["names"], version)}
+def to_a_dict(attributes: dict[str, Any], version: int) -> dict[str, Any]:
+    return {"names": dict.fromkeys(attributes["names"], version)}
 
 
-def second(migrate: Callable[..., Any] | None = to_a_dict, version: int = 2) -> Any:
+def second(migrate: Callable[..., Any] | None = to_a_dict, version: int = 2, init: Any = lambda: 7) -> Any:
     @kv.durable(version=version, migrate=migrate)
     class Second:
-        names: dict[str, Any] = kv.persisted(dict)
-        added: int = kv.persisted(7)
+        def __init__(self) -> None:
+            self.names = kv.Table[str, Any]()
+            self.added = init()
 
         def add(self, name: str, value: Any = 0) -> int:
             self.names[name] = value
@@ -43,23 +48,20 @@ def second(migrate: Callable[..., Any] | None = to_a_dict, version: int = 2) -> 
     return Second()
 
 
-def test_a_migration_keeps_the_records_and_leaves_no_old_key(store: kv.Client) -> None:
+def test_a_migration_keeps_the_records(store: kv.Client) -> None:
     call("a", First().add, "x", "y")
     migrated = second()
     assert (call("a", migrated.add, "z"), call("b", second().add, "z")) == (2, 3)
     assert kv.read_durable(store, "it") == {"names": {"x": 1, "y": 1, "z": 0}, "added": 7}
     assert kv.list_durable(store) == [kv.DurableState("it", "Second", 2, ("added", "names"))]
-    assert store.count(".durable/data/") == 4 + 2
 
 
-@pytest.mark.parametrize("writes", range(1, 6))
+@pytest.mark.parametrize("writes", range(1, 8))
 def test_a_migration_that_dies_at_any_write_happens_once(
     writes: int, rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def die(_: object) -> None:
-        raise Exited
-
-    monkeypatch.setattr(loading, "KEYS_AT_ONCE", 2)
+    monkeypatch.setattr(staging, "KEYS_AT_ONCE", 2)
+    monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 5)
     First().add("x", "y", "z")
     rig.writes.extend([*[passes] * writes, die])
     with pytest.raises(Exited):
@@ -67,11 +69,96 @@ def test_a_migration_that_dies_at_any_write_happens_once(
     assert kv.read_durable(store, "it")["names"] in (["x", "y", "z"], {"x": 1, "y": 1, "z": 1})
     second()
     assert kv.read_durable(store, "it") == {"names": {"x": 1, "y": 1, "z": 1}, "added": 7}
-    assert store.count(".durable/data/") == 4
+    assert store.count(".durable/data/") == 3 + 2 + 2  # entries, attributes, the index and the reserve
+
+
+def test_a_release_whose_constructor_fails_replaces_nothing(rig: DurableRig, store: kv.Client) -> None:
+    old = First()
+    rig.actor = 2
+    for init, error in ((lambda: 1 / 0, ZeroDivisionError), (lambda: (x for x in ()), kv.TypeMismatch)):
+        rig.actor += 1
+        with pytest.raises(error):
+            second(init=init)
+    assert (old.add("x"), kv.list_durable(store)[0].version) == (1, 1)
+
+
+def test_a_migration_accounts_for_every_attribute_that_may_still_be_used(store: kv.Client) -> None:
+    second(version=1).add("x")
+    with pytest.raises(MigrationFailed, match="left out added"):
+        second(lambda old, _: {"names": old["names"]}).add("y")
+    assert second(lambda old, _: old | {"added": kv.MISSING}, init=lambda: 8).add("y") == 2
+    renamed = kv.durable(version=3, migrate=lambda old, _: {"names": list(old["names"])})(type("Third", (First,), {}))
+    assert kv.read_durable(store, "it")["added"] == 8
+    assert (renamed().add("z"), kv.read_durable(store, "it")) == (3, {"names": ["x", "y", "z"]})
+
+
+def test_another_class_cannot_use_the_state_without_a_migration(rig: DurableRig) -> None:
+    old = First()
+    rig.actor = 2
+    with pytest.raises(kv.DurableActorError, match="belongs to the class First, not to Other"):
+        type("Other", (First,), {})().add("x")
+    assert old.add("y") == 1
+
+
+class Doomed:
+    pass
+
+
+def test_plain_attributes_stay_readable_when_a_class_is_gone(
+    rig: DurableRig, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = First()
+    vars(old).update(large=[Doomed() for _ in range(2000)], share=Fraction(1, 2))
+    old.add({1: {"x"}})
+    monkeypatch.delitem(globals(), "Doomed")
+    for reader, share in ((store, Fraction), (kv.connect(allow_pickle=False), kv.Encoded)):
+        read = kv.read_durable(reader, "it")
+        assert (read["names"], type(read["large"]), type(read["share"])) == ([{1: {"x"}}], kv.Encoded, share)
+    rig.actor = 2
+    with pytest.raises(MigrationFailed, match=r"cannot be loaded into First .*Doomed"):
+        First().add("y")
+    rig.actor = 3
+    with pytest.raises(MigrationFailed, match="the classes of large are gone"):
+        second(lambda old, _: old | {"names": {}}).add("y")
+    rig.actor = 4
+    assert second(lambda old, _: old | {"names": {}, "large": kv.MISSING}).share == Fraction(1, 2)
+
+
+def test_a_state_of_format_1_loads_with_its_records(store: kv.Client) -> None:
+    @kv.durable(version=2)
+    class Tracker:
+        def __init__(self) -> None:
+            self.tasks, self.owners = kv.Table[str, Any](), defaultdict[str, Any](tuple)
+            self.empty, self.finished, self.recent = dict[str, int](), 0, deque[str]()
+
+        def finish(self, task: str) -> Any:
+            self.finished += 1
+            return self.finished, type(self.tasks), self.owners[task]
+
+        @kv.once(by="task")
+        def publish(self, task: str) -> None:
+            raise AssertionError("it has run before")
+
+    stored = json.loads(Path(__file__).with_name("format_1.json").read_text())
+    store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+    half, owner = {"share": Fraction(1, 2)}, ("ann", 1)
+    expected = {
+        "tasks": {"a": half, "b/1": half},
+        "owners": {"a": owner, "b/1": owner},
+        "empty": {},
+        "finished": 12,
+        "recent": deque(["b/1", "a"]),
+    }
+    assert kv.read_durable(store, "it") == expected
+    tracker = Tracker()
+    assert kv.read_durable(store, "it") == expected
+    assert (call("task-2", tracker.finish, "a"), tracker.publish("a")) == (2, {"a"})
+    assert Tracker().finish("c") == (13, kv.Table, ())
+    assert not [key for key in store.scan() if key.endswith(("/tasks/a", "/recent")) and "/a/" not in key]
 
 
 def test_a_migration_opens_pickles() -> None:
-    First().add(Fraction(1, 2))  # type: ignore[arg-type]
+    First().add(Fraction(1, 2))
     assert second(lambda fields, _: {"names": {str(fields["names"][0] * 2): 0}}).add("1") == 1
 
 
@@ -100,7 +187,14 @@ def test_an_older_class_that_was_about_to_start_is_rejected_too(rig: DurableRig)
 
 @pytest.mark.parametrize(
     ("migrate", "version"),
-    [(None, 2), (to_a_dict, 1), (lambda *_: 1 / 0, 2), (lambda *_: None, 2), (lambda *_: {"other": 1}, 2)],
+    [
+        (None, 2),
+        (to_a_dict, 1),
+        (lambda *_: 1 / 0, 2),
+        (lambda *_: None, 2),
+        (lambda *_: {"other": 1}, 2),
+        (lambda *_: {"names": (x for x in ())}, 2),
+    ],
 )
 def test_a_state_that_does_not_fit_stays_with_its_actor(migrate: Any, version: int, rig: DurableRig) -> None:
     old = First()
@@ -138,7 +232,7 @@ def test_the_trial_of_a_migration_gets_no_state_that_is_being_removed(rig: Durab
 
     given = list[Any]()
     First().add("x")
-    rig.reads.append(lambda send: (send(), kv.delete_durable(store, "it"))[0])  # after the manifest is read
+    rig.reads.extend([passes, passes, lambda send: (send(), kv.delete_durable(store, "it"))[0]])  # the manifest's read
     assert (second(migrate).add("y"), given) == (1, [])
 
 
@@ -147,7 +241,7 @@ def test_a_newer_format_is_rejected_by_name_and_unknown_fields_are_borne(store: 
     manifest = store.get(".durable/actors/it")
     store.put(".durable/actors/it", manifest | {"later": 1})
     assert First().add("y") == 2
-    for value, error in (({"format": 2}, IncompatibleVersion), (manifest | {"fields": 1}, kv.ValueUnreadable)):
+    for value, error in (({"format": 3}, IncompatibleVersion), (manifest | {"initial": 1}, kv.ValueUnreadable)):
         store.put(".durable/actors/it", value)
         for use in (First().add, lambda: kv.read_durable(store, "it"), lambda: kv.list_durable(store)):
             with pytest.raises(error):
@@ -155,7 +249,9 @@ def test_a_newer_format_is_rejected_by_name_and_unknown_fields_are_borne(store: 
     assert kv.delete_durable(store, "it")
 
 
-def test_a_deletion_removes_all_keys_of_this_actor_and_a_living_one_begins_again(store: kv.Client) -> None:
+def test_a_deletion_removes_all_keys_of_this_actor_and_a_living_one_begins_again(
+    store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     neighbour = kv.durable(key="it/s")(type("Neighbour", (First,), {}))()
     neighbour.add("n")
     keys, living = list(store.scan()), First()
@@ -164,6 +260,7 @@ def test_a_deletion_removes_all_keys_of_this_actor_and_a_living_one_begins_again
     with error_cases.UNKNOWN_ACTOR.raises():
         kv.read_durable(store, "it")
     assert (call("b", living.add, "z"), neighbour.add("m")) == (1, 2)
+    assert "'it' was restored or deleted under the running First" in caplog.text
 
 
 def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
@@ -173,10 +270,10 @@ def test_a_deletion_spares_the_state_of_an_instance_that_starts_meanwhile(
     call("a", First().add, "x", "y")
     rig.reads.append(after(lambda: call("a", First().add, "z")))  # before the deletion's first page
     kv.delete_durable(store, "it")
-    assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 2)
+    assert (kv.read_durable(store, "it"), store.count(".durable/data/")) == ({"names": ["z"]}, 4)
 
 
-@pytest.mark.parametrize("reads", [0, 1])
+@pytest.mark.parametrize("reads", range(5))
 def test_a_class_whose_trial_has_failed_does_not_supersede_one_that_starts_beside_its_next_try(
     reads: int, rig: DurableRig
 ) -> None:

@@ -1,0 +1,68 @@
+"""Which attributes of an object are its state, by the rules of Python's `__getstate__` and `__setstate__`."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from types import MemberDescriptorType
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.errors import DurableActorError
+
+WHOLE: Final = "__state__"
+"""Stands for the attribute names if `__getstate__` returns something other than a dict of attributes."""
+
+
+def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any]:
+    """Returns the object's state by name. Raises `DurableActorError`, and whatever `__getstate__` raises."""
+    cls = type(actor)
+    state: Any = cls.__getstate__(actor)
+    has_setstate = hasattr(cls, "__setstate__")
+    if state is None and (not has_setstate or cls.__getstate__ is object.__getstate__):
+        return {}
+    if not has_setstate:
+        state = _merged(state)
+    if type(state) is dict and all(type(name) is str for name in state):
+        return {name: value for name, value in state.items() if name not in transient}
+    if not has_setstate:
+        raise DurableActorError(
+            f"{cls.__name__}.__getstate__ has returned a {type(state).__name__}, and the class has no __setstate__ to "
+            "load it: return a dict of attributes, or add __setstate__"
+        )
+    return {WHOLE: state}
+
+
+def all_attributes(actor: object) -> dict[str, Any]:
+    """Returns the object's attributes, whether they are saved or not."""
+    return dict(_merged(object.__getstate__(actor)) or {})
+
+
+def _merged(state: Any) -> Any:
+    """The default state of an object with slots is a pair: its `__dict__`, and its slots."""
+    match state:
+        case tuple([dict() | None as attributes, dict() as slots]):
+            return {**(attributes or {}), **slots}
+        case _:
+            return state
+
+
+def set_attributes(actor: object, attributes: dict[str, Any], created: Collection[str]) -> None:
+    """Gives the object a loaded state. `created`: the names in the state that `__init__` has created."""
+    cls = type(actor)
+    for name in created:
+        if name not in attributes:
+            with contextlib.suppress(AttributeError):  # the name may be an invention of `__getstate__`
+                object.__delattr__(actor, name)
+    if hasattr(cls, "__setstate__"):
+        if (state := attributes.get(WHOLE, attributes)) is not None:
+            cls.__setstate__(actor, state)
+        return
+    own = getattr(actor, "__dict__", {})
+    is_in_order = [name for name in own if name in attributes] == list(attributes)[: len(own.keys() & attributes)]
+    for name, value in attributes.items():
+        if isinstance(getattr(cls, name, None), MemberDescriptorType):
+            object.__setattr__(actor, name, value)
+            continue
+        if not is_in_order:  # only then, because a thread that `__init__` has started may be reading the attribute
+            own.pop(name, None)
+        own[name] = value

@@ -1,0 +1,183 @@
+"""One run of a call, and its ending: as the caller gets it, and as the actor remembers it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+from contextvars import ContextVar
+from dataclasses import dataclass
+from types import FunctionType
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors import ray_host
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.fingerprints import differ
+from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.pickling import StateCodec, Unsaveable
+from raft_actors.kv.errors import Conflict, InvalidArgument
+from raft_actors.kv.protocol import classes, pickles
+
+ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
+"""What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
+
+
+@dataclass(slots=True, eq=False)
+class ActorCall:
+    """One run of a call, with its child tasks and nested methods. It is the *author* of the changes that it makes."""
+
+    name: str
+    id: str | None = None
+    """None: the call cannot be repeated, so it needs no record."""
+    arguments: str | None = None
+    """The fingerprint of the arguments of a `once` call."""
+    is_background: bool = False
+    """Whether this stands for all work that belongs to no open call."""
+    is_open: bool = True
+    has_run: bool = False
+    """Whether the body has begun. If not, the call's arguments are still untouched."""
+    has_changed: bool = False
+    """Whether a snapshot or a queue item holds a part of the call."""
+    is_committed: bool = False
+    """Whether a commit holds a part of the call, or the record that it has found."""
+    is_in_doubt: bool = False
+    """Whether a commit with a part of the call has an unknown outcome."""
+    failure: Exception | None = None
+    """Why the call's changes could not be committed."""
+    is_duplicate: bool = False
+    """Whether it arrived while a call with its id was open."""
+    is_rerun: bool = False
+    had_committed_part: bool = False
+    """Whether a commit has held a part of an earlier run."""
+    was_sent: bool = False
+    """Whether a commit may have held a part of an earlier run."""
+
+    def next_run(self) -> ActorCall:
+        """Returns the same call for the next object, after this run's object was discarded."""
+        return ActorCall(
+            self.name,
+            self.id,
+            self.arguments,
+            is_duplicate=self.is_duplicate,
+            is_rerun=True,
+            had_committed_part=self.had_committed_part or self.is_committed,
+            was_sent=self.was_sent or self.is_committed or self.is_in_doubt,
+        )
+
+
+@dataclass(slots=True)
+class BodyEnding:
+    """How a body has ended. The exception is a value here, because a coroutine could not pass on a `StopIteration`."""
+
+    result: Any = None
+    failure: BaseException | None = None
+
+    def unwrap(self) -> Any:
+        if self.failure is not None:
+            raise self.failure
+        return self.result
+
+    def copy(self) -> BodyEnding:
+        """Returns the ending as it is now. It may refer to live state, which later calls change before it leaves."""
+        failure = self.failure
+        if failure is None:
+            return self if type(self.result) in IMMUTABLE else BodyEnding(_copied(self.result))
+        if IMMUTABLE.issuperset(map(type, (*failure.args, *vars(failure).values()))):
+            return self
+        copied = _copied(failure)
+        copied.__cause__, copied.__context__ = failure.__cause__, failure.__context__
+        copied.__suppress_context__ = failure.__suppress_context__
+        return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
+
+    def record(self, codec: StateCodec, arguments: str | None) -> RecordedEnding:
+        recorded = RecordedEnding("returned" if self.failure is None else "raised", None, arguments)
+        if isinstance(self.failure, Exception | None):
+            with contextlib.suppress(Unsaveable):  # the caller still gets it, and only a repeat does not
+                recorded.data = codec.encode(self.result if self.failure is None else self.failure, is_state=False)
+        return recorded
+
+
+def replay(recorded: RecordedEnding, codec: StateCodec, name: str, arguments: str | None) -> BodyEnding:
+    """Returns the ending for a repeat of a remembered call. `arguments`: the fingerprint of the repeat's arguments."""
+    if differ(recorded.arguments, arguments):
+        return BodyEnding(
+            failure=InvalidArgument(
+                f"{name} was already called with this id and other arguments, so this call has not run: give each "
+                "distinct call its own id"
+            )
+        )
+    if recorded.kind == "partial":
+        return BodyEnding(failure=interrupted(name))
+    cause = None
+    if recorded.data is not None:
+        try:
+            value = codec.decode(recorded.data)
+            return BodyEnding(value) if recorded.kind == "returned" else BodyEnding(failure=value)
+        except Exception as failure:  # a pickle runs its writer's code, which may raise anything
+            cause = failure
+    forgotten = Interrupted(
+        f"an earlier run of this call of {name} has taken effect, but its result is not stored, and it was not run "
+        "again: read the actor's state instead"
+    )
+    forgotten.__cause__ = cause
+    return BodyEnding(failure=forgotten)
+
+
+def interrupted(name: str, cause: Exception | None = None) -> Interrupted:
+    return Interrupted(
+        f"{name} was interrupted after a part of its changes had been committed{f' ({cause})' if cause else ''}, and "
+        "was not run again: read the actor's state, or mark the method with @kv.exclusive so that it takes effect as "
+        "a whole"
+    )
+
+
+def undone(*, is_in_doubt: bool) -> Conflict:
+    if is_in_doubt:
+        return Conflict(
+            "the actor's state was restored, deleted or taken over during this commit, which may have been applied "
+            "before: read the state before you try again",
+            outcome="unknown",
+        )
+    return Conflict(
+        "the durable actor's state that this call or block has seen was not committed, or is no longer current, "
+        "and nothing was done: try again"
+    )
+
+
+# -- copies -----------------------------------------------------------------------------------------------------------
+
+_SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable copy")
+"""The objects that a copy shares with its original, and the classes whose objects it is known to copy."""
+
+
+def _copied(value: Any) -> Any:
+    """Copies by pickling, which is several times as fast as `copy.deepcopy`. A value that cannot be pickled is returned
+    as it is: Ray may have a serializer for it."""
+    token = _SHARED.set(([], set()))
+    try:
+        with io.BytesIO() as file:
+            pickles.pickler(file, _reduce_shared).dump(value)
+            return pickles.loads(file.getvalue())
+    except Exception:  # the value's own methods may raise anything
+        return value
+    finally:
+        _SHARED.reset(token)
+
+
+def _reduce_shared(obj: Any) -> Any:
+    shared, copied_classes = _SHARED.get()
+    if (kind := type(obj)) in copied_classes or obj is _shared:
+        return NotImplemented
+    is_code = kind is FunctionType or issubclass(kind, type)
+    if is_code or hasattr(kind, "__del__") or ray_host.is_reference(obj) or ray_host.is_handle(obj):
+        if is_code and classes.is_importable(obj):
+            return NotImplemented
+        shared.append(obj)
+        return _shared, (len(shared) - 1,)
+    copied_classes.add(kind)
+    return NotImplemented
+
+
+def _shared(position: int) -> Any:
+    return _SHARED.get()[0][position]

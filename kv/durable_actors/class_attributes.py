@@ -1,0 +1,44 @@
+"""The warning about a container that belongs to the class, such as `items = []`, which methods change through `self`.
+
+It is no attribute of the object, so it is not saved, and every restart empties it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections import deque
+from typing import Final
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+ITEMS_MAX: Final = 100
+"""A larger container is compared only by its length."""
+
+
+class ClassContainers:
+    """The containers among a class's attributes, as they were when the object had been built."""
+
+    def __init__(self, cls: type) -> None:
+        self._class_name = cls.__name__
+        members = {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if not name.startswith("__")}
+        self._watched = {
+            name: (each, _outline(each))
+            for name, each in members.items()
+            if isinstance(each, list | dict | set | deque)
+        }
+
+    def warn_of_changes(self) -> None:
+        for name in [name for name, (each, outline) in self._watched.items() if _outline(each) != outline]:
+            del self._watched[name]
+            LOG.warning(
+                "%s.%s has changed, but belongs to the class and is not saved: create it in __init__",
+                self._class_name,
+                name,
+            )
+
+
+def _outline(container: list[object] | dict[object, object] | set[object] | deque[object]) -> object:
+    if len(container) > ITEMS_MAX:
+        return len(container)
+    return list(map(id, container.values() if isinstance(container, dict) else container))

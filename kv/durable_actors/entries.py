@@ -1,0 +1,167 @@
+"""Which entries of a table have changed since the last snapshot (hazards.md#unseen-change).
+
+An entry's path is its table's number and a number of its own, which counts insertions. So the paths give the table's
+order, and a key may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE, is_constant
+from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.layout import TABLES, Changes
+from raft_actors.kv.durable_actors.pickling import StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
+from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
+from raft_actors.kv.protocol.encoded import Encoded
+
+KEPT_MAX: Final = 100
+"""The most entries that are still compared although no open call has taken them."""
+
+
+@dataclass(slots=True)
+class _SavedEntry:
+    number: int
+    key_text: bytes
+    data: bytes
+
+
+class TableEntries:
+    """One table, and its entries as of the last snapshot."""
+
+    def __init__(self, table: Table[Any, Any], number: int, codec: StateCodec, chunks: ChunkedValues) -> None:
+        """The table's present entries count as new."""
+        self.table: Final = table
+        self.number: Final = number
+        self.attribute = ""
+        """The attribute that holds the table, for error messages."""
+        self._codec = codec
+        self._chunks = chunks
+        self._saved: dict[Any, _SavedEntry] = {}
+        self._next_number = 0
+        self._uses = TableUses(dict.fromkeys(table))
+        self._taken: dict[Any, set[ActorCall]] = {}
+        """The open calls that have taken each entry, and may change it after an await."""
+        self._kept: dict[Any, bool] = {}
+        """Entries that other code may still change, oldest first, each with whether background work has taken it."""
+        table._uses = self._uses
+
+    def load(self, stored: Mapping[int, bytes]) -> None:
+        """Fills the empty table with the stored entries, by number."""
+        unread = UnreadEntry(self._read)
+        for number in sorted(stored):
+            key_text, _, data = stored[number].partition(b"\n")
+            key = _with_tuples(json.loads(key_text))
+            self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, data), unread
+            self._next_number = number + 1
+
+    def readable(self) -> dict[Any, Any]:
+        """Returns the loaded entries, with a `kv.Encoded` for each that cannot be read here."""
+        entries = {}
+        for key, saved in self._saved.items():
+            try:
+                entries[key] = self._codec.decode(saved.data)
+            except Exception:  # a pickle runs its writer's code, which may raise anything
+                entries[key] = Encoded(saved.data)
+        return entries
+
+    def _read(self, key: Any) -> Any:
+        saved = self._saved[key]
+        try:
+            value = self._codec.decode(saved.data)
+            saved.data = self._codec.encode(value, unless=saved.data)  # this process may order a set differently
+        except PickleForbidden:
+            raise
+        except Exception as failure:  # a pickle runs its writer's code, which may raise anything
+            raise ValueUnreadable(
+                f"the entry {key!r:.80} of a kv.Table cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
+                "make sure that the classes of its value are installed here, or delete the entry"
+            ) from failure
+        return value
+
+    def compare(self) -> dict[Any, bytes]:
+        """Returns the encoded values that are new or have changed. It notes nothing, so a snapshot may still fail
+        afterwards. Raises `TypeMismatch`."""
+        changed = {}
+        for key in (*self._uses.touched, *(self._taken.keys() | self._kept.keys()) - self._uses.touched.keys()):
+            if key in self.table:
+                saved = None if key in self._uses.removed else self._saved.get(key)
+                old = None if saved is None else saved.data
+                try:
+                    if (data := self._codec.encode(self.table[key], unless=old)) != old:
+                        changed[key] = data
+                except Unsaveable as failure:
+                    what = f"the entry {key!r:.80} of the table in {self.attribute}"
+                    raise failure.error(what, self.attribute.partition(".")[2]) from failure.__cause__
+        return changed
+
+    def apply(self, changed: Mapping[Any, bytes], changes: Changes) -> None:
+        """Adds the changes for the result of `compare`, and for the removed entries."""
+        for key in self._uses.removed:
+            if (saved := self._saved.pop(key, None)) is not None:
+                self._chunks.remove(self._path(saved), changes)
+        self._uses.removed.clear()
+        for key, data in changed.items():
+            if (saved := self._saved.get(key)) is None:
+                saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), data)
+                self._next_number += 1
+            saved.data = data
+            self._chunks.put(self._path(saved), [saved.key_text + b"\n" + data], changes)
+
+    def watch(self, touched: Collection[Any], authors: Collection[ActorCall]) -> None:
+        """Decides which entries the next snapshot compares. `touched`: the keys that `authors` have used."""
+        entries = self.table._entries
+        for key in touched:
+            if type(entries.get(key)) not in IMMUTABLE:
+                self._taken.setdefault(key, set()).update(authors)
+        for key, calls in list(self._taken.items()):
+            is_background = any(call.is_background for call in calls) or self._kept.get(key, False)
+            self._taken[key] = {call for call in calls if call.is_open and not call.is_background}
+            if not self._taken[key]:
+                del self._taken[key]
+            self._kept.pop(key, None)
+            self._kept[key] = is_background
+        kept = [key for key, is_background in self._kept.items() if self._may_change(key, is_background)]
+        self._kept = {key: self._kept[key] for key in kept[-KEPT_MAX:]}
+        self._uses.touched.clear()
+
+    def _may_change(self, key: Any, is_background: bool) -> bool:
+        """Background work has no end at which its entries could be released. Other entries are kept while a task, an
+        attribute or a variable refers to them."""
+        entries = self.table._entries
+        if key not in entries or not (is_background or sys.getrefcount(entries[key]) > _OWN_REFERENCES):
+            return False
+        return not is_constant(entries[key])
+
+    @property
+    def touched(self) -> list[Any]:
+        return list(self._uses.touched)
+
+    def remove(self, changes: Changes) -> None:
+        """Adds the changes that remove all entries. The table is no longer part of the state, but stays usable."""
+        for saved in self._saved.values():
+            self._chunks.remove(self._path(saved), changes)
+        if self.table._uses is self._uses:
+            self.table._uses = None
+
+    def _path(self, saved: _SavedEntry) -> str:
+        return f"{TABLES}{self.number:x}/{saved.number:x}"
+
+
+def _count_own_references() -> int:
+    entries = {0: object()}
+    return sys.getrefcount(entries[0])
+
+
+_OWN_REFERENCES: Final = _count_own_references()
+"""What `getrefcount` returns for an object that only its table holds."""
+
+
+def _with_tuples(key: Any) -> Any:
+    return tuple(map(_with_tuples, key)) if type(key) is list else key

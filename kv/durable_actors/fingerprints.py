@@ -1,0 +1,67 @@
+"""A hash of a value's content that is the same in every process.
+
+A pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on the job that
+defined a class.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors import ray_host
+
+OBJECTS_MAX: Final = 50_000
+
+
+def fingerprint(value: Any) -> str:
+    """Returns 32 hex digits, or "" if the value has a cycle or too many parts. Equal values of equal types have equal
+    fingerprints."""
+    try:
+        return _digest(value, iter(range(OBJECTS_MAX))).hex()
+    except (RecursionError, _TooLarge):
+        return ""
+
+
+def differ(first: str | None, second: str | None) -> bool:
+    """Whether two fingerprints prove that their values differ."""
+    return bool(first and second and first != second)
+
+
+class _TooLarge(Exception):
+    """The value has more than `OBJECTS_MAX` parts."""
+
+
+def _digest(value: Any, budget: Iterator[int]) -> bytes:
+    if next(budget, None) is None:
+        raise _TooLarge
+    kind = type(value)
+    if kind is bytes or kind is bytearray:
+        content = value
+    elif kind is str:
+        content = value.encode(errors="surrogatepass")
+    elif kind is int:
+        content = hex(value).encode()
+    elif value is None or kind in (bool, float):
+        content = repr(value).encode()
+    elif isinstance(value, type | FunctionType | BuiltinFunctionType):
+        content = value.__name__.encode()
+    elif isinstance(value, set | frozenset):
+        content = b"".join(sorted([_digest(each, budget) for each in value]))
+    elif kind is dict:
+        content = b"".join(sorted([_digest(each, budget) for each in value.items()]))
+    else:
+        content = b"".join([_digest(each, budget) for each in (value if kind in (list, tuple) else _parts(value))])
+    return hashlib.sha256(kind.__name__.encode() + b" " + content).digest()[:16]
+
+
+def _parts(value: Any) -> list[Any]:
+    """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
+    if ray_host.is_reference(value) or ray_host.is_handle(value):  # a restarted caller passes new ones
+        return []
+    try:
+        return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]
+    except Exception:  # the value's own methods may raise anything
+        return []

@@ -1,0 +1,237 @@
+"""The object on which a durable class's methods run, and its changes that no checkpoint holds yet.
+
+See also: the argument (docs/internals/adr/0053, rules 6 to 10), and how the object gets its state (starting.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import weakref
+from collections.abc import Iterator
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.attributes import saved_attributes
+from raft_actors.kv.durable_actors.calls import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.class_attributes import ClassContainers
+from raft_actors.kv.durable_actors.committer import Committer, StateCheckpoint
+from raft_actors.kv.durable_actors.layout import Changes, RecordedEnding
+from raft_actors.kv.durable_actors.owner import CurrentInstance, OutgoingItem
+from raft_actors.kv.durable_actors.pickling import StateCodec
+from raft_actors.kv.durable_actors.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.scheduler import Scheduler
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.waiting import CallWaiter, is_on_event_loop, run_later
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+AUTOSAVE_S: Final = 1.0
+"""Seconds after which the changes of background work are committed, if no call has ended before."""
+
+_BY_ID: Final = weakref.WeakValueDictionary[int, "LiveObject"]()
+"""By the id of the object. An attribute of ours on the object would show in `vars(self)` and `__getstate__`."""
+
+
+def live_object_of(actor: object) -> LiveObject | None:
+    return _BY_ID.get(id(actor))
+
+
+class LiveObject:
+    """One object of the user's class, from its `__init__` until it is discarded."""
+
+    committer: Committer
+    _snapshots: ObjectSnapshots
+    _class_containers: ClassContainers
+
+    def __init__(self, cls: type, settings: DurableSettings, current: CurrentInstance, *, is_async: bool) -> None:
+        self.current: Final = current
+        self.actor: Final[Any] = object.__new__(cls)
+        self.is_async: Final = is_async
+        self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
+        self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
+        """Open until the object has its state."""
+        self._primitives = PrimitiveReducer(self.scheduler.coroutines, lambda: self._author)
+        self.codec: Final = StateCodec(
+            self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
+        )
+        self.is_discarded = False
+        self.has_blocks_in_threads = False
+        self.unsent = StateCheckpoint()
+        """Becomes the next checkpoint."""
+        self.running_once: Final[dict[str, asyncio.Event]] = {}
+        """The nested async `once` methods that are running, by id."""
+        self._settings = settings
+        self._deferred: Changes = {}
+        self._author: ActorCall | None = None
+        """Whose steps have run since the last snapshot."""
+        self._in_threads: list[ActorCall] = []
+        """The calls for which a method is running in a thread, without the mutex."""
+        self._unscheduled: set[ActorCall] = set()
+        """The calls for which code has run without the mutex since the last snapshot."""
+        self._is_autosave_due = False
+        self._has_warned = False
+        _BY_ID[id(self.actor)] = self
+
+    def attributes(self) -> dict[str, Any]:
+        self._primitives.begin_snapshot()
+        return saved_attributes(self.actor, self._settings.transient)
+
+    def open(self, snapshots: ObjectSnapshots, committer: Committer, deferred: Changes) -> None:
+        """Ends the start. `deferred`: changes of the stored bytes that leave the state the same, and did not fit into a
+        full store. They have to precede any other change."""
+        self._snapshots, self.committer, self._deferred = snapshots, committer, deferred
+        self._class_containers = ClassContainers(type(self.actor))
+        self.unsent, self._author = StateCheckpoint(), None
+        self.constructor.is_open, self._unscheduled = False, set()
+        if self._in_threads or self.scheduler.has_tasks:
+            self.note_unscheduled()
+
+    def discard(self) -> None:
+        """Ends this object, whose memory no longer matches the store. Any thread may call this."""
+        self.is_discarded = True
+        self.scheduler.cancel_all(self.constructor)
+
+    @property
+    def has_background_work(self) -> bool:
+        return self.scheduler.has_tasks or bool(self._in_threads) or self.has_blocks_in_threads
+
+    # -- who has changed what -----------------------------------------------------------------------------------------
+
+    def before_step(self, call: ActorCall) -> None:
+        """Takes a snapshot if other code has run since the last one, so that each change has its author."""
+        if call is not self._author:
+            if self._author is not None or self._unscheduled:
+                self.snapshot(call)
+            self._author = call
+        if call.is_background:
+            self._schedule_autosave()
+
+    def note_unscheduled(self) -> None:
+        self._unscheduled.add(self.scheduler.call)
+        self._schedule_autosave()
+
+    @contextlib.contextmanager
+    def unscheduled(self) -> Iterator[None]:
+        """Marks a sync method that runs without the mutex: in a thread, or as a callback of the event loop."""
+        call, is_thread = self.scheduler.call, not is_on_event_loop()
+        if is_thread:
+            self._in_threads.append(call)
+        self.note_unscheduled()
+        try:
+            yield
+        finally:
+            if is_thread:
+                self._in_threads.remove(call)
+            self.note_unscheduled()
+
+    def snapshot(self, waiting: ActorCall) -> bool:
+        """Adds what has changed since the last snapshot to the next checkpoint, and returns whether anything has. If a
+        value cannot be saved, the object is discarded, and the authors get the error, or else the `waiting` call."""
+        try:
+            return self.try_snapshot()
+        except Exception as failure:  # `__getstate__` may raise anything
+            StateCheckpoint(authors=self._authors(), call=waiting).blame(failure)
+            self.committer.close()
+            return False
+
+    def try_snapshot(self) -> bool:
+        """Like `snapshot`, but raises the error and discards nothing."""
+        if self.is_discarded or self.constructor.is_open:
+            return False
+        authors, had_threads = self._authors(), bool(self._in_threads)
+        changes = self._snapshots.take(self.attributes(), authors)
+        self._unscheduled = set(self._in_threads)
+        self._class_containers.warn_of_changes()
+        if changes:
+            self.unsent.changes |= self._deferred | changes
+            self._deferred = {}
+            for author in authors:
+                self._note_change(author)
+            if self._author is None and had_threads:
+                self._warn_of_threads()
+        return bool(changes)
+
+    def _authors(self) -> set[ActorCall]:
+        authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.copy()}
+        return authors if self._author is None else authors | {self._author}
+
+    def _note_change(self, author: ActorCall) -> None:
+        """An open call is recorded with its first change, so that no commit holds a part of it without a record."""
+        self.unsent.authors.add(author)
+        if author.id is not None and not author.has_changed:
+            self.unsent.endings[author.id] = RecordedEnding("partial", None, author.arguments)
+        author.has_changed = True
+
+    def _warn_of_threads(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            LOG.warning(
+                "a thread of %s has changed a saved attribute outside any call, so a snapshot may catch half of such a "
+                "change: make the change inside `with kv.atomic(self):`",
+                type(self.actor).__name__,
+            )
+
+    # -- for the holder of the mutex ----------------------------------------------------------------------------------
+
+    def find(self, call_id: str) -> tuple[RecordedEnding | None, bool]:
+        """Returns the latest ending with this id, or None, and whether it is committed."""
+        if (unsent := self.unsent.endings.get(call_id)) is not None or self.constructor.is_open:
+            return unsent, False
+        return self.committer.find(call_id)
+
+    def record(self, call_id: str, ending: RecordedEnding) -> None:
+        """Adds the ending of a nested `once` method, as a change of the running call."""
+        self._note_change(self.scheduler.call)
+        self.unsent.endings[call_id] = ending
+
+    def enqueue(self, item: OutgoingItem) -> None:
+        self._note_change(self.scheduler.call)
+        self.unsent.items.append(item)
+
+    def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
+        """Returns the checkpoint after which the ending may leave. `is_recorded`: even if the call changed nothing."""
+        call.is_open = False
+        self.snapshot(call)
+        self._author = None
+        if call.id is not None and (call.has_changed or is_recorded):
+            self.unsent.authors.add(call)
+            self.unsent.endings[call.id] = ending.record(self.codec, call.arguments)
+        return self.checkpoint(call, is_stale=is_stale)
+
+    def end_repeat(self, call: ActorCall) -> StateCheckpoint:
+        """Like `end_call`, for a call that is remembered. It waits for a comparison of the head, because a restore or a
+        deletion may have removed its record."""
+        self._author = None
+        return self.checkpoint(call)
+
+    def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
+        """Puts all changes up to the last snapshot into the committer's queue."""
+        checkpoint, self.unsent = self.unsent, StateCheckpoint()
+        checkpoint.call = waiting
+        self.committer.add(checkpoint, is_stale=is_stale)
+        return checkpoint
+
+    # -- background work ----------------------------------------------------------------------------------------------
+
+    def _schedule_autosave(self) -> None:
+        if not (self._is_autosave_due or self.is_discarded or self.constructor.is_open):
+            self._is_autosave_due = True
+            run_later(self.scheduler.loop, AUTOSAVE_S, self._autosave)
+
+    async def _autosave(self, waiter: CallWaiter) -> None:
+        timer = ActorCall("the timer that saves background work")
+        await self.scheduler.mutex.acquire(waiter, timer.name)
+        try:
+            self.snapshot(timer)
+            self._author = None
+            has_work = self.scheduler.background in self.unsent.authors
+            checkpoint = self.checkpoint(timer) if has_work else None
+        finally:
+            self.scheduler.mutex.release()
+        if checkpoint is not None:
+            await self.committer.wait(waiter, checkpoint)
+        self._is_autosave_due = False
+        if self._unscheduled or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
+            self._schedule_autosave()

@@ -1,0 +1,144 @@
+"""Code that runs inside a call or as background work: nested methods, `kv.atomic` blocks and `kv.enqueue`.
+
+A nested method is part of whatever has invoked it, and has no commit of its own. Its marks still apply.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from dataclasses import replace
+from typing import Any
+
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.arguments import identify
+from raft_actors.kv.durable_actors.calls import ENDINGS, ActorCall, BodyEnding, replay, undone
+from raft_actors.kv.durable_actors.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.live import LiveObject
+from raft_actors.kv.durable_actors.owner import OutgoingItem
+from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending
+
+
+def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    if method.once_by is not None:
+        return run(_run_once(live, Blocking(), method, args, kwargs)).unwrap()
+    if live.scheduler.holds_mutex():
+        return method.function(live.actor, *args, **kwargs)
+    if method.is_exclusive:
+        return run(_run_alone(live, Blocking(), method, args, kwargs)).unwrap()
+    with live.unscheduled():
+        return method.function(live.actor, *args, **kwargs)
+
+
+async def run_async(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    if method.once_by is not None:
+        return (await _run_once(live, Suspending(), method, args, kwargs)).unwrap()
+    if method.is_exclusive:
+        return (await _run_alone(live, Suspending(), method, args, kwargs)).unwrap()
+    if live.scheduler.holds_mutex():
+        return await method.function(live.actor, *args, **kwargs)
+    with live.scheduler.scoped(live.scheduler.scope):
+        return await live.scheduler.run_task(method.function(live.actor, *args, **kwargs))
+
+
+async def _alone(live: LiveObject, waiter: CallWaiter, name: str) -> contextlib.ExitStack:
+    """Begins a hold, whether or not the running code has the mutex already. Closing the result ends the hold."""
+    stack = contextlib.ExitStack()
+    if not live.scheduler.holds_mutex():
+        await live.scheduler.enter(waiter, name)
+        stack.callback(live.scheduler.leave)
+    stack.enter_context(live.scheduler.hold())
+    return stack
+
+
+async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BodyEnding:
+    try:
+        result = method.function(live.actor, *args, **kwargs)
+        return BodyEnding(await result if method.is_async else result)
+    except ENDINGS as failure:
+        return BodyEnding(failure=failure)
+
+
+async def _run_alone(
+    live: LiveObject, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> BodyEnding:
+    with await _alone(live, waiter, method.name):
+        return await _invoke(live, method, args, kwargs)
+
+
+async def _run_once(
+    live: LiveObject, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> BodyEnding:
+    call_id, arguments = identify(method, args, kwargs)
+    if call_id in live.scheduler.scope.once_ids:  # as in `super().pay(id)`
+        return await _invoke(live, method, args, kwargs)
+    with await _alone(live, waiter, method.name):
+        while method.is_async and call_id in live.running_once:  # another task of the same hold
+            await live.running_once[call_id].wait()
+        if (recorded := live.find(call_id)[0]) is not None:
+            return replay(recorded, live.codec, method.name, arguments)
+        _has_changed(live)  # what has changed so far is not this method's doing
+        scope, unsent = live.scheduler.scope, live.unsent
+        count_before = len(unsent.items) + len(unsent.endings)
+        live.running_once[call_id] = ended = asyncio.Event()
+        try:
+            with live.scheduler.scoped(replace(scope, once_ids=scope.once_ids | {call_id})):
+                ending = await _invoke(live, method, args, kwargs)
+        finally:
+            del live.running_once[call_id]
+            ended.set()
+        if ending.failure is None or _has_changed(live) or len(unsent.items) + len(unsent.endings) > count_before:
+            live.record(call_id, ending.record(live.codec, arguments))
+        return ending
+
+
+def _has_changed(live: LiveObject) -> bool:
+    """Takes a snapshot, which becomes no checkpoint before the hold ends. In the middle of a body an attribute may hold
+    what cannot be saved, and then the answer is the safe one."""
+    try:
+        return live.try_snapshot()
+    except Exception:  # `__getstate__` may raise anything
+        return True
+
+
+async def enqueue(live: LiveObject, item: OutgoingItem) -> None:
+    with await _alone(live, Blocking(), "kv.enqueue"):
+        live.enqueue(item)
+
+
+class AtomicBlock:
+    """One use of `kv.atomic`."""
+
+    _hold: contextlib.ExitStack
+
+    def __init__(self, live: LiveObject, waiter: CallWaiter, name: str) -> None:
+        """`name`: the function that contains the block."""
+        self._live = live
+        self._waiter = waiter
+        self._name = name
+
+    async def begin(self) -> None:
+        """Raises `Conflict` if the object is discarded."""
+        self._hold = await _alone(self._live, self._waiter, self._name)
+        if self._live.is_discarded:
+            self._hold.close()
+            raise undone(is_in_doubt=False)
+
+    async def end(self, failure: BaseException | None) -> None:
+        """Commits the block. Raises the store's rejection, or `Conflict`."""
+        block = ActorCall(self._name)
+        with self._hold:
+            if not isinstance(failure, (*ENDINGS, type(None))):
+                return
+            if isinstance(self._waiter, Suspending):  # a snapshot sees the `async with` blocks of a suspended task only
+                checkpoint = await asyncio.create_task(self._checkpoint(block))
+            else:
+                checkpoint = await self._checkpoint(block)
+        if not await self._live.committer.wait(self._waiter, checkpoint) and isinstance(failure, Exception | None):
+            call = self._live.scheduler.call
+            raise block.failure or call.failure or undone(is_in_doubt=call.is_in_doubt)
+
+    async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
+        self._live.snapshot(block)
+        return self._live.checkpoint(block)

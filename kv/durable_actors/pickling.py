@@ -1,0 +1,242 @@
+"""How the values of one durable object are pickled and unpickled.
+
+See also: classes of the user's script (kv/protocol/pickles.py), and synchronisation objects (primitives.py).
+
+Stored pickles name `_the_actor`, `_table`, `_reference` and `_handle`: never rename or move them.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import sys
+from collections.abc import Callable, Iterable
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors import ray_host
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.primitives import PrimitiveReducer, is_primitive
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.errors import PickleForbidden, TypeMismatch
+from raft_actors.kv.protocol import pickles, values
+from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
+
+_OPAQUE: Final = bytes([ValueKind.OPAQUE])
+
+
+class Unsaveable(Exception):
+    """A value cannot be pickled, or its pickle cannot be loaded."""
+
+    def __init__(self, position: int, cause: Exception) -> None:
+        self.position = position
+        """The index of the value among those that were pickled together."""
+        self.reason = str(cause) if isinstance(cause, _Rejected) else f"{type(cause).__name__}: {cause!s:.200}"
+
+    def error(self, what: str, attribute: str) -> TypeMismatch:
+        return TypeMismatch(
+            f"{what} cannot be saved ({self.reason}): store something else there, or leave the attribute out with "
+            f'@kv.durable(transient=("{attribute}",))'
+        )
+
+
+class _Rejected(Exception):
+    """One of our own rules forbids a value. The message says which."""
+
+
+class _Pieces(list[bytes]):
+    """A file that keeps each write apart. A pickler writes a large array or string on its own, so the array's chunks
+    stay the same when the bytes before it change."""
+
+    def write(self, data: Any) -> None:
+        self.append(data if type(data) is bytes else bytes(pickle.PickleBuffer(data).raw()))
+
+
+@dataclass(slots=True)
+class Pickled:
+    """The outcome of one pickler."""
+
+    values: list[list[bytes]] = field(default_factory=list)
+    """The pieces of each value's pickle."""
+    classes: set[type] = field(default_factory=set)
+    """The classes of the objects that were pickled by Python's own rules."""
+
+
+@dataclass(slots=True)
+class _Writing:
+    codec: StateCodec
+    pickled: Pickled
+    number_of: Callable[[Table[Any, Any]], int] | None
+    """None: a table is pickled with its entries."""
+    is_state: bool
+    """False for a result, which must not wait for the value of a reference."""
+
+
+@dataclass(slots=True)
+class _Reading:
+    actor: object
+    table_of: Callable[[int], Any]
+    is_trial: bool
+
+
+_WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
+_READING: Final[ContextVar[_Reading]] = ContextVar("durable unpickler")
+
+
+class StateCodec:
+    """Pickles the attributes, table entries and results of one object."""
+
+    def __init__(
+        self, actor: object, *, allow_pickle: bool, timeout_s: float, primitives: PrimitiveReducer | None = None
+    ) -> None:
+        """`timeout_s`: for the value of a reference."""
+        self.allow_pickle: Final = allow_pickle
+        self._actor = actor
+        self._timeout_s = timeout_s
+        self._primitives = primitives or PrimitiveReducer()
+        self._loadable: set[type] = set()
+        """The classes that have passed a trial."""
+
+    # -- writing ------------------------------------------------------------------------------------------------------
+
+    def dump(
+        self,
+        objects: Iterable[Any],
+        number_of: Callable[[Table[Any, Any]], int] | None = None,
+        *,
+        is_state: bool = True,
+        memo: dict[int, Any] | None = None,
+    ) -> Pickled:
+        """Pickles the objects with one pickler, so that they may share parts. `memo` receives every part, by its id.
+        Raises `Unsaveable`."""
+        pickled, file = Pickled(), _Pieces()
+        pickler = pickles.pickler(file, _reduce)  # type: ignore[arg-type]
+        token = _WRITING.set(_Writing(self, pickled, number_of, is_state))
+        try:
+            for each in objects:
+                pickler.dump(each)
+                pickled.values.append(file.copy())
+                file.clear()
+        except Exception as failure:  # an object's own methods may raise anything
+            raise Unsaveable(len(pickled.values), failure) from failure
+        finally:
+            _WRITING.reset(token)
+        if memo is not None:
+            memo.update({key: part for key, (_, part) in pickler.memo.copy().items()})
+        return pickled
+
+    def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
+        """Sees each special object, and the first object of every other class."""
+        kind = type(obj)
+        if kind is Table and writing.number_of is not None:
+            return _table, (writing.number_of(obj),)
+        if not self.allow_pickle:
+            if obj is _table:
+                return NotImplemented
+            raise _Rejected(f"it holds a {kind.__name__}, and allow_pickle=False permits only built-in data")
+        if is_primitive(kind):
+            return self._primitives.reduce(obj)
+        if kind is type(self._actor):
+            return (_the_actor, ()) if obj is self._actor and writing.is_state else NotImplemented
+        if ray_host.is_reference(obj):
+            if not writing.is_state:
+                raise _Rejected("it holds an ObjectRef")
+            return _reference, (ray_host.value_of(obj, self._timeout_s),)
+        if ray_host.is_handle(obj):
+            if (name := ray_host.name_of(obj)) is None:
+                raise _Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
+            return _handle, name
+        if kind is io.TextIOWrapper:  # cloudpickle would save the file's text in place of the file
+            if obj not in (sys.stdout, sys.stderr):
+                raise _Rejected("it holds an open file")
+            return NotImplemented
+        writing.pickled.classes.add(kind)
+        return NotImplemented
+
+    def require_loadable(self, pickled: Pickled) -> None:
+        """Loads the pickles on trial if they hold a new class, or an exception, whose loading depends on its arguments.
+        Otherwise a call could succeed and every later start fail. Raises `Unsaveable`."""
+        untried = pickled.classes - self._loadable
+        if not untried or any(hasattr(each, "__del__") for each in pickled.classes):  # a copy would release resources
+            return
+        loaded: list[Any] = []
+        try:
+            data = b"".join(piece for pieces in pickled.values for piece in pieces)
+            self.load(data, len(pickled.values), loaded, lambda _: Table(), is_trial=True)
+        except Exception as failure:  # an object's own methods may raise anything
+            reason = _Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
+            raise Unsaveable(len(loaded), reason) from failure
+        self._loadable |= {each for each in untried if not issubclass(each, BaseException)}
+
+    def encode(self, value: Any, *, is_state: bool = True, unless: bytes | None = None) -> bytes:
+        """Encodes a table's entry or a call's result. `unless`: bytes that need no trial. Raises `Unsaveable`."""
+        kind = type(value)
+        if kind in IMMUTABLE and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
+            return values.encode(value, value_bytes_max=sys.maxsize).data
+        pickled = self.dump([value], is_state=is_state)
+        if (data := b"".join([_OPAQUE, *pickled.values[0]])) != unless:
+            self.require_loadable(pickled)
+        return data
+
+    # -- reading ------------------------------------------------------------------------------------------------------
+
+    def load(
+        self,
+        data: bytes,
+        count: int,
+        loaded: list[Any],
+        table_of: Callable[[int], Any],
+        *,
+        find: pickles.Finder | None = None,
+        is_trial: bool = False,
+    ) -> None:
+        """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
+        token = _READING.set(_Reading(self._actor, table_of, is_trial))
+        try:
+            pickles.load_each(data, count, loaded, find or (None if self.allow_pickle else find_only_tables))
+        finally:
+            _READING.reset(token)
+
+    def decode(self, data: bytes) -> Any:
+        """The reverse of `encode`."""
+        if not data.startswith(_OPAQUE):
+            return values.decode(Encoded(data))
+        loaded: list[Any] = []
+        self.load(data[1:], 1, loaded, lambda _: Table())
+        return loaded[0]
+
+
+def _is_int64(number: int) -> bool:
+    return INT64_MIN <= number <= INT64_MAX
+
+
+def _reduce(obj: Any) -> Any:
+    writing = _WRITING.get()
+    return NotImplemented if type(obj) in writing.pickled.classes else writing.codec._reduce_first(obj, writing)
+
+
+def find_only_tables(module: str, name: str, _: object) -> Any:
+    """A `Finder` under which a pickle imports nothing, and calls nothing but `_table`."""
+    if (module, name) != (__name__, _table.__name__):
+        raise PickleForbidden(
+            f"the stored value names {module}.{name}, and opening it would run its writer's code: if you trust the "
+            "writer, use allow_pickle=True"
+        )
+    return lambda number: _table(number)  # noqa: PLW0108 - a pickle can set the attributes of what it is given
+
+
+def _the_actor() -> object:
+    return _READING.get().actor
+
+
+def _table(number: int) -> Any:
+    return _READING.get().table_of(number)
+
+
+def _reference(value: Any) -> Any:
+    return None if _READING.get().is_trial else ray_host.reference_to(value)
+
+
+def _handle(name: str, namespace: str | None) -> object:
+    return None if _READING.get().is_trial else ray_host.find_actor(name, namespace)

@@ -1,0 +1,277 @@
+"""Runs an object's code under its mutex, one *step* at a time, and knows whose step it is (docs/internals/adr/0053).
+
+A step is the code between two suspensions of a coroutine. An ordinary async method gives the mutex up at each
+suspension, so calls overlap as in the plain class. A *hold* keeps the mutex across suspensions, for one call and the
+tasks that it starts meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import types
+from collections.abc import Callable, Coroutine, Generator, Iterator
+from contextvars import Context, ContextVar
+from dataclasses import dataclass, replace
+from typing import Any, Final, Protocol, TypeVar
+
+from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.mutex import BodyMutex
+from raft_actors.kv.durable_actors.waiting import CallWaiter, Suspending
+
+T = TypeVar("T")
+
+
+class StepObserver(Protocol):
+    """Learns whose code runs, so that it can tell whose changes a snapshot holds."""
+
+    def before_step(self, call: ActorCall) -> None:
+        """Called with the mutex held."""
+
+    def note_unscheduled(self) -> None:
+        """Code runs without the mutex, and may change the state."""
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """What the running code is part of. The tasks that it starts inherit this."""
+
+    call: ActorCall
+    hold: object | None = None
+    once_ids: frozenset[str] = frozenset()
+    """The ids of the `once` methods that the code is in."""
+
+
+@dataclass(slots=True)
+class _Task:
+    coroutine: Coroutine[Any, Any, Any]
+    call: ActorCall
+    is_foreign: bool
+    """Whether the coroutine does not refer to the actor, like the task of a client library."""
+
+
+class Scheduler:
+    """Schedules the steps of one object."""
+
+    def __init__(self, actor: object, observer: StepObserver, *, is_async: bool) -> None:
+        self.mutex: Final = BodyMutex(is_used_on_a_loop=is_async)
+        self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", is_background=True)
+        self.loop: asyncio.AbstractEventLoop | None = None
+        """The event loop on which the object's code has run last."""
+        self._actor = actor
+        self._observer = observer
+        self._scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
+        self._no_call = Scope(self.background)
+        self._thread_id: int | None = None
+        """The thread that runs the present step."""
+        self._hold: object | None = None
+        self._bodies: dict[asyncio.Task[Any], _Task] = {}
+        """The tasks in which Ray runs the async methods, while their bodies run."""
+        self._children: dict[asyncio.Task[Any], _Task] = {}
+        self._cancelled: set[ActorCall] = set()
+        self._has_ended = False
+
+    # -- what the running code is part of -----------------------------------------------------------------------------
+
+    @property
+    def scope(self) -> Scope:
+        return self._scope.get() or self._no_call
+
+    @property
+    def has_scope(self) -> bool:
+        return self._scope.get() is not None
+
+    @property
+    def call(self) -> ActorCall:
+        """The call to which the running code belongs. A task that outlives its call is background work."""
+        call = self.scope.call
+        return call if call.is_open else self.background
+
+    def holds_mutex(self) -> bool:
+        if self._hold is not None:
+            return self.scope.hold is self._hold
+        return self._thread_id == threading.get_ident()
+
+    def is_alone(self) -> bool:
+        """Whether the running code is part of a hold."""
+        return self._hold is not None and self.scope.hold is self._hold
+
+    def coroutines(self) -> list[Coroutine[Any, Any, Any]]:
+        return [task.coroutine for task in (*self._bodies.copy().values(), *self._children.copy().values())]
+
+    @property
+    def has_tasks(self) -> bool:
+        return bool(self._children)
+
+    @contextlib.contextmanager
+    def scoped(self, scope: Scope) -> Iterator[None]:
+        """Runs the block in this scope, and makes the tasks that it starts this scheduler's."""
+        if (loop := asyncio._get_running_loop()) is not None:
+            self.loop = loop
+            if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
+                loop.set_task_factory(_TaskFactory(factory))
+        own, starting = self._scope.set(scope), _SCHEDULER.set(self)
+        try:
+            yield
+        finally:
+            with contextlib.suppress(ValueError):  # the garbage collector closes a coroutine in another context
+                self._scope.reset(own)
+                _SCHEDULER.reset(starting)
+
+    # -- steps and holds ----------------------------------------------------------------------------------------------
+
+    async def enter(self, waiter: CallWaiter, name: str) -> None:
+        """Acquires the mutex, and begins a step of the running code. `name`: what the log calls that code."""
+        await self.mutex.acquire(waiter, name)
+        self.begin_step()
+
+    def begin_step(self) -> None:
+        """The caller has acquired the mutex."""
+        self._thread_id = threading.get_ident()
+        self._observer.before_step(self.call)
+
+    def leave(self) -> None:
+        """Ends the step and releases the mutex, unless a hold keeps it."""
+        if self._hold is None and self._thread_id == threading.get_ident():
+            self._thread_id = None
+            self.mutex.release()
+
+    @contextlib.contextmanager
+    def hold(self) -> Iterator[None]:
+        """Keeps the mutex, which the running step has, until the block ends."""
+        if self._hold is not None:
+            yield
+            return
+        self._hold = object()
+        try:
+            with self.scoped(replace(self.scope, hold=self._hold)):
+                yield
+        finally:
+            self._hold = None
+
+    # -- coroutines ---------------------------------------------------------------------------------------------------
+
+    async def run_body(self, coroutine: Coroutine[Any, Any, T]) -> T:
+        """Runs the body of an async method. Its first step has begun, and its last step is still running at the end."""
+        task, call = asyncio.current_task(), self.scope.call
+        assert task is not None
+        self._bodies[task] = _Task(coroutine, call, is_foreign=False)
+        if self._has_ended:  # in another thread, since this step began
+            self._cancel_soon(task)
+        try:
+            return await self._steps(coroutine, call.name)
+        finally:
+            del self._bodies[task]
+            if call in self._cancelled and task.uncancel():  # the caller has cancelled it too
+                self._cancelled.remove(call)
+
+    async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
+        """Runs a coroutine that begins outside any step."""
+        name = getattr(coroutine, "__qualname__", "a task")
+        if self._needs_mutex(is_foreign):
+            await self.enter(Suspending(), name)
+        try:
+            return await self._steps(coroutine, name, is_foreign=is_foreign)
+        finally:
+            self.leave()
+
+    @types.coroutine
+    def _steps(
+        self, coroutine: Coroutine[Any, Any, T], name: str, *, is_foreign: bool = False
+    ) -> Generator[Any, None, T]:
+        """Does what `await coroutine` does, and gives the mutex up while the coroutine is suspended."""
+        thrown: BaseException | None = None
+        while True:
+            try:
+                awaited = coroutine.send(None) if thrown is None else coroutine.throw(thrown)
+            except StopIteration as end:
+                return end.value  # type: ignore[no-any-return]
+            self.leave()
+            try:
+                thrown = yield awaited
+            except GeneratorExit:
+                coroutine.close()
+                raise
+            except BaseException as failure:  # the task passes on a cancellation, or the exception of `awaited`
+                thrown = failure
+            while self._needs_mutex(is_foreign):
+                try:
+                    yield from self.enter(Suspending(), name).__await__()
+                except asyncio.CancelledError as cancelled:  # the coroutine's handlers need the mutex too
+                    thrown = cancelled
+
+    def _needs_mutex(self, is_foreign: bool) -> bool:
+        """A library's background task runs freely: a method that runs alone may depend on it."""
+        if self.holds_mutex():
+            return False
+        if is_foreign and self.call.is_background:
+            self._observer.note_unscheduled()
+            return False
+        return True
+
+    def adopt(
+        self, coroutine: Coroutine[Any, Any, Any], create: Callable[[Any], asyncio.Task[Any]]
+    ) -> asyncio.Task[Any]:
+        """Creates the task for a coroutine that the object's code starts."""
+        is_foreign = not _refers_to(coroutine, self._actor)
+        task = create(self.run_task(coroutine, is_foreign=is_foreign))
+        self._children[task] = _Task(coroutine, self.scope.call, is_foreign)
+        task.add_done_callback(self._forget, context=Context())
+        if self._has_ended and not is_foreign:
+            self._cancel_soon(task)
+        return task
+
+    def _forget(self, task: asyncio.Task[Any]) -> None:
+        self._children.pop(task).coroutine.close()  # a task that is cancelled at once has never started it
+
+    # -- the end of the object ----------------------------------------------------------------------------------------
+
+    def cancel_all(self, constructor: ActorCall) -> None:
+        """Cancels the running bodies, and the tasks that belong to this object. Any thread may call this."""
+        self._has_ended = True
+        for task, each in (*self._bodies.copy().items(), *self._children.copy().items()):
+            if not each.is_foreign or each.call is constructor or (each.call.is_open and not each.call.is_background):
+                self._cancel_soon(task)
+
+    def _cancel_soon(self, task: asyncio.Task[Any]) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            task.get_loop().call_soon_threadsafe(self._cancel, task, context=Context())
+
+    def _cancel(self, task: asyncio.Task[Any]) -> None:
+        if task in self._bodies and self._bodies[task].call not in self._cancelled:
+            self._cancelled.add(self._bodies[task].call)
+            task.cancel()
+        elif task in self._children:
+            task.cancel()
+
+    def has_cancelled(self, call: ActorCall) -> bool:
+        """Whether only `cancel_all` has cancelled the call's body."""
+        return call in self._cancelled
+
+
+def _refers_to(coroutine: Any, actor: object) -> bool:
+    """Whether the actor is an argument of the coroutine, or a variable of its closure."""
+    frame = getattr(coroutine, "cr_frame", None)
+    variables = () if frame is None else frame.f_locals.values()
+    return any(each is actor or (type(each) is types.MethodType and each.__self__ is actor) for each in variables)
+
+
+_SCHEDULER: Final[ContextVar[Scheduler | None]] = ContextVar("durable scheduler", default=None)
+
+
+class _TaskFactory:
+    """Hands each task that a durable object's code starts to its scheduler. Other tasks are created as before."""
+
+    def __init__(self, earlier: Any) -> None:
+        self._earlier = earlier
+
+    def __call__(self, loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> Any:
+        def create(wrapped: Any) -> Any:
+            if self._earlier is None:
+                return asyncio.Task(wrapped, loop=loop, **options)
+            return self._earlier(loop, wrapped, **options)
+
+        if (scheduler := _SCHEDULER.get()) is None or not asyncio.iscoroutine(coroutine):
+            return create(coroutine)
+        return scheduler.adopt(coroutine, create)

@@ -1,0 +1,201 @@
+"""What has changed in an object's attributes since the last snapshot, and the attributes of a stored snapshot.
+
+All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
+pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
+first, so that a change of a small one does not shift these numbers in a large one.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.entries import TableEntries
+from raft_actors.kv.durable_actors.layout import ATTRIBUTES, INDEX, TABLES, Changes, damaged
+from raft_actors.kv.durable_actors.pickling import Pickled, StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.protocol.pickles import Finder
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+SLOW_S: Final = 0.005
+SLOW_COUNT: Final = 5
+"""The warning comes when this many snapshots in a row have each taken more than `SLOW_S` seconds of CPU time."""
+SMALL_BYTES: Final = 4096
+"""Attributes up to this size count as equally large, so that their order is stable."""
+
+
+def read_index(data: bytes) -> tuple[list[str], list[str]]:
+    """Returns the names of the attributes in the object's order, and in the order of their pickles."""
+    try:
+        names, order, *_ = json.loads(data)
+    except (TypeError, ValueError):
+        raise damaged("index") from None
+    return names, order
+
+
+class ObjectSnapshots:
+    """The last snapshot of one object. Only the holder of the mutex uses it."""
+
+    def __init__(self, class_name: str, codec: StateCodec, stored: Mapping[str, Any]) -> None:
+        """`stored`: the keys of the attributes' generation by path; empty for a new state. Raises `ValueUnreadable`."""
+        self._class_name = class_name
+        self._codec = codec
+        self._chunks = ChunkedValues()
+        values = self._chunks.read(stored)
+        self.names, order = read_index(values[INDEX]) if values else ([], [])
+        """The attributes, in the object's order."""
+        if not all(ATTRIBUTES + name in values for name in order):
+            raise damaged("attributes")
+        self._pickles = {name: [values[ATTRIBUTES + name]] for name in order}
+        """The pieces of each attribute's pickle, in the order of the pickles."""
+        self._index = values.get(INDEX)
+        self._tables: dict[int, TableEntries] = {}
+        """By the id of the table."""
+        self._stored_tables: dict[int, TableEntries] = {}
+        """The loaded tables, by number, until the first snapshot."""
+        self._next_table = 0
+        self._slow_count = 0
+        self._load_tables(values)
+
+    # -- loading ------------------------------------------------------------------------------------------------------
+
+    def _load_tables(self, values: Mapping[str, bytes]) -> None:
+        stored = defaultdict[int, dict[int, bytes]](dict)
+        for path, data in values.items():
+            if path.startswith(TABLES):
+                _, table, entry = path.split("/")
+                stored[int(table, 16)][int(entry, 16)] = data
+        for number, entries in stored.items():
+            self._stored_table(number).load(entries)
+
+    def _stored_table(self, number: int) -> TableEntries:
+        if number not in self._stored_tables:  # an empty table has no keys
+            entries = self._stored_tables[number] = TableEntries(Table(), number, self._codec, self._chunks)
+            self._tables[id(entries.table)] = entries
+            self._next_table = max(self._next_table, number + 1)
+        return self._stored_tables[number]
+
+    def load(self, attributes: dict[str, Any], find: Finder | None = None) -> None:
+        """Puts the stored attributes into the dict. After a failure the dict has those before the one that failed.
+        Raises whatever the objects' own methods raise."""
+        loaded: list[Any] = []
+        data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
+        try:
+            self._codec.load(
+                data, len(self._pickles), loaded, lambda number: self._stored_table(number).table, find=find
+            )
+        finally:
+            found = dict(zip(self._pickles, loaded, strict=False))
+            attributes.update({name: found[name] for name in self.names if name in found})
+
+    def pickles(self) -> dict[str, bytes]:
+        """Returns the pickle of each attribute, in the order of the pickles."""
+        return {name: b"".join(pieces) for name, pieces in self._pickles.items()}
+
+    def tables(self) -> list[TableEntries]:
+        return list(self._tables.values())
+
+    # -- comparing ----------------------------------------------------------------------------------------------------
+
+    def take(self, attributes: Mapping[str, Any], authors: Collection[ActorCall] = ()) -> Changes:
+        """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
+        `TypeMismatch`, and then the last snapshot stays as it was."""
+        began_s = time.thread_time()
+        order = [name for name in self._pickles if name in attributes]
+        order += [name for name in attributes if name not in self._pickles]
+        pickled, tables = self._dump(attributes, order)
+        self._warn_if_slow(time.thread_time() - began_s)
+        pickles, names = dict(zip(order, pickled.values, strict=True)), list(attributes)
+        has_changed = pickles != self._pickles or names != self.names or self._index is None
+        if has_changed:
+            if order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
+                pickled, tables = self._dump(attributes, order, tables)
+                pickles = dict(zip(order, pickled.values, strict=True))
+            self._require_loadable(pickled, order)
+        compared = [(entries, entries.touched, entries.compare()) for entries in tables.values()]
+
+        changes: Changes = {}
+        if has_changed:
+            self._note_attributes(pickles, names, changes)
+        for key in self._tables.keys() - tables.keys():
+            self._tables[key].remove(changes)
+        self._tables = tables
+        self._stored_tables.clear()
+        for entries, touched, changed in compared:
+            entries.apply(changed, changes)
+            entries.watch(touched, authors)
+        return changes
+
+    def _dump(
+        self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
+    ) -> tuple[Pickled, dict[int, TableEntries]]:
+        """Returns the pickles, and the tables that they refer to."""
+        found: dict[int, TableEntries] = {}
+        current = ""
+
+        def each_value() -> Any:
+            nonlocal current
+            for current in order:
+                yield attributes[current]
+
+        def number_of(table: Table[Any, Any]) -> int:
+            entries = (known or self._tables).get(id(table))
+            if entries is None:
+                entries = TableEntries(table, self._next_table, self._codec, self._chunks)
+                self._next_table += 1
+            entries.attribute = f"{self._class_name}.{current}"
+            found[id(table)] = entries
+            return entries.number
+
+        try:
+            return self._codec.dump(each_value(), number_of), found
+        except Unsaveable as failure:
+            raise self._error(failure, order) from failure.__cause__
+
+    def _require_loadable(self, pickled: Pickled, order: list[str]) -> None:
+        try:
+            self._codec.require_loadable(pickled)
+        except Unsaveable as failure:
+            raise self._error(failure, order) from failure.__cause__
+
+    def _error(self, failure: Unsaveable, order: list[str]) -> Exception:
+        name = order[failure.position]
+        return failure.error(f"the attribute {self._class_name}.{name}", name)
+
+    def _note_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
+        for name, pieces in pickles.items():
+            old = self._pickles.get(name)
+            if old != pieces and (old is None or len(old) > 1 or old[0] != b"".join(pieces)):  # a load joins the pieces
+                self._chunks.put(ATTRIBUTES + name, pieces, changes)
+        for name in self._pickles.keys() - pickles.keys():
+            self._chunks.remove(ATTRIBUTES + name, changes)
+        if self._index is None or names != self.names or list(pickles) != list(self._pickles):
+            self._index = json.dumps([names, list(pickles)]).encode()
+            self._chunks.put(INDEX, [self._index], changes)
+        self._pickles, self.names = pickles, names
+
+    def _warn_if_slow(self, seconds: float) -> None:
+        if self._slow_count >= SLOW_COUNT or not self._pickles:
+            return
+        self._slow_count = self._slow_count + 1 if seconds > SLOW_S else 0
+        if self._slow_count == SLOW_COUNT:
+            size_bytes, name = max((sum(map(len, pieces)), name) for name, pieces in self._pickles.items())
+            LOG.warning(
+                "each call of %s spends %.0f ms on pickling its attributes, of which %s is the largest (%s bytes): "
+                "keep a large collection in a kv.Table, and list what need not be saved in transient=",
+                self._class_name,
+                1000 * seconds,
+                name,
+                f"{size_bytes:,}",
+            )
+
+
+def _size_class(pieces: list[bytes]) -> int:
+    return (sum(map(len, pieces)) // SMALL_BYTES).bit_length()

@@ -1,0 +1,166 @@
+"""Changes that are too large for one commit, and still take effect at one moment (hazards.md#half-a-large-change).
+
+1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
+2. One commit writes a marker, with the queue items. From here on the change has taken effect.
+3. Each value moves to its place, the listed keys are removed, and then the marker is. None of these steps grows the
+   store, so a full store cannot reject one.
+
+A start that finds the marker does step 3 before anything else, and otherwise removes what step 1 has left. A reader
+from outside does the same to its own copy of the keys.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import islice
+from typing import Any, Final
+
+from raft_actors.errors import OperationError, RaftActorsError
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
+from raft_actors.kv.durable_actors.owner import (
+    OUTAGES,
+    CurrentInstance,
+    Expiring,
+    HeadChanged,
+    OutageWait,
+    OutgoingItem,
+)
+from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
+from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
+from raft_actors.kv.protocol.conditions import MISSING
+
+STEP_BYTES: Final = 2 * 1024 * 1024
+COMMIT_KEYS_MAX: Final = CALL_KEYS_MAX - 100
+"""The keys and items of one commit, with a margin for the head and the marker."""
+LIST_KEYS_MAX: Final = 20_000
+"""The keys in one list of removals."""
+
+
+class StagingArea:
+    """The keys under which the changes of one generation are staged."""
+
+    def __init__(self, keys: ActorKeys, generation: str) -> None:
+        self._data = keys.data
+        self._prefix = keys.prefix(generation) + "staged/"
+        self.marker: Final = self._prefix + "marker"
+        self._values = self._prefix + "values/"
+        self._lists = self._prefix + "removals/"
+
+    def stage(self, values: Mapping[str, Any], removals: Sequence[str]) -> Changes:
+        """Returns the writes of step 1."""
+        staged = {self._values + key.removeprefix(self._data): value for key, value in values.items()}
+        for start in range(0, len(removals), LIST_KEYS_MAX):
+            names = [key.removeprefix(self._data) for key in removals[start : start + LIST_KEYS_MAX]]
+            staged[f"{self._lists}{start}"] = zlib.compress(json.dumps(names).encode())
+        return staged
+
+    def remaining_steps(self, stored: Mapping[str, Any]) -> Iterator[Changes]:
+        """Yields the commits that complete a change whose marker is among the keys, or else remove its remains."""
+        staged = {key: value for key, value in stored.items() if key.startswith(self._prefix)}
+        if self.marker in staged:
+            for step in in_steps((key, value) for key, value in staged.items() if key.startswith(self._values)):
+                moved = {self._data + key.removeprefix(self._values): value for key, value in step.items()}
+                yield moved | dict.fromkeys(step, MISSING)
+            lists = [key for key in staged if key.startswith(self._lists)]
+            for key in lists:
+                yield from in_steps((self._data + name, MISSING) for name in json.loads(zlib.decompress(staged[key])))
+            yield dict.fromkeys([self.marker, *lists], MISSING)
+        else:
+            yield from in_steps((key, MISSING) for key in staged)
+
+
+def apply_changes(stored: dict[str, Any], changes: Changes) -> None:
+    for key, value in changes.items():
+        if value is MISSING:
+            stored.pop(key, None)
+        else:
+            stored[key] = value
+
+
+def in_steps(changes: Iterable[tuple[str, Any]]) -> Iterator[Changes]:
+    """Splits the changes into parts that each fit into a commit."""
+    step: Changes = {}
+    size_bytes = 0
+    for key, value in changes:
+        step[key] = value
+        size_bytes += len(key) + _size_bytes(value)
+        if len(step) >= KEYS_AT_ONCE or size_bytes >= STEP_BYTES:
+            yield step
+            step, size_bytes = {}, 0
+    if step:
+        yield step
+
+
+def _size_bytes(value: Any) -> int:
+    """An estimate, which is enough because a step is a quarter of what a commit may hold."""
+    if isinstance(value, dict):
+        return _size_bytes([*value, *value.values()])
+    if isinstance(value, list | tuple):
+        return sum(map(_size_bytes, value))
+    return len(value) if isinstance(value, bytes | str) else 0
+
+
+def write_atomically(
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem] = ()
+) -> None:
+    """Like `CurrentInstance.write`, for changes of any size."""
+    if len(changes) + len(items) <= COMMIT_KEYS_MAX:
+        try:
+            current.write(changes, items)
+        except SizeLimitExceeded as rejection:
+            if rejection.code != BATCH_TOO_LARGE.code:
+                raise
+        else:
+            return
+    staged = _commit_staged(current, area, changes, items)
+    outage = OutageWait(current.store.group)
+    for step in area.remaining_steps(staged):
+        while not _try_write(current, step, outage):
+            pass
+
+
+def _commit_staged(
+    current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem]
+) -> Changes:
+    """Steps 1 and 2. Returns the staged keys."""
+    removals = [key for key, value in changes.items() if value is MISSING]
+    results = {key: value for key, value in changes.items() if type(value) is Expiring}  # unused until their record is
+    manifest = {key: value for key, value in changes.items() if key == current.keys.manifest}
+    values = {key: x for key, x in changes.items() if x is not MISSING and key not in results and key not in manifest}
+    staged = area.stage(values, removals)
+    *steps, last = list(in_steps({**results, **staged}.items())) or [{}]
+    # In a full store these first removals pay for the lists.
+    freed = dict.fromkeys(islice(removals, max(0, COMMIT_KEYS_MAX - len(last) - len(items))), MISSING)
+    written: list[str] = []
+    try:
+        for step in steps:
+            current.write(step)
+            written += step
+        current.write({**last, **freed, **manifest, area.marker: True}, items)
+    except OperationError:
+        _remove(current, written)
+        raise
+    return staged | {area.marker: True}
+
+
+def _remove(current: CurrentInstance, keys: list[str]) -> None:
+    """Removes the staged keys of a change that has failed, which the next marker would otherwise commit."""
+    try:
+        for step in in_steps((key, MISSING) for key in keys):
+            current.write(step)
+    except OperationError:
+        raise HeadChanged from None  # so that nothing is written before the next load has removed them
+
+
+def _try_write(current: CurrentInstance, step: Changes, outage: OutageWait) -> bool:
+    """Makes one commit of step 3. The change has taken effect, so no failure may call it not done."""
+    try:
+        current.write(step)
+    except OUTAGES as failure:
+        outage.pause(failure)
+        return False
+    except (HeadChanged, RaftActorsError):
+        raise HeadChanged(is_in_doubt=True) from None
+    return True

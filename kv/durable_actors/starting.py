@@ -1,0 +1,324 @@
+"""Builds the object on which calls run: at a start, and again after the last object was discarded.
+
+See also: the argument (docs/internals/adr/0053, rule 4).
+
+All that may fail for the class's own reasons comes before the head is taken, so that a broken release replaces no
+running actor. Only `__setstate__` has to come after, and the state's version is written last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.attributes import set_attributes
+from raft_actors.kv.durable_actors.committer import Committer
+from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
+from raft_actors.kv.durable_actors.holders import require_released, used_by
+from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.inspection import delete_dead
+from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes, new_generation
+from raft_actors.kv.durable_actors.live import LiveObject
+from raft_actors.kv.durable_actors.loading import Loader, StoredState
+from raft_actors.kv.durable_actors.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
+from raft_actors.kv.durable_actors.records import RememberedCalls
+from raft_actors.kv.durable_actors.scheduler import Scope
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.staging import StagingArea, write_atomically
+from raft_actors.kv.durable_actors.unpickling import readable_attributes, readable_fields
+from raft_actors.kv.durable_actors.versions import CreatedState, fit, has_to_migrate
+from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter
+from raft_actors.kv.errors import StoreFull
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.values import decode
+
+T = TypeVar("T")
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Construction:
+    """How the user has created the object."""
+
+    cls: type
+    is_async: bool
+    """Whether the class has a coroutine method."""
+    init: Callable[..., Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    preset: dict[str, Any]
+    """The attributes that the object had before `__init__`, as from `__new__`."""
+    key: str | None
+    """None: the host supplies it."""
+
+
+class ClassFailed(Exception):
+    """`__init__` or `__setstate__` has raised `failure`, or has created a state that cannot work."""
+
+    def __init__(self, failure: Exception) -> None:
+        self.failure = failure
+
+
+class ObjectBuilder:
+    """Builds the objects of one instance, one at a time."""
+
+    def __init__(self, construction: Construction, settings: DurableSettings, host: Host) -> None:
+        self._construction = construction
+        self._class_name = construction.cls.__name__
+        self._settings = settings
+        self._host = host
+        self._thread = BackgroundThread()
+        self._store_lock = threading.Lock()
+        """Needed because a load continues after the call that started it is cancelled."""
+        self.current: CurrentInstance | None = None
+        self._has_reported = False
+
+    async def build(self, waiter: CallWaiter, on_close: Callable[[LiveObject], None], *, waits: bool) -> LiveObject:
+        """`waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the store's
+        errors."""
+        while True:
+            await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
+            assert self.current is not None
+            live = LiveObject(
+                self._construction.cls, self._settings, self.current, is_async=self._construction.is_async
+            )
+            with live.scheduler.scoped(Scope(live.constructor)):
+                await live.scheduler.enter(waiter, live.constructor.name)
+                try:
+                    await self._give_state(waiter, live, partial(on_close, live), waits=waits)
+                    return live
+                except BaseException as failure:
+                    live.discard()
+                    if not isinstance(failure, HeadChanged):
+                        raise
+                finally:
+                    live.scheduler.leave()
+
+    async def _give_state(
+        self, waiter: CallWaiter, live: LiveObject, on_close: Callable[[], None], *, waits: bool
+    ) -> None:
+        """Each step is a hold of its own, so that the tasks which one step starts do not run during the next."""
+        threads = set(threading.enumerate())
+        with live.scheduler.hold(), _blaming_the_class():
+            await self._construct(live)
+            created = CreatedState.of(live.attributes())
+            first = ObjectSnapshots(self._class_name, live.codec, {}).take(created.attributes)
+        new_threads = [thread for thread in threading.enumerate() if thread not in threads]
+        with live.scheduler.hold():
+            trial = partial(self._open, live, created)
+            stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
+            if stored.exists:
+                snapshots, attributes = self._open(live, created, stored.manifest, stored.attributes)
+            with _blaming_the_class():
+                if not stored.exists:  # the first start loads its state too, so that it fails if a restart would
+                    snapshots, attributes = ObjectSnapshots(self._class_name, live.codec, {}), {}
+                    ObjectSnapshots(self._class_name, live.codec, first).load(attributes)
+                changes = self._install(live, created, snapshots, attributes, new_threads)
+        with live.scheduler.hold():
+            manifest = self._next_manifest(created, stored)
+            remembered = RememberedCalls(self._settings, stored.records, time.monotonic())
+            write = partial(self._write_start, live, stored, manifest, changes, remembered)
+            deferred = await self._in_store(waiter, write, waits=waits)
+            await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
+        assert self.current is not None
+        live.open(snapshots, Committer(self.current, manifest, remembered, self._thread, on_close), deferred)
+
+    # -- the object ---------------------------------------------------------------------------------------------------
+
+    async def _construct(self, live: LiveObject) -> None:
+        construction = self._construction
+        if construction.preset:
+            vars(live.actor).update(construction.preset)
+        if inspect.iscoroutine(result := construction.init(live.actor, *construction.args, **construction.kwargs)):
+            await result
+
+    def _open(
+        self, live: LiveObject, created: CreatedState, manifest: ActorManifest, stored: dict[str, Any]
+    ) -> tuple[ObjectSnapshots, dict[str, Any]]:
+        """Returns the stored snapshot, and its attributes as they fit the class. Raises `MigrationFailed`."""
+        allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
+        snapshots = ObjectSnapshots(self._class_name, live.codec, stored if manifest.fields is None else {})
+        saved: dict[str, Any] = {}
+        try:
+            if manifest.fields is not None and migrates:
+                saved = readable_fields(manifest, stored, allow_pickle=allow_pickle)
+            elif manifest.fields is not None:
+                saved = manifest.assemble({path: decode(value, allow_pickle) for path, value in stored.items()})
+            elif migrates:
+                saved = readable_attributes(snapshots, allow_pickle=allow_pickle)
+            else:
+                snapshots.load(saved)
+            attributes = fit(saved, created, manifest, self._settings)
+            if migrates:
+                live.codec.dump(attributes.values(), lambda _: 0)
+        except OUTAGES:
+            raise
+        except Exception as failure:  # `migrate` and the pickles run the user's code, which may raise anything
+            raise self._unfit(manifest, failure) from failure
+        return snapshots, attributes
+
+    def _unfit(self, manifest: ActorManifest, failure: Exception) -> MigrationFailed:
+        assert self.current is not None
+        cause = failure if isinstance(failure, MigrationFailed) else f"{type(failure).__name__}: {failure!s:.200}"
+        if has_to_migrate(manifest, self._settings):
+            return MigrationFailed(
+                f"the state of {self.current.key!r} stays at version {manifest.version}, because its migration has "
+                f"failed ({cause}): fix the migrate= function, and create the actor again"
+            )
+        return MigrationFailed(
+            f"the state of {self.current.key!r} cannot be loaded into {self._class_name} ({cause}): restore what is "
+            "missing, or raise version= and replace the attribute in a migrate= function"
+        )
+
+    def _install(
+        self,
+        live: LiveObject,
+        created: CreatedState,
+        snapshots: ObjectSnapshots,
+        attributes: dict[str, Any],
+        threads: list[threading.Thread],
+    ) -> Changes:
+        """Gives the object its attributes. Returns how they differ from the stored ones."""
+        new = {name for name, value in attributes.items() if created.attributes.get(name, MISSING) is value}
+        set_attributes(live.actor, attributes, created.attributes)
+        state = live.attributes()
+        changes = snapshots.take(state)
+        holders: dict[str, list[Any]] = {
+            f"the task {getattr(x, '__qualname__', '')}": [x] for x in live.scheduler.coroutines()
+        }
+        holders |= {f"the thread {thread.name!r}": used_by(thread) for thread in threads}
+        require_released(
+            live.actor,
+            live.codec,
+            {name: value for name, value in created.attributes.items() if name not in new},
+            {name: value for name, value in state.items() if name not in new},
+            holders,
+            (*self._construction.args, *self._construction.kwargs.values()),
+        )
+        return changes
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+
+    async def _in_store(self, waiter: CallWaiter, job: Callable[[], T], *, waits: bool) -> T:
+        """Runs a job that blocks: in this thread, or beside its event loop."""
+        if waiter.may_call_store:
+            return self._retrying(job, waits=waits)
+        await waiter.wait(future := self._thread.submit(partial(self._retrying, job, waits=waits)))
+        result: T = future.result()
+        return result
+
+    def _retrying(self, job: Callable[[], T], *, waits: bool) -> T:
+        outage = OutageWait(self._settings.store)
+        with self._store_lock:
+            while True:
+                try:
+                    return job()
+                except OUTAGES as failure:
+                    if self.current is not None:
+                        self.current.require_store()
+                    if not waits:
+                        failure.outcome = "not_done"  # a start changes nothing that a call could see
+                        raise
+                    outage.pause(failure)
+
+    def _loader(self) -> Loader:
+        self.current = self.current or CurrentInstance(self._settings, self._host, self._checked_key())
+        return Loader(self.current, self._settings, self._host, self._class_name)
+
+    def _checked_key(self) -> str:
+        key = self._construction.key
+        if self._settings.key is None:
+            return self._host.default_key()
+        if not isinstance(key, str) or not key or key.startswith(UNNAMED):
+            raise DurableActorError(
+                f"key= has returned {key!r:.80} in kv.durable of {self._class_name}: let it return a str that is not "
+                f"empty, and does not begin with {UNNAMED!r}"
+            )
+        return key
+
+    def _next_manifest(self, created: CreatedState, stored: StoredState) -> ActorManifest:
+        old = stored.manifest
+        return replace(
+            old,
+            class_name=self._class_name,
+            version=self._settings.version,
+            initial=created.initial(old, self._settings),
+            fields=None,
+            fields_generation=old.fields_generation if old.fields is None else new_generation(),
+        )
+
+    def _write_start(
+        self, live: LiveObject, stored: StoredState, manifest: ActorManifest, changes: Changes, calls: RememberedCalls
+    ) -> Changes:
+        """Commits what the start has changed. Returns the changes that have to wait because the store is full."""
+        assert self.current is not None
+        keys, old = self.current.keys, stored.manifest
+        records = calls.repairs
+        writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
+        writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
+        if old.fields is not None:
+            writes |= {keys.prefix(old.fields_generation) + path: MISSING for path in stored.attributes}
+        if is_needed := manifest != old or not stored.exists:
+            writes[keys.manifest] = manifest.encode()
+        # What `__init__` has enqueued or recorded belongs to the state that it has created, and shares its fate.
+        unsent = None if stored.exists else live.unsent
+        update = calls.prepare(unsent.endings, time.monotonic()) if unsent and unsent.endings else None
+        if update is not None:
+            writes |= {keys.prefix(manifest.records_generation) + path: x for path, x in update.changes.items()}
+        try:
+            if writes:
+                area = StagingArea(keys, manifest.fields_generation)
+                write_atomically(self.current, area, writes, unsent.items if unsent else ())
+        except StoreFull:
+            if is_needed:
+                raise
+            return changes
+        if update is not None:
+            calls.apply(update)
+        return {}
+
+    def _report(self, created: CreatedState, stored: StoredState) -> None:
+        """Logs what may surprise the user of a new actor, and lets an unnamed one clean up after dead ones."""
+        if self._has_reported:
+            return
+        assert self.current is not None
+        self._has_reported, key = True, self.current.key
+        if stored.exists and stored.is_inherited:
+            ignored = ", ".join(created.differences(stored.manifest))
+            LOG.warning(
+                "the new %s continues from the saved state %r of an earlier actor%s; kv.delete_durable removes a state",
+                self._class_name,
+                key,
+                ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
+            )
+        if not self._host.will_restart():
+            LOG.warning(
+                "Ray will not restart the durable actor %s after a crash: create it with max_restarts=-1 and "
+                "max_task_retries=-1",
+                self._class_name,
+            )
+        if key.startswith(UNNAMED) and (not stored.exists):
+            threading.Thread(target=self._clean_up, name="kv-durable-clean-up", daemon=True).start()
+
+    def _clean_up(self) -> None:
+        assert self.current is not None
+        with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
+            delete_dead(self.current.store, self.current.key, self._host.is_dead)
+
+
+@contextlib.contextmanager
+def _blaming_the_class() -> Iterator[None]:
+    try:
+        yield
+    except Exception as failure:
+        raise ClassFailed(failure) from failure

@@ -1,0 +1,145 @@
+"""`kv.Table`, a mapping that notes which entries are used. See also: how these are saved (entries.py)."""
+
+from __future__ import annotations
+
+import reprlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from dataclasses import dataclass, field
+from typing import Any, Self, TypeVar, final
+
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.errors import InvalidArgument
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+@dataclass(slots=True)
+class TableUses:
+    """What has happened to a table since the last snapshot."""
+
+    touched: dict[Any, None] = field(default_factory=dict)
+    """The keys that were assigned, or whose values were taken. New keys are in the order of the table."""
+    removed: set[Any] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class UnreadEntry:
+    """Stands for the value of a loaded entry until its first use, so that a start unpickles no entry."""
+
+    read: Callable[[Any], Any]
+    """Returns the value of a key."""
+
+
+@final
+class Table(MutableMapping[K, V]):
+    """A mapping for a durable actor's large collections. Its entries are saved one by one.
+
+    A call pays for the entries that it takes or assigns, whatever the size of the table. Like a dict, a table keeps its
+    insertion order, and its values are live objects: `self.tasks[key].done = True` is saved.
+
+    It differs from a dict in these ways:
+
+    - It is not a subclass of `dict`. `dict(table)` makes one, for example for `json.dumps`.
+    - A key is a str, an int or a tuple of them.
+    - Each entry is pickled alone. An object that is in two entries, or in an entry and another attribute, is two
+      objects after a restart. Keep the key in the other place, not the object.
+
+    Example:
+        @kv.durable
+        class Tracker:
+            def __init__(self):
+                self.tasks = kv.Table()
+
+            def finish(self, task):
+                self.tasks[task] = "done"
+    """
+
+    __slots__ = ("_entries", "_uses")
+
+    def __init__(self, entries: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None:
+        """Creates a table.
+
+        Args:
+            entries: The first entries, as a mapping or as pairs of key and value.
+
+        Raises:
+            InvalidArgument: A key is not a str, an int or a tuple of them.
+        """
+        self._entries: dict[K, Any] = {}
+        self._uses: TableUses | None = None
+        """None: the table is not part of a durable actor's state."""
+        self.update(entries)
+
+    def __getitem__(self, key: K) -> V:
+        value = self._entries[key]
+        if type(value) is UnreadEntry:
+            value = self._entries[key] = value.read(key)
+        if self._uses is not None and type(value) not in IMMUTABLE:
+            self._uses.touched[key] = None
+        return value  # type: ignore[no-any-return]
+
+    def __setitem__(self, key: K, value: V) -> None:
+        if not _is_key(key):
+            raise InvalidArgument(
+                f"a key of a kv.Table is a str, an int or a tuple of them, not {key!r:.80} of type "
+                f"{type(key).__name__}: convert the key"
+            )
+        self._entries[key] = value
+        if self._uses is not None:
+            self._uses.touched[key] = None
+
+    def __delitem__(self, key: K) -> None:
+        del self._entries[key]
+        if self._uses is not None:
+            self._uses.touched.pop(key, None)
+            self._uses.removed.add(key)
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._entries
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    def __iter__(self) -> Iterator[K]:
+        return iter(self._entries)
+
+    def __reversed__(self) -> Iterator[K]:
+        return reversed(self._entries)
+
+    def popitem(self) -> tuple[K, V]:
+        """Removes and returns the entry that was added last, as a dict does. Raises `KeyError` if there is none."""
+        key, unchanged = self._entries.popitem()  # unlike `reversed`, this does not walk over removed entries
+        self._entries[key] = unchanged
+        return key, self.pop(key)
+
+    def clear(self) -> None:
+        """Removes all entries, without unpickling them."""
+        for key in list(self._entries):
+            del self[key]
+
+    def copy(self) -> Table[K, V]:
+        """Returns a new table with the same keys and the same objects as values."""
+        return Table(self)
+
+    def __or__(self, other: Mapping[K, V]) -> Table[K, V]:
+        return Table({**self, **other})
+
+    def __ror__(self, other: Mapping[K, V]) -> dict[K, V]:
+        return {**other, **self}
+
+    def __ior__(self, other: Mapping[K, V]) -> Self:
+        self.update(other)
+        return self
+
+    @reprlib.recursive_repr()
+    def __repr__(self) -> str:
+        return f"Table({dict(self)!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Table, (), None, None, iter(self.items())
+
+
+def _is_key(key: Any) -> bool:
+    kind = type(key)
+    return kind is str or kind is int or (kind is tuple and all(map(_is_key, key)))

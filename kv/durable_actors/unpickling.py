@@ -1,0 +1,83 @@
+"""Reads stored attributes although some of their classes are missing, or may not be imported.
+
+The pickles of an object's attributes share one memo, so none can be skipped. Each class that is not imported is
+replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute that holds one is returned as a
+`kv.Encoded`, and all others are returned as they are.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from raft_actors.kv.durable_actors.holders import reachable
+from raft_actors.kv.durable_actors.layout import ActorManifest, damaged
+from raft_actors.kv.durable_actors.pickling import find_only_tables
+from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
+from raft_actors.kv.errors import PickleForbidden
+from raft_actors.kv.protocol.encoded import Encoded, ValueKind
+from raft_actors.kv.protocol.values import decode_listed
+
+
+def readable_attributes(snapshots: ObjectSnapshots, *, allow_pickle: bool) -> dict[str, Any]:
+    """Returns all attributes, with a `kv.Encoded` for each that cannot be read here. Raises `ValueUnreadable`."""
+    for find in (_import_if_present, _import_nothing) if allow_pickle else (_import_nothing,):
+        attributes: dict[str, Any] = {}
+        try:
+            snapshots.load(attributes, find)
+        except Exception:  # a pickle runs its writer's code, which may raise anything
+            continue
+        pickles = snapshots.pickles()
+        unreadable = [name for name, value in attributes.items() if _holds_absent(value)]
+        return attributes | {name: Encoded(bytes([ValueKind.OPAQUE]) + pickles[name]) for name in unreadable}
+    raise damaged("attributes")
+
+
+def readable_fields(manifest: ActorManifest, stored: Mapping[str, Any], *, allow_pickle: bool) -> dict[str, Any]:
+    """The same for format 1, in which each field and each entry of a dict was a value of the store."""
+    return manifest.assemble(
+        {
+            path: decode_listed(value, allow_pickle) if type(value) is Encoded else value
+            for path, value in stored.items()
+        }
+    )
+
+
+class _Absent:
+    """Stands for a class or function, and for whatever a pickle builds with it."""
+
+    def __new__(cls, *_: Any, **__: Any) -> Any:
+        return super().__new__(cls)
+
+    def __call__(self, *_: Any, **__: Any) -> Any:
+        return self
+
+    __setstate__ = __setitem__ = append = extend = add = __call__
+
+
+def _absent_class() -> type:
+    """Returns a new class each time, because a pickle can set the attributes of what it is given."""
+    return type("Absent", (_Absent,), {})
+
+
+def _holds_absent(value: Any) -> bool:
+    return any(isinstance(each, _Absent) or _is_absent_class(each) for each in reachable([value], limit=sys.maxsize))
+
+
+def _is_absent_class(value: Any) -> bool:
+    return isinstance(value, type) and issubclass(value, _Absent)
+
+
+def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
+    try:
+        return find(module, name)
+    except (ImportError, AttributeError):
+        return _absent_class()
+
+
+def _import_nothing(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
+    try:
+        return find_only_tables(module, name, find)
+    except PickleForbidden:
+        return _absent_class()

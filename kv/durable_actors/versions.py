@@ -1,0 +1,112 @@
+"""Makes a stored state fit the class that starts with it: its version, its migration, and new attributes."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
+from raft_actors.kv.durable_actors.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.layout import ActorManifest
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.encoded import Encoded
+
+A_TABLE: Final = "table"
+"""Takes the place of the fingerprint if `__init__` creates a table."""
+
+
+def has_to_migrate(manifest: ActorManifest, settings: DurableSettings) -> bool:
+    return settings.migrate is not None and manifest.version < settings.version
+
+
+def require_compatible(manifest: ActorManifest, settings: DurableSettings, class_name: str, key: str) -> None:
+    """Raises `DurableActorError` if the manifest alone shows that the class cannot use the state."""
+    if manifest.version > settings.version:
+        raise DurableActorError(
+            f"the state of {key!r} has version {manifest.version}, and {class_name} has {settings.version}: create the "
+            "actor from the newer class"
+        )
+    if manifest.class_name != class_name and not has_to_migrate(manifest, settings):
+        raise MigrationFailed(
+            f"the state of {key!r} belongs to the class {manifest.class_name}, not to {class_name}: use another name "
+            "or key, or raise version= and pass migrate= if the class is meant to take the state over"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CreatedState:
+    """The attributes that `__init__` has just created."""
+
+    attributes: dict[str, Any]
+    fingerprints: dict[str, str]
+
+    @staticmethod
+    def of(attributes: dict[str, Any]) -> CreatedState:
+        return CreatedState(attributes, {name: _fingerprint(value) for name, value in attributes.items()})
+
+    def differences(self, manifest: ActorManifest) -> list[str]:
+        """Returns the attributes to which an earlier `__init__` gave other values."""
+        earlier = manifest.initial
+        return [name for name, each in self.fingerprints.items() if each != A_TABLE and differ(each, earlier.get(name))]
+
+    def initial(self, manifest: ActorManifest, settings: DurableSettings) -> dict[str, str]:
+        """Returns `initial` for the manifest after this start."""
+        if has_to_migrate(manifest, settings):
+            return self.fingerprints
+        earlier = {name: each for name, each in manifest.initial.items() if name not in settings.transient}
+        return earlier | {name: x for name, x in self.fingerprints.items() if x == A_TABLE or not earlier.get(name)}
+
+
+def _fingerprint(value: Any) -> str:
+    return A_TABLE if type(value) is Table else fingerprint(value)
+
+
+def fit(
+    saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings
+) -> dict[str, Any]:
+    """Returns the attributes with which the object continues. The saved ones win. An attribute of `__init__` that is
+    not saved is new, unless a method has deleted it. Raises whatever `migrate` raises."""
+    saved = {name: value for name, value in saved.items() if name not in settings.transient}
+    deleted = manifest.initial.keys() - saved.keys()
+    if has_to_migrate(manifest, settings):
+        saved = _migrated(saved, created, manifest, settings)
+    for name in saved.keys() & created.attributes.keys():
+        saved[name] = _converted(name, saved[name], created.attributes[name], manifest)
+    return saved | {name: x for name, x in created.attributes.items() if name not in saved and name not in deleted}
+
+
+def _migrated(
+    saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings
+) -> dict[str, Any]:
+    assert settings.migrate is not None
+    retired = manifest.initial.keys() - created.attributes.keys()
+    needed = saved.keys() - retired
+    unreadable = [value for value in saved.values() if type(value) is Encoded]
+    migrated: Any = settings.migrate(saved, manifest.version)
+    if not isinstance(migrated, Mapping) or not all(isinstance(name, str) for name in migrated):
+        raise MigrationFailed(f"migrate has returned a {type(migrated).__name__}, not a dict of attributes")
+    if missing := sorted(needed - migrated.keys()):
+        raise MigrationFailed(
+            f"migrate has left out {', '.join(missing)}, and must return every attribute, with the value kv.MISSING "
+            "for one that is to be reset or removed"
+        )
+    if names := [name for name, value in migrated.items() if any(value is each for each in unreadable)]:
+        raise MigrationFailed(f"the classes of {', '.join(names)} are gone, and migrate has not replaced the value")
+    return {name: value for name, value in migrated.items() if value is not MISSING and name not in settings.transient}
+
+
+def _converted(name: str, saved: Any, created: Any, manifest: ActorManifest) -> Any:
+    """A dict becomes a table when `__init__` begins to create one. Format 1 had its own kind of mapping."""
+    if type(created) is Table and isinstance(saved, dict) and manifest.initial.get(name) != A_TABLE:
+        return Table(saved)
+    is_old_mapping = manifest.fields is not None and manifest.fields.get(name) == "dict"
+    if is_old_mapping and isinstance(created, dict) and type(saved) is dict:
+        converted = copy.copy(created)  # keeps the factory of a defaultdict
+        converted.clear()
+        converted.update(saved)
+        return converted
+    return saved

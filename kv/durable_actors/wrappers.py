@@ -1,0 +1,329 @@
+"""How the methods of a durable class become calls (docs/internals/adr/0053, rule 5).
+
+The object that Ray or a test creates is a *facade*. Its constructor builds an inner object of the same class, whose
+`__dict__` it shares, and methods always get the inner object as `self`. So a method that is invoked on the facade is a
+call (instance.py), and a method that is invoked on `self` is part of one (nested.py).
+
+Ray pickles a class with its methods, and takes only real functions as methods. So each wrapper is a function with its
+method's signature, and refers to nothing but what can be imported.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, TypeVar
+
+from raft_actors.errors import ConfigError
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors import nested, ray_host
+from raft_actors.kv.durable_actors.host import Host, LocalHost
+from raft_actors.kv.durable_actors.instance import DurableInstance
+from raft_actors.kv.durable_actors.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.starting import Construction
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending
+
+T = TypeVar("T")
+
+SETTINGS: Final = "_kv_durable_settings"
+"""The attribute of a durable class that holds its `DurableSettings`."""
+MARKS: Final = "_kv_durable_marks"
+"""The attribute of a function that holds its marks, as fields of `Method`."""
+WRAPPED: Final = "_kv_durable_method"
+"""The attribute of a wrapper that holds its `Method`."""
+FORWARDS: Final = "_kv_durable_forwards"
+"""The attribute of an inherited method's wrapper that holds that method."""
+FINALIZED: Final = "_kv_durable_finalized"
+"""The attribute that a facade's `__del__` leaves in the `__dict__` that it shares."""
+SPECIAL_METHODS: Final = frozenset({"__call__", "__getitem__", "__setitem__", "__delitem__", "__next__"})
+"""The special methods that can be calls. Ray itself invokes some of the others, such as `__len__` and `__repr__`."""
+
+_INSTANCES: Final[dict[int, DurableInstance]] = {}
+"""By the id of the facade."""
+
+
+def instance_of(facade: object) -> DurableInstance | None:
+    return _INSTANCES.get(id(facade))
+
+
+def choose_host(cls: type) -> Host:
+    return ray_host.RayHost() if ray_host.is_actor_class(cls) else LocalHost(cls.__name__)
+
+
+# -- the class --------------------------------------------------------------------------------------------------------
+
+
+def make_durable(cls: type, settings: DurableSettings) -> None:
+    """Raises `ConfigError`."""
+    if not hasattr(cls, SETTINGS):
+        _extend_to_subclasses(cls)
+    setattr(cls, SETTINGS, settings)
+    _wrap_methods(cls)
+
+
+def _extend_to_subclasses(cls: type[Any]) -> None:
+    own_hook = vars(cls).get("__init_subclass__")
+
+    def hook(subclass: type, /, **options: Any) -> None:
+        if own_hook is None:
+            super(cls, subclass).__init_subclass__(**options)
+        else:
+            own_hook.__get__(None, subclass)(**options)
+        _adapt_subclass(subclass)
+
+    cls.__init_subclass__ = classmethod(hook)  # type: ignore[assignment]
+
+
+def _adapt_subclass(cls: Any) -> None:
+    if ray_host.is_actor_factory(cls):
+        return
+    if not ray_host.is_actor_class(cls):
+        _wrap_methods(cls)
+        return
+    if cls.__repr__ is not object.__repr__:
+        cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
+    if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
+        cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
+    if "__ray_call__" in vars(cls):
+        cls.__ray_call__ = _committing(cls.__ray_call__, is_async=_is_async(cls))
+    if _is_async(cls):
+        # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
+        methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
+        plain = {name: each for name, each in methods.items() if not inspect.iscoroutinefunction(each)}
+        for name, wrapper in plain.items():
+            setattr(cls, name, _suspending(getattr(wrapper, WRAPPED)))
+
+
+def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
+    """Ray takes the actor's `repr` after a start, and its truth after any exception. An error there ends the process.
+    But the constructor may have been put off, and the attributes be missing."""
+
+    def guarded(self: Any) -> T:
+        try:
+            return method(self)
+        except AttributeError:
+            return fallback
+
+    return guarded
+
+
+def _has_length(actor: Any) -> bool:
+    return len(actor) > 0
+
+
+def _functions(cls: type) -> dict[str, Any]:
+    """Returns the methods that can be calls: no static or class methods, and few of the special ones."""
+    names = [
+        name for name in dir(cls) if name in SPECIAL_METHODS or not (name.startswith("__") and name.endswith("__"))
+    ]
+    members = {name: inspect.getattr_static(cls, name, None) for name in names}
+    return {name: member for name, member in members.items() if inspect.isfunction(member)}
+
+
+def _is_async(cls: type) -> bool:
+    """Whether Ray runs the class on an event loop."""
+    members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
+    functions = [getattr(member, "__func__", member) for member in members]
+    return any(inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in functions)
+
+
+def _wrap_methods(cls: type[Any]) -> None:
+    _require_saveable(cls)
+    finalizer = getattr(cls, "__del__", None)
+    if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
+        cls.__del__ = _finalizer(finalizer)
+    for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
+        definition = _definition(cls, name)
+        if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
+            continue
+        function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
+        if name == "__init__":
+            setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
+        elif not (inspect.isgeneratorfunction(definition) or inspect.isasyncgenfunction(definition)):
+            marks = getattr(definition, MARKS, {})
+            method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(definition), **marks)
+            setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
+        elif name == "__call__" or not name.startswith("_"):  # a helper is part of the call that iterates over it
+            raise ConfigError(
+                f"{cls.__name__}.{name} is a generator, whose items would reach the caller before the call is "
+                "committed: return a list, or begin its name with _ if only other methods use it"
+            )
+
+
+def _require_saveable(cls: type) -> None:
+    if issubclass(cls, dict | list | set | deque | bytearray):
+        raise ConfigError(
+            f"{cls.__name__} is itself a container, whose items are no attributes and would not be saved: keep the "
+            "container in an attribute"
+        )
+    for name in dir(cls):
+        if type(inspect.getattr_static(cls, name, None)) is Table:
+            raise ConfigError(
+                f"{cls.__name__}.{name} is an attribute of the class, and would not be saved: create it in __init__"
+            )
+
+
+def _definition(cls: type, name: str) -> Any:
+    """Returns the method that the class would have without forwarders."""
+    members = (vars(base)[name] for base in cls.__mro__ if name in vars(base))
+    return next(member for member in members if not hasattr(member, FORWARDS))
+
+
+def _forwarder(cls: type, name: str, definition: Any) -> Callable[..., Any]:
+    """Stands for an inherited method. It goes through `super`, so that a subclass with further bases keeps its
+    order."""
+
+    @functools.wraps(_no_constructor if definition is object.__init__ else definition)
+    def forward(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(super(cls, self), name)(*args, **kwargs)
+
+    setattr(forward, FORWARDS, definition)
+    return forward
+
+
+def _no_constructor(self: object) -> None:
+    """Loads the saved attributes."""
+
+
+# -- the facade -------------------------------------------------------------------------------------------------------
+
+
+def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    @functools.wraps(init)
+    def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        if live_object_of(self) is None:
+            run(_start(self, Blocking(), init, args, kwargs))
+        else:  # called by a subclass's constructor
+            init(self, *args, **kwargs)
+
+    @functools.wraps(init)
+    async def construct_async(self: Any, /, *args: Any, **kwargs: Any) -> None:
+        if live_object_of(self) is None:
+            await _start(self, Suspending(), init, args, kwargs)
+        else:
+            await init(self, *args, **kwargs)
+
+    wrapper = construct_async if is_async else construct
+    wrapper.__name__ = "__init__"
+    setattr(wrapper, WRAPPED, None)
+    return wrapper
+
+
+async def _start(
+    facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> None:
+    cls = type(facade)
+    settings = getattr(cls, SETTINGS)
+    construction = Construction(
+        cls=ray_host.users_class(cls),
+        is_async=_is_async(cls),
+        init=init,
+        args=args,
+        kwargs=kwargs,
+        preset=dict(vars(facade)) if cls.__dictoffset__ else {},
+        key=settings.key(*args, **kwargs) if callable(settings.key) else settings.key,
+    )
+    host = choose_host(cls)
+    try:
+        reference: Callable[[], Any] = weakref.ref(facade)
+        weakref.finalize(facade, _INSTANCES.pop, id(facade), None).atexit = False
+    except TypeError:  # a class with `__slots__`, outside Ray: the facade stays alive, so that its id stays its own
+
+        def reference() -> Any:
+            return facade
+
+    def share_attributes(actor: object) -> None:
+        with contextlib.suppress(AttributeError, TypeError):  # there is no `__dict__`, or no facade any more
+            object.__setattr__(reference(), "__dict__", vars(actor))
+
+    instance = _INSTANCES[id(facade)] = DurableInstance(construction, settings, host, share_attributes)
+    await instance.start(waiter)
+
+
+def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
+    """A facade and its inner object share their attributes, so `__del__` runs for only one of them."""
+
+    @functools.wraps(function)
+    def finalize(self: Any) -> None:
+        attributes = getattr(self, "__dict__", {})
+        if not attributes.get(FINALIZED):
+            function(self)
+            attributes[FINALIZED] = True
+
+    setattr(finalize, WRAPPED, None)
+    return finalize
+
+
+def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
+    """Wraps `__ray_call__`. Its function may change attributes directly, which are then committed before it returns. It
+    is no call of its own, because a compiled graph sends an endless loop of calls that way."""
+
+    @functools.wraps(ray_call)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return ray_call(self, *args, **kwargs)
+        finally:
+            run(commit_direct_changes(self, Blocking()))
+
+    @functools.wraps(ray_call)
+    async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            return ray_call(self, *args, **kwargs)
+        finally:
+            await commit_direct_changes(self, Suspending())
+
+    return call_async if is_async else call
+
+
+async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
+    instance = instance_of(facade)
+    if instance is not None and instance.live is not None and not instance.live.is_discarded:
+        await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})
+
+
+# -- methods ----------------------------------------------------------------------------------------------------------
+
+
+def target_of(actor: object) -> DurableInstance | LiveObject | None:
+    """Returns the instance if a method of this object is a new call, and the live object if it is part of one. None:
+    the object is a copy, or has been discarded, and is an ordinary object."""
+    if (instance := _INSTANCES.get(id(actor))) is None:
+        return live_object_of(actor)
+    live = instance.live
+    return live if live is not None and live.scheduler.has_scope else instance
+
+
+def _blocking(method: Method) -> Callable[..., Any]:
+    @functools.wraps(method.function)
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        target = target_of(self)
+        if isinstance(target, DurableInstance):
+            return run(target.call(Blocking(), method, args, kwargs)).unwrap()
+        if target is None:
+            return method.function(self, *args, **kwargs)
+        return nested.run_sync(target, method, args, kwargs)
+
+    setattr(call, WRAPPED, method)
+    return call
+
+
+def _suspending(method: Method) -> Callable[..., Any]:
+    @functools.wraps(method.function)
+    async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        target = target_of(self)
+        if isinstance(target, DurableInstance):
+            return (await target.call(Suspending(), method, args, kwargs)).unwrap()
+        if target is None:
+            return await method.function(self, *args, **kwargs)
+        if not method.is_async:  # in Ray's subclass
+            return nested.run_sync(target, method, args, kwargs)
+        return await nested.run_async(target, method, args, kwargs)
+
+    setattr(call, WRAPPED, method)
+    return call

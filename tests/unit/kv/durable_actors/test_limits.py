@@ -1,0 +1,164 @@
+"""The store's limits are not the user's: large states, large changes, large results, and a full store."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors import records, staging
+from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, passes
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+MIB = 2**20
+
+
+@kv.durable(key="it", keep_bytes=3 * MIB)
+class Depot:
+    def __init__(self) -> None:
+        self.count = 0
+        self.blobs = deque[Any]()
+        self.entries = kv.Table[int, Any]()
+
+    def do(self, body: Callable[[Depot], Any]) -> Any:
+        return body(self)
+
+    def fill(self, count: int, value: Any = 0, queue: str = "") -> int:
+        self.entries.pop(0, None)
+        self.entries.update(dict.fromkeys(range(1, count), value))
+        self.count += 1
+        if queue:
+            kv.enqueue(self, queue, self.count)
+        return self.count
+
+    def answer(self, size_bytes: int) -> bytes:
+        self.count += 1
+        return bytes([self.count]) * size_bytes
+
+    @kv.once(by="task")
+    def publish(self, task: str) -> bytes:
+        return self.answer(1000)
+
+    def take(self) -> Any:
+        return self.blobs.popleft()
+
+
+def used_bytes(store: kv.Client) -> int:
+    return sum(store.encode(value).size_bytes for value in store.scan(".durable/data/").values())
+
+
+def test_a_state_and_a_change_may_be_larger_than_a_commit_and_a_small_change_stays_small(
+    rig: DurableRig, store: kv.Client
+) -> None:
+    blobs = [os.urandom(MIB) for _ in range(9)]
+    Depot().do(lambda self: (self.blobs.extend(blobs), self.entries.update({0: b"".join(blobs[:2])})))
+    depot = Depot()
+    rig.sent.clear()
+    depot.do(lambda self: (setattr(self, "count", "a new string"), self.blobs.append(b"small")))
+    assert depot.take() == blobs[0]
+    assert sum(len(request.data) for request in rig.sent) < 20_000
+    assert kv.read_durable(store, "it")["blobs"] == deque([*blobs[1:], b"small"])
+    assert Depot().do(lambda self: self.entries.pop(0) == b"".join(blobs[:2]) and self.blobs.clear()) is None
+    assert used_bytes(store) < 10_000
+
+
+@pytest.fixture
+def small_commits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(staging, "KEYS_AT_ONCE", 3)
+    monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 4)
+
+
+def summary(store: kv.Client) -> Any:
+    state = kv.read_durable(store, "it")
+    return state["count"], state["entries"], store.queue("q").qsize()
+
+
+BEFORE, AFTER = (0, {0: 0, 1: 0}, 0), (1, dict.fromkeys(range(1, 7), 1), 1)
+
+
+@pytest.mark.usefixtures("small_commits")
+@pytest.mark.parametrize("writes", range(8))
+def test_a_large_change_is_all_or_nothing_wherever_its_process_dies(
+    writes: int, rig: DurableRig, store: kv.Client
+) -> None:
+    depot = Depot()
+    depot.do(lambda self: self.entries.update(BEFORE[1]))
+    rig.writes.extend([*[passes] * writes, die])
+    with pytest.raises(Exited):
+        call("a", depot.fill, 7, 1, "q")
+    assert summary(store) == (BEFORE if writes < 3 else AFTER)
+    successor = Depot()
+    assert not [key for key in store.scan() if "/staged/" in key]
+    assert (call("a", successor.fill, 7, 1, "q"), summary(store)) == (1, AFTER)
+
+
+@pytest.mark.usefixtures("small_commits")
+@pytest.mark.parametrize("fault", [down, answer_lost])
+@pytest.mark.parametrize("writes", range(8))
+def test_a_large_change_that_has_taken_effect_does_not_fail(
+    writes: int, fault: Fault, rig: DurableRig, store: kv.Client
+) -> None:
+    depot = Depot()
+    depot.do(lambda self: self.entries.update(BEFORE[1]))
+    rig.writes.extend([*[passes] * writes, fault])
+    if fault is down and writes < 3:
+        with pytest.raises(kv.NoQuorum):
+            depot.fill(7, 1, "q")
+        assert summary(store) == BEFORE
+    assert (call("a", depot.fill, 7, 1, "q") if fault is answer_lost or writes >= 3 else depot.fill(7, 1, "q")) == 1
+    assert summary(store) == AFTER
+
+
+@pytest.mark.usefixtures("small_commits")
+def test_what_a_full_store_has_rejected_leaves_no_staged_key(rig: DurableRig, store: kv.Client) -> None:
+    depot = Depot()
+    rig.writes.extend([passes, after(lambda: store.set_quota(1))])
+    with pytest.raises(kv.StoreFull):
+        depot.fill(20)
+    assert not [key for key in store.scan() if "/staged/" in key]
+
+
+def test_a_full_store_rejects_growth_but_lets_the_actor_restart_read_and_drain(store: kv.Client) -> None:
+    Depot().do(lambda self: (self.blobs.extend(range(5)), self.fill(12_000)))
+    store.set_quota(1)
+    depot = Depot()
+    with pytest.raises(kv.StoreFull):
+        call("grow", depot.do, lambda self: self.blobs.append("more"))
+    assert [call(name, depot.take) for name in "abc"] == [0, 1, 2]
+    call("clear", depot.do, lambda self: self.entries.clear())
+    depot = Depot()
+    with pytest.raises(kv.Interrupted, match="its result is not stored"):
+        call("b", depot.take)
+    assert (call("d", depot.take), kv.read_durable(store, "it")) == (
+        3,
+        {"count": 1, "blobs": deque([4]), "entries": {}},
+    )
+
+
+def test_the_reserve_forgets_its_oldest_ids_and_never_grows(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(records, "RESERVE_CALLS", 2)
+    monkeypatch.setattr(records, "EMPTY_RESERVE", bytes(2 * records.HASH_BYTES))
+    depot = Depot()
+    store.set_quota(1)
+    assert [call(name, depot.answer, 1)[0] for name in "abca"] == [1, 2, 3, 4]
+    with pytest.raises(kv.Interrupted):
+        call("c", Depot().answer, 1)
+
+
+def test_results_are_bounded_by_bytes_and_a_call_whose_result_is_gone_does_not_run_again(store: kv.Client) -> None:
+    depot = Depot()
+    for name, size_bytes in (("a", MIB), ("small", 200), ("b", MIB), ("huge", 4 * MIB), ("c", 3 * MIB // 2)):
+        assert len(call(name, depot.answer, size_bytes)) == size_bytes
+    assert used_bytes(store) < 3 * MIB
+    for actor in (lambda: depot, Depot):
+        answer = actor().answer
+        assert [call(name, answer, 0)[::MIB] for name in ("small", "b", "c")] == [b"\2", b"\3", b"\5\5"]
+        for name in ("a", "huge"):
+            with pytest.raises(kv.Interrupted, match="its result is not stored"):
+                call(name, answer, 0)
+    assert kv.read_durable(store, "it")["count"] == 5

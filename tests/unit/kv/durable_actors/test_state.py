@@ -1,0 +1,540 @@
+"""What is saved of an object, and what is rejected. On the fixture that users have; a second object is a restart."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import functools
+import gc
+import inspect
+import queue
+import random
+import threading
+import uuid
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+from unittest import mock
+
+import cloudpickle
+import numpy as np
+import pytest
+import ray
+
+from raft_actors import ConfigError, kv
+from raft_actors.kv.durable_actors import snapshots
+from raft_actors.kv.durable_actors.host import LocalHost
+from raft_actors.kv.durable_actors.pickling import StateCodec
+from raft_actors.kv.testing import ManualClock
+from tests.support import error_cases
+from tests.support.kv.durable import on_a_loop
+from tests.support.kv.waiters import LONG_S, until
+
+pytestmark = pytest.mark.usefixtures("kv_store")
+
+
+@dataclass
+class Job:
+    tags: Any
+
+
+@kv.durable(key="it", transient=("cache",))
+class Tracker:
+    def __init__(self, limit: int = 1) -> None:
+        self.limit = limit
+        self.tasks = kv.Table[Any, Any]()
+        self.finished = 0
+        self.log: list[Any] = []
+        self.cache: Any = None
+
+    def finish(self, task: str) -> int:
+        """Counts the task."""
+        self.tasks[task] = {"state": "done"}
+        self.finished += 1
+        return self.finished
+
+    def do(self, body: Callable[[Any], Any]) -> Any:
+        return body(self)
+
+    def set(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+
+EMPTY: dict[str, Any] = {"limit": 1, "tasks": {}, "finished": 0, "log": []}
+
+
+def test_types_order_aliases_and_cycles_are_those_of_the_plain_class() -> None:
+    def build(self: Any) -> None:
+        job = Job([])
+        self.by_id, self.recent = {3: job, (1, 2): None, "a": {1}}, deque([job], maxlen=2)
+        self.counts, self.array = defaultdict(lambda: 7), np.zeros(20_000)
+        job.tags += [job, self, self.finish, functools.partial(self.finish, "p")]
+
+    def check(self: Any) -> None:
+        job = self.by_id[3]
+        assert (list(self.by_id), self.recent.maxlen, self.counts["x"]) == ([3, (1, 2), "a"], 2, 7)
+        assert (self.recent[0], job.tags[0], job.tags[1]) == (job, job, self)
+        assert self.recent[0] is job
+        assert (job.tags[2]("a"), job.tags[3](), self.finished) == (1, 2, 2)
+        self.array[0] = 1
+
+    Tracker().do(build)
+    Tracker().do(check)
+    assert Tracker().do(lambda self: (self.array[0], self.finished)) == (1, 2)
+
+
+def test_attributes_that_come_and_go_keep_their_order_and_nothing_of_ours_is_among_them() -> None:
+    Tracker().do(lambda self: (delattr(self, "limit"), delattr(self, "finished"), self.set(late=1, finished=2)))
+    assert Tracker().do(lambda self: list(vars(self))) == ["cache", "tasks", "log", "late", "finished"]
+
+
+def test_the_saved_state_wins_except_for_transient_and_new_attributes(
+    kv_store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    Tracker().set(cache="stale", token="secret")
+
+    class Next:
+        def __init__(self) -> None:
+            self.limit, self.added, self.token, self.finished = 5, uuid.uuid4(), "new", 0
+
+    def start() -> Any:
+        return kv.durable(key="it", transient=("token",))(type("Tracker", (Next,), {}))()
+
+    assert not caplog.text
+    first = start()
+    assert (first.limit, first.token, first.added, hasattr(first, "cache")) == (1, "new", start().added, False)
+    assert "token" not in kv.read_durable(kv_store, "it")
+    assert (
+        "saved state 'it' of an earlier actor, and ignores the new values that __init__ gave to limit (" in caplog.text
+    )
+
+
+def test_getstate_setstate_and_slots_work_as_python_defines_them() -> None:
+    @kv.durable
+    class Indexed:
+        def __init__(self) -> None:
+            self.words: list[str] = []
+            self.index: dict[str, int] = {}
+
+        def __getstate__(self) -> Any:
+            return (self.words,)
+
+        def __setstate__(self, state: Any) -> None:
+            self.__dict__ = {"words": state[0], "index": {word: n for n, word in enumerate(state[0])}}
+
+        def add(self, word: str) -> None:
+            self.words.append(word)
+
+    @kv.durable
+    class Slotted:
+        __slots__ = ("count",)
+
+        def add(self) -> int:
+            self.count: int = getattr(self, "count", 0) + 1
+            return self.count
+
+    Indexed().add("a")
+    assert Indexed().index == {"a": 0}
+    assert [Slotted().add(), Slotted().add()] == [1, 2]
+
+
+def test_an_exception_undoes_nothing(kv_store: kv.Client) -> None:
+    with pytest.raises(StopIteration):
+        Tracker().do(lambda self: (self.finish("a"), kv.enqueue(self, "q", 1), next(iter(()))))
+    with pytest.raises(SystemExit):
+        Tracker().do(lambda self: (self.finish("b"), exec("raise SystemExit")))  # noqa: S102
+    assert (kv.read_durable(kv_store, "it")["finished"], kv_store.queue("q").qsize()) == (2, 1)
+
+
+def test_the_threading_primitives_keep_their_state() -> None:
+    def build(self: Any) -> None:
+        self.lock, self.ready, self.jobs = threading.RLock(), threading.Event(), queue.PriorityQueue[int](3)
+        self.deep = [Job(threading.Condition(self.lock)), threading.Semaphore(2)]
+        self.lock.acquire(), self.ready.set(), self.jobs.put(2), self.jobs.put(1), self.deep[1].acquire()
+
+    def check(self: Any) -> Any:
+        with self.deep[0].tags:
+            self.deep[0].tags.notify()
+            assert self.lock._is_owned()
+        return self.ready.is_set(), self.jobs.get(), self.jobs.maxsize, [self.deep[1].acquire(False) for _ in "ab"]
+
+    Tracker().do(build)
+    assert Tracker().do(check) == (True, 1, 3, [True, False])
+
+
+def test_the_finalizer_runs_once() -> None:
+    finalized = []
+
+    @kv.durable
+    class Closing:
+        def __del__(self) -> None:
+            finalized.append(1)
+
+    Closing()
+    gc.collect()
+    assert finalized == [1]
+
+
+# -- what cannot be saved ---------------------------------------------------------------------------------------------
+
+
+class Unloadable:
+    def __init__(self, number: int) -> None:
+        self.number = number
+
+    def __reduce__(self) -> Any:
+        return Unloadable, ()
+
+
+class PickyError(Exception):
+    def __reduce__(self) -> Any:
+        return (PickyError, ()) if self.args == ("loads",) else (int, ("no number",))
+
+
+def open_a_file(self: Any) -> None:
+    with open(__file__) as file:
+        self.log.append(file)
+
+
+BAD: dict[str, tuple[Callable[[Any], Any], error_cases.Expected, str]] = {
+    "generator": (lambda self: self.log.append(x for x in ()), kv.TypeMismatch, r'Tracker.log .*transient=\("log",\)'),
+    "file": (open_a_file, kv.TypeMismatch, "Tracker.log .*open file"),
+    "does not load": (lambda self: self.set(other=Unloadable(1)), kv.TypeMismatch, "Tracker.other .*loaded again"),
+    "entry": (lambda self: self.tasks.update(a=Unloadable(1)), kv.TypeMismatch, "entry 'a' .* Tracker.tasks"),
+    "no queue": (lambda self: kv.enqueue(self, "", 1), kv.InvalidArgument, ""),
+    "bad delay": (lambda self: kv.enqueue(self, "q", 1, delay_s=-1), kv.InvalidArgument, ""),
+}
+
+
+@pytest.mark.parametrize("name", BAD)
+def test_what_cannot_be_committed_fails_its_call_by_name_and_changes_nothing(name: str, kv_store: kv.Client) -> None:
+    tracker, (bad, error, words) = Tracker(), BAD[name]
+    with error_cases.raises(error) as raised:
+        tracker.do(lambda self: self.finish("z") and bad(self))
+    assert raised.match(words or ".")
+    assert raised.value.outcome == "not_done"
+    assert kv.read_durable(kv_store, "it") == EMPTY
+    assert tracker.do(lambda self: (len(self.tasks), self.log, self.finish("b"))) == (0, [], 1)
+    assert tracker.finished == 1
+
+
+def test_an_exception_is_loaded_on_trial_every_time() -> None:
+    tracker = Tracker()
+    tracker.set(error=PickyError("loads"))
+    with pytest.raises(kv.TypeMismatch, match="loaded again"):
+        tracker.set(error=PickyError("does not"))
+
+
+def test_a_call_may_return_anything() -> None:
+    lines = (line for line in "a")
+    assert Tracker().do(lambda self: (self.finish("a"), lines)) == (1, lines)
+    assert Tracker().do(lambda self: (self.finish("b"), [reference := ray.ObjectRef.nil()], reference))[0] == 2
+
+
+def test_large_results_expire_unless_their_method_has_once(kv_store: kv.Client, kv_clock: ManualClock) -> None:
+    class Answering(Tracker):
+        @kv.once(by="task")
+        def publish(self, task: str) -> bytes:
+            return bytes(1000)
+
+    with mock.patch.object(LocalHost, "call_id", return_value="a"):
+        Answering().do(lambda self: self.finish("a") and bytes(2000))
+        Answering().publish("a")
+        kv_clock.advance(3700)
+        assert [len(value) for key, value in kv_store.scan(".durable/").items() if "/r/" in key] == [1001]
+        with pytest.raises(kv.Interrupted):
+            Answering().finish("b")
+
+
+def test_without_pickles_only_built_in_data_is_saved_and_loaded(kv_store: kv.Client) -> None:
+    strict = kv.durable(key="it", allow_pickle=False)(type("Tracker", (Tracker,), {}))
+    strict().do(lambda self: (self.log.append({1: {2}}), self.tasks.update(a=[1])))
+    assert strict().do(lambda self: (self.log, self.tasks["a"])) == ([{1: {2}}], [1])
+    with pytest.raises(kv.TypeMismatch, match="allow_pickle=False"):
+        strict().set(job=Job(1))
+    Tracker().do(lambda self: self.tasks.update(b=Job(1)))
+    with pytest.raises(kv.ValueUnreadable, match="allow_pickle=True"):
+        strict().do(lambda self: self.tasks["b"])
+    Tracker().set(job=Job(1))
+    with pytest.raises(kv.DurableActorError, match="allow_pickle=True"):
+        strict().finish("a")
+
+
+def test_a_slow_snapshot_is_logged_once_with_the_largest_attribute(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    tracker = Tracker()
+    for _ in range(10):
+        tracker.set(log=list(range(100)))
+    assert not caplog.text
+    monkeypatch.setattr(snapshots, "SLOW_S", -1)
+    for _ in range(20):
+        tracker.finish("a")
+    assert caplog.text.count("of which log is the largest") == 1
+
+
+def test_a_container_of_the_class_that_changes_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
+    @kv.durable
+    class Shared:
+        limits = {"a": 1}  # noqa: RUF012
+        items: list[int] = []  # noqa: RUF012
+
+        def add(self) -> None:
+            self.items.append(self.limits["a"])
+
+    shared = Shared()
+    for _ in range(5):
+        shared.add()
+    assert [record.getMessage().split()[0] for record in caplog.records] == ["Shared.items"]
+
+
+# -- objects that a load replaces -------------------------------------------------------------------------------------
+
+
+class Trainer:
+    def __init__(self) -> None:
+        self.model = Job([0])
+        self.optimizer = Job(self.model.tags)
+
+    def step(self) -> Any:
+        self.optimizer.tags[0] += 1
+        return self.model.tags[0]
+
+
+def test_a_transient_that_shares_an_object_with_a_saved_attribute_fails_the_first_start() -> None:
+    class Connecting(Trainer):
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+            self.optimizer = Job(self.model.tags)
+
+    with pytest.raises(kv.DurableActorError, match="attribute optimizer share a list with the saved attribute model"):
+        kv.durable(transient=("optimizer",))(type("Sharing", (Trainer,), {}))()
+    durable = kv.durable(transient=("optimizer",))(Connecting)
+    assert [durable().step(), durable().step()] == [1, 2]
+
+
+def test_a_new_attribute_that_shares_an_object_with_a_saved_one_fails_the_start() -> None:
+    kv.durable(type("Trainer", (), {"__init__": lambda self: setattr(self, "model", Job([5]))}))()
+    with pytest.raises(kv.DurableActorError, match="attribute optimizer share"):
+        kv.durable(type("Trainer", (Trainer,), {}))()
+
+
+@on_a_loop
+async def test_a_task_thread_or_callback_that_keeps_a_replaced_object_fails_the_first_start() -> None:
+    callbacks, stop = list[Any](), threading.Event()
+
+    async def work(jobs: Any) -> None:
+        await jobs.get()
+
+    def in_a_thread(self: Any) -> None:
+        threading.Thread(target=lambda _: stop.wait(LONG_S), args=(self.items,), name="worker").start()
+
+    hand_overs: dict[str, Callable[[Any], Any]] = {
+        "task .*work share a Queue with the saved attribute jobs": lambda self: asyncio.create_task(work(self.jobs)),
+        "thread 'worker' share a list with the saved attribute items": in_a_thread,
+        "a callback share a list": lambda self: callbacks.append(self.items.append),
+    }
+
+    @kv.durable
+    class Handing:
+        def __init__(self, hand_over: Callable[[Any], Any]) -> None:
+            self.jobs, self.items = asyncio.Queue[int](), list[int]()
+            hand_over(self)
+
+    for words, hand_over in hand_overs.items():
+        with pytest.raises(kv.DurableActorError, match=words):
+            Handing(hand_over)
+    stop.set()
+    until(lambda: all(thread.name != "worker" for thread in threading.enumerate()))
+
+
+# -- tables -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_table_behaves_like_a_dict_across_restarts() -> None:
+    tracker, rng = Tracker(), random.Random(1)
+    model: dict[Any, Any] = {}
+
+    def step(self: Tracker) -> None:
+        for _ in range(rng.randrange(8)):
+            key, other = rng.choices(["", "a", "a/b", "\ud800", "x" * 70_000, 1, "1", 2**70, (1, ("a",)), ()], k=2)
+            match rng.randrange(14):
+                case 0:
+                    self.tasks = kv.Table({other: [0]})
+                    model.clear()
+                    model[other] = [0]
+                case 1:
+                    self.tasks |= {key: [1]}
+                    model[key] = [1]
+                case 2 if model:
+                    assert self.tasks.popitem() == model.popitem()
+                case 3 | 4 | 5:
+                    assert self.tasks.pop(key, None) == model.pop(key, None)
+                case _:
+                    self.tasks.setdefault(key, []).append(2)
+                    model.setdefault(key, []).append(2)
+            assert (len(self.tasks), list(self.tasks), other in self.tasks) == (len(model), list(model), other in model)
+        if rng.random() < 0.3:
+            assert list(reversed(self.tasks)) == list(reversed(model))
+            assert self.tasks == self.tasks | {} == copy.deepcopy(self.tasks) == model
+
+    for count in range(150):
+        tracker = Tracker() if count % 5 == 0 else tracker
+        tracker.do(step)
+
+
+@pytest.mark.parametrize("key", [True, 1.0, None, np.int64(1), (1, [2])])
+def test_a_table_rejects_a_key_that_would_come_back_as_another(key: Any) -> None:
+    with pytest.raises(kv.InvalidArgument, match="a str, an int or a tuple"):
+        kv.Table[Any, int]()[key] = 1
+
+
+def test_a_change_deep_inside_an_entry_is_saved_also_through_an_object_that_is_kept(kv_store: kv.Client) -> None:
+    tracker = Tracker()
+    tracker.do(lambda self: self.tasks.update(a=Job([]), b=Job([])))
+    tracker.do(lambda self: (self.tasks["a"].tags.append(1), self.set(cache=self.tasks["b"])))
+    tracker.finish("c")
+    tracker.do(lambda self: self.cache.tags.append(2))
+    assert kv.read_durable(kv_store, "it")["tasks"] == {"a": Job([1]), "b": Job([2]), "c": {"state": "done"}}
+
+
+def test_a_table_may_move_leave_and_return(kv_store: kv.Client) -> None:
+    Tracker().do(lambda self: self.tasks.update(a=kv.Table({1: [self]}), b=[2]))
+    tracker = Tracker()
+    tracker.do(lambda self: self.set(cache=self.tasks, tasks=None))
+    assert not [key for key in kv_store.scan(".durable/") if "/t/" in key]
+    tracker.do(lambda self: self.set(log=[self.cache, self.cache]))
+    assert Tracker().do(lambda self: (self.log[0] is self.log[1], self.log[0]["a"][1] == [self], self.log[1]["b"])) == (
+        True,
+        True,
+        [2],
+    )
+
+
+def test_a_call_encodes_only_the_entries_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
+    tracker, encoded, encode = Tracker(), list[Any](), StateCodec.encode
+    tracker.do(lambda self: self.tasks.update({n: Job([n]) for n in range(300)}))
+    monkeypatch.setattr(
+        StateCodec, "encode", lambda *args, **more: encoded.append(repr(args[1])) or encode(*args, **more)
+    )
+    tracker.do(lambda self: self.tasks[7].tags.clear())
+    tracker.do(lambda self: (len(self.tasks), list(self.tasks), 8 in self.tasks))
+    Tracker().do(lambda self: self.tasks.clear())
+    assert encoded == ["Job(tags=[])"]
+
+
+def test_a_dict_becomes_a_table_when_the_constructor_begins_to_create_one() -> None:
+    def start(tasks: Any) -> Any:
+        return kv.durable(type("Growing", (), {"__init__": lambda self: setattr(self, "tasks", tasks)}))()
+
+    start({"b": 1, "a": 2})
+    assert repr(start(kv.Table()).tasks) == repr(start(kv.Table()).tasks) == "Table({'b': 1, 'a': 2})"
+
+
+# -- classes ----------------------------------------------------------------------------------------------------------
+
+
+def test_the_decorator_leaves_the_order_of_base_classes_as_it_is() -> None:
+    class Root:
+        def name(self) -> str:
+            return "root"
+
+    class Other(Root):
+        def __init__(self, suffix: str) -> None:
+            self.suffix = suffix
+
+        @kv.once(by="number")
+        def name(self, number: int = 0) -> str:
+            self.suffix += "."
+            return f"other{self.suffix}"
+
+    @kv.durable
+    class Left(Root):
+        pass
+
+    class Diamond(Left, Other):
+        pass
+
+    class Cooperating(Left, Other):
+        def name(self, number: int = 0) -> str:
+            return super().name()
+
+    assert (Left().name(), Cooperating("?").name(), Diamond("!").name(), Diamond("?").name()) == (
+        "root",
+        "other?.",
+        "other!.",
+        "other!.",
+    )
+
+
+def test_keys_come_from_arguments_or_the_class(kv_store: kv.Client) -> None:
+    @kv.durable(key=lambda number: number and f"shard/{number}")
+    @dataclass
+    class Shard:
+        number: int
+
+        def __post_init__(self) -> None:
+            self.token = uuid.uuid4()
+            kv.enqueue(self, "created", self.number)
+
+        def __call__(self) -> uuid.UUID:
+            return self.token
+
+    @kv.durable
+    class Unnamed:
+        pass
+
+    assert Shard(1)() == Shard(number=1)() != Shard(2)()
+    with error_cases.ACTOR_UNNAMED.raises():
+        Shard(0)()
+    Unnamed()
+    assert [each.key for each in kv.list_durable(kv_store)] == ["Unnamed", "shard/1", "shard/2"]
+    assert kv_store.queue("created").qsize() == 2
+
+
+def test_subclasses_and_mixins_are_durable_and_survive_a_pickle(kv_store: kv.Client) -> None:
+    class Mixin:
+        log: list[str]
+
+        def note(self, text: str) -> None:
+            self.log.append(text)
+
+    class Twice(Mixin, Tracker):
+        def finish(self, task: str) -> int:
+            self.note(task)
+            return super().finish(task) and super().finish(task)
+
+    cloudpickle.loads(cloudpickle.dumps(Twice))().note("first")
+    assert (Twice().finish("a"), kv.read_durable(kv_store, "it")["log"]) == (2, ["first", "a"])
+
+
+def test_methods_stay_functions_with_their_signatures() -> None:
+    assert inspect.isfunction(Tracker.finish)
+    assert (list(inspect.signature(Tracker.finish).parameters), Tracker.finish.__doc__) == (
+        ["self", "task"],
+        "Counts the task.",
+    )
+
+
+def test_what_cannot_work_is_rejected_when_the_class_is_defined() -> None:
+    class Streaming:
+        def items(self) -> Iterator[int]:
+            yield 1
+
+    definitions: dict[str, Callable[[], object]] = {
+        "itself a container": lambda: kv.durable(type("Cache", (dict,), {})),
+        "attribute of the class": lambda: type("Sharing", (Tracker,), {"more": kv.Table()}),
+        "generator": lambda: kv.durable(Streaming),
+        "below @ray.remote": lambda: kv.durable(ray.remote(Job)),  # type: ignore[call-overload]
+        "the store's name": lambda: kv.durable(store=object()),  # type: ignore[call-overload]
+        "key=": lambda: kv.durable(key=""),
+        "transient=": lambda: kv.durable(transient="model"),
+        "version=": lambda: kv.durable(version=0),
+        "keep_after_start_s=": lambda: kv.durable(keep_after_start_s=-1),
+        "no argument": lambda: kv.once(by="self")(lambda self, task: None),
+        "one of them": lambda: kv.stale(kv.exclusive(lambda self: None)),
+    }
+    for words, define in definitions.items():
+        with pytest.raises(ConfigError, match=words):
+            define()
