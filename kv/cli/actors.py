@@ -20,9 +20,9 @@ from raft_actors.kv.cli.render import document_text, noted
 def actors(common: Common, prefix: str) -> None:
     """List the durable actors.
 
-    A durable actor is a Ray actor that keeps its attributes in the store (`@kv.durable`). Each row shows an actor's key,
-    class and attribute names, whether or not the actor is running. With PREFIX, only actors whose keys start with PREFIX
-    are listed.
+    A durable actor is a Ray actor that keeps its attributes in the store (`@kv.durable`). Each row shows an actor's
+    key, class and attribute names, whether or not the actor is running. With PREFIX, only actors whose keys start with
+    PREFIX are listed.
     """
     with common.store() as store:
         states = kv.list_durable(store, prefix)

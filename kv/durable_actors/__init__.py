@@ -16,7 +16,8 @@ The path of a call
 From objects to bytes
 - attributes.py: which attributes are the state. snapshots.py and entries.py: what has changed in them, and in tables.
 - class_attributes.py: the warning about state that belongs to the class.
-- pickling.py: how a value is pickled. primitives.py: locks, events and queues. chunks.py: large values.
+- pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views.
+- chunks.py: large values.
 
 From bytes to the store
 - committer.py: the queue of checkpoints, and their commits. records.py: which calls are remembered.

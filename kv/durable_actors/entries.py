@@ -6,6 +6,7 @@ order, and a key may have any length. The stored bytes are the key as JSON, a ne
 
 from __future__ import annotations
 
+import gc
 import json
 import sys
 from collections.abc import Collection, Mapping
@@ -15,14 +16,17 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.arguments import IMMUTABLE, is_constant
 from raft_actors.kv.durable_actors.calls import ActorCall
 from raft_actors.kv.durable_actors.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.holders import reachable
 from raft_actors.kv.durable_actors.layout import TABLES, Changes
 from raft_actors.kv.durable_actors.pickling import StateCodec, Unsaveable
 from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
 
-KEPT_MAX: Final = 100
-"""The most entries that are still compared although no open call has taken them."""
+PARTS_MAX: Final = 1000
+BACKGROUND_ENTRIES_MAX: Final = 100
+"""Background work has no end at which its entries could be released. So many of its last ones are still compared, in
+case it holds a part of one."""
 
 
 @dataclass(slots=True)
@@ -48,8 +52,10 @@ class TableEntries:
         self._uses = TableUses(dict.fromkeys(table))
         self._taken: dict[Any, set[ActorCall]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
-        self._kept: dict[Any, bool] = {}
-        """Entries that other code may still change, oldest first, each with whether background work has taken it."""
+        self._shared: set[Any] = set()
+        """The entries to which a task, an attribute or a variable still refers."""
+        self._in_background: dict[Any, None] = {}
+        """The last entries that background work has taken, oldest first."""
         table._uses = self._uses
 
     def load(self, stored: Mapping[int, bytes]) -> None:
@@ -89,7 +95,8 @@ class TableEntries:
         """Returns the encoded values that are new or have changed. It notes nothing, so a snapshot may still fail
         afterwards. Raises `TypeMismatch`."""
         changed = {}
-        for key in (*self._uses.touched, *(self._taken.keys() | self._kept.keys()) - self._uses.touched.keys()):
+        watched = {*self._taken, *self._shared, *self._in_background}
+        for key in (*self._uses.touched, *watched.difference(self._uses.touched)):
             if key in self.table:
                 saved = None if key in self._uses.removed else self._saved.get(key)
                 old = None if saved is None else saved.data
@@ -116,28 +123,28 @@ class TableEntries:
 
     def watch(self, touched: Collection[Any], authors: Collection[ActorCall]) -> None:
         """Decides which entries the next snapshot compares. `touched`: the keys that `authors` have used."""
-        entries = self.table._entries
+        calls = {call for call in authors if not call.is_background}
         for key in touched:
-            if type(entries.get(key)) not in IMMUTABLE:
-                self._taken.setdefault(key, set()).update(authors)
-        for key, calls in list(self._taken.items()):
-            is_background = any(call.is_background for call in calls) or self._kept.get(key, False)
-            self._taken[key] = {call for call in calls if call.is_open and not call.is_background}
-            if not self._taken[key]:
-                del self._taken[key]
-            self._kept.pop(key, None)
-            self._kept[key] = is_background
-        kept = [key for key, is_background in self._kept.items() if self._may_change(key, is_background)]
-        self._kept = {key: self._kept[key] for key in kept[-KEPT_MAX:]}
+            if type(self.table._entries.get(key)) not in IMMUTABLE:
+                self._taken.setdefault(key, set()).update(calls)
+                if len(calls) < len(authors):
+                    self._in_background.pop(key, None)
+                    self._in_background[key] = None
+        for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
+            del self._in_background[key]
+        self._shared = set(filter(self._is_shared, {*self._shared, *self._taken}))
+        still_open = {key: {call for call in takers if call.is_open} for key, takers in self._taken.items()}
+        self._taken = {key: takers for key, takers in still_open.items() if takers}
         self._uses.touched.clear()
 
-    def _may_change(self, key: Any, is_background: bool) -> bool:
-        """Background work has no end at which its entries could be released. Other entries are kept while a task, an
-        attribute or a variable refers to them."""
+    def _is_shared(self, key: Any) -> bool:
+        """Whether something other than the table and the entry's own parts refers to a value that can change."""
         entries = self.table._entries
-        if key not in entries or not (is_background or sys.getrefcount(entries[key]) > _OWN_REFERENCES):
+        if key not in entries or (others := sys.getrefcount(entries[key]) - _OWN_REFERENCES) <= 0:
             return False
-        return not is_constant(entries[key])
+        value = entries[key]
+        parts = reachable([value], self._codec.actor, limit=PARTS_MAX)
+        return not is_constant(value) and others > sum(each is value for each in gc.get_referents(*parts))
 
     @property
     def touched(self) -> list[Any]:

@@ -20,7 +20,7 @@ def fingerprint(value: Any) -> str:
     """Returns 32 hex digits, or "" if the value has a cycle or too many parts. Equal values of equal types have equal
     fingerprints."""
     try:
-        return _digest(value, iter(range(OBJECTS_MAX))).hex()
+        return _digest(value, iter(range(OBJECTS_MAX)), ()).hex()
     except (RecursionError, _TooLarge):
         return ""
 
@@ -31,13 +31,14 @@ def differ(first: str | None, second: str | None) -> bool:
 
 
 class _TooLarge(Exception):
-    """The value has more than `OBJECTS_MAX` parts."""
+    """The value has a cycle, or more than `OBJECTS_MAX` parts."""
 
 
-def _digest(value: Any, budget: Iterator[int]) -> bytes:
-    if next(budget, None) is None:
+def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
+    """`outer`: the ids of the objects that contain this one."""
+    if next(budget, None) is None or id(value) in outer:
         raise _TooLarge
-    kind = type(value)
+    kind, outer = type(value), (*outer, id(value))
     if kind is bytes or kind is bytearray:
         content = value
     elif kind is str:
@@ -49,11 +50,13 @@ def _digest(value: Any, budget: Iterator[int]) -> bytes:
     elif isinstance(value, type | FunctionType | BuiltinFunctionType):
         content = value.__name__.encode()
     elif isinstance(value, set | frozenset):
-        content = b"".join(sorted([_digest(each, budget) for each in value]))
+        content = b"".join(sorted([_digest(each, budget, outer) for each in value]))
     elif kind is dict:
-        content = b"".join(sorted([_digest(each, budget) for each in value.items()]))
+        content = b"".join(sorted([_digest(each, budget, outer) for each in value.items()]))
     else:
-        content = b"".join([_digest(each, budget) for each in (value if kind in (list, tuple) else _parts(value))])
+        content = b"".join(
+            [_digest(each, budget, outer) for each in (value if kind in (list, tuple) else _parts(value))]
+        )
     return hashlib.sha256(kind.__name__.encode() + b" " + content).digest()[:16]
 
 

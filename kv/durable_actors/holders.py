@@ -1,7 +1,7 @@
-"""The check that nothing still uses an object which a load has replaced (hazards.md#replaced-object).
+"""The check that nothing still uses an object which a load has replaced (hazards.md#durable-constructor).
 
 `__init__` creates a model, and gives its parameters to an optimizer that is transient. Then the load replaces the
-model. The optimizer would go on training the old one, without any error. The same happens to a queue that `__init__`
+model. The optimizer would continue to train the old one, without any error. The same happens to a queue that `__init__`
 has handed to a task, a thread or a callback.
 """
 
@@ -25,6 +25,7 @@ from raft_actors.kv.durable_actors.attributes import all_attributes
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.pickling import StateCodec
 from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.views import is_array
 
 OBJECTS_MAX: Final = 100_000
 """The most objects that the walk from one holder visits."""
@@ -84,6 +85,8 @@ def reachable(roots: Iterable[Any], actor: object = None, limit: int = OBJECTS_M
             continue
         if type(each) is FunctionType:
             pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
+        elif is_array(type(each)):
+            pending.append(each.base)
         else:
             pending += islice(gc.get_referents(each), limit)
 

@@ -120,15 +120,15 @@ class DurableInstance:
                 if live.is_discarded:
                     return BodyEnding(), live.checkpoint(call)
                 if recorded is not None and not _may_run_again(call, recorded):
-                    call.is_committed = is_committed
-                    return replay(recorded, live.codec, call.name, call.arguments), live.end_repeat(call)
+                    call.is_committed = is_committed  # it still compares the head: a restore may have undone it
+                    return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
                 _require_runnable(call, arguments)
                 assert arguments is not None
                 ending = await self._run_body(live, method, call, arguments)
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
                 return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
             finally:
-                call.is_open = False
+                live.close_call(call)
                 scheduler.leave()
 
     async def _run_body(self, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
@@ -253,7 +253,7 @@ _STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 
 def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:
     """Ray's `retry_exceptions` repeats a call under its old id. Only the process that has raised the exception knows
-    that this is such a retry, and not a repeat after a lost answer (hazards.md#recorded-exception)."""
+    that this is such a retry, and not a repeat after a lost answer (hazards.md#forgotten-call)."""
     return recorded.was_raised and call.arguments is None and not call.is_duplicate
 
 

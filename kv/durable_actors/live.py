@@ -52,7 +52,7 @@ class LiveObject:
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
         self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
         """Open until the object has its state."""
-        self._primitives = PrimitiveReducer(self.scheduler.coroutines, lambda: self._author)
+        self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran)
         self.codec: Final = StateCodec(
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
@@ -153,6 +153,10 @@ class LiveObject:
                 self._warn_of_threads()
         return bool(changes)
 
+    def _call_that_ran(self) -> ActorCall | None:
+        """The start is no author: a lock that it has loaded as acquired is state."""
+        return None if self.constructor.is_open else self._author
+
     def _authors(self) -> set[ActorCall]:
         authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.copy()}
         return authors if self._author is None else authors | {self._author}
@@ -194,17 +198,16 @@ class LiveObject:
         """Returns the checkpoint after which the ending may leave. `is_recorded`: even if the call changed nothing."""
         call.is_open = False
         self.snapshot(call)
-        self._author = None
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = ending.record(self.codec, call.arguments)
         return self.checkpoint(call, is_stale=is_stale)
 
-    def end_repeat(self, call: ActorCall) -> StateCheckpoint:
-        """Like `end_call`, for a call that is remembered. It waits for a comparison of the head, because a restore or a
-        deletion may have removed its record."""
-        self._author = None
-        return self.checkpoint(call)
+    def close_call(self, call: ActorCall) -> None:
+        """From now on the call's tasks are background work."""
+        call.is_open = False
+        if self._author is call:
+            self._author = None
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
         """Puts all changes up to the last snapshot into the committer's queue."""

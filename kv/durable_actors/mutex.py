@@ -91,8 +91,9 @@ class BodyMutex:
             was_logged, holder.is_logged = holder.is_logged, True
         if not was_logged:
             LOG.warning(
-                "%s has kept the other calls of its durable actor waiting for %g s: it runs alone, so if it waits for "
-                "one of them, make it an `async def` method without @kv.exclusive or @kv.once",
+                "%s has kept the other calls of its durable actor waiting for %g s, because it runs alone: if it waits "
+                "for one of them or for their lock, make it an `async def` method without @kv.exclusive or @kv.once; "
+                "if it waits for a thread, that thread must not use kv.atomic, kv.enqueue or a @kv.once method",
                 holder.name,
                 SLOW_S,
             )

@@ -7,18 +7,22 @@ Stored pickles name `_the_actor`, `_table`, `_reference` and `_handle`: never re
 
 from __future__ import annotations
 
+import contextlib
 import io
 import pickle
 import sys
 from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from enum import Enum
+from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors import ray_host
 from raft_actors.kv.durable_actors.arguments import IMMUTABLE
 from raft_actors.kv.durable_actors.primitives import PrimitiveReducer, is_primitive
 from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.views import is_view, reduce_view
 from raft_actors.kv.errors import PickleForbidden, TypeMismatch
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
@@ -92,7 +96,7 @@ class StateCodec:
     ) -> None:
         """`timeout_s`: for the value of a reference."""
         self.allow_pickle: Final = allow_pickle
-        self._actor = actor
+        self.actor: Final = actor
         self._timeout_s = timeout_s
         self._primitives = primitives or PrimitiveReducer()
         self._loadable: set[type] = set()
@@ -137,8 +141,8 @@ class StateCodec:
             raise _Rejected(f"it holds a {kind.__name__}, and allow_pickle=False permits only built-in data")
         if is_primitive(kind):
             return self._primitives.reduce(obj)
-        if kind is type(self._actor):
-            return (_the_actor, ()) if obj is self._actor and writing.is_state else NotImplemented
+        if kind is type(self.actor):
+            return (_the_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
         if ray_host.is_reference(obj):
             if not writing.is_state:
                 raise _Rejected("it holds an ObjectRef")
@@ -147,6 +151,8 @@ class StateCodec:
             if (name := ray_host.name_of(obj)) is None:
                 raise _Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
             return _handle, name
+        if is_view(kind):  # an entry or a result is pickled alone, and would hold a whole array for one row of it
+            return NotImplemented if writing.number_of is None else reduce_view(obj)
         if kind is io.TextIOWrapper:  # cloudpickle would save the file's text in place of the file
             if obj not in (sys.stdout, sys.stderr):
                 raise _Rejected("it holds an open file")
@@ -155,8 +161,8 @@ class StateCodec:
         return NotImplemented
 
     def require_loadable(self, pickled: Pickled) -> None:
-        """Loads the pickles on trial if they hold a new class, or an exception, whose loading depends on its arguments.
-        Otherwise a call could succeed and every later start fail. Raises `Unsaveable`."""
+        """Loads the pickles on trial if they hold a new class, or one whose loading depends on the data. Otherwise a
+        call could succeed and every later start fail. Raises `Unsaveable`."""
         untried = pickled.classes - self._loadable
         if not untried or any(hasattr(each, "__del__") for each in pickled.classes):  # a copy would release resources
             return
@@ -167,7 +173,7 @@ class StateCodec:
         except Exception as failure:  # an object's own methods may raise anything
             reason = _Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
             raise Unsaveable(len(loaded), reason) from failure
-        self._loadable |= {each for each in untried if not issubclass(each, BaseException)}
+        self._loadable |= {each for each in untried if not _depends_on_data(each)}
 
     def encode(self, value: Any, *, is_state: bool = True, unless: bytes | None = None) -> bytes:
         """Encodes a table's entry or a call's result. `unless`: bytes that need no trial. Raises `Unsaveable`."""
@@ -192,7 +198,7 @@ class StateCodec:
         is_trial: bool = False,
     ) -> None:
         """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
-        token = _READING.set(_Reading(self._actor, table_of, is_trial))
+        token = _READING.set(_Reading(self.actor, table_of, is_trial))
         try:
             pickles.load_each(data, count, loaded, find or (None if self.allow_pickle else find_only_tables))
         finally:
@@ -205,6 +211,14 @@ class StateCodec:
         loaded: list[Any] = []
         self.load(data[1:], 1, loaded, lambda _: Table())
         return loaded[0]
+
+
+def _depends_on_data(kind: type) -> bool:
+    """An exception is rebuilt from its arguments. An object in a cycle may be hashed before it has its attributes."""
+    is_settled = kind.__module__.partition(".")[0] in sys.stdlib_module_names or issubclass(kind, Enum)
+    is_frozen = getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
+    has_own_hash = isinstance(kind.__hash__, FunctionType) and not (is_settled or is_frozen)
+    return issubclass(kind, BaseException) or has_own_hash
 
 
 def _is_int64(number: int) -> bool:
@@ -239,4 +253,22 @@ def _reference(value: Any) -> Any:
 
 
 def _handle(name: str, namespace: str | None) -> object:
-    return None if _READING.get().is_trial else ray_host.find_actor(name, namespace)
+    reading = _READING.get(None)
+    with contextlib.suppress(ValueError):
+        return None if reading and reading.is_trial else ray_host.find_actor(name, namespace)
+    return _AbsentActor(name, namespace)
+
+
+class _AbsentActor:
+    """Stands for the handle of an actor that has ended, or does not exist yet. Only the calls that use it fail."""
+
+    def __init__(self, name: str, namespace: str | None) -> None:
+        self._name = name, namespace
+
+    def __getattr__(self, method: str) -> Any:
+        if method.startswith("__"):
+            raise AttributeError(method)
+        return getattr(ray_host.find_actor(*self._name), method)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _handle, self._name

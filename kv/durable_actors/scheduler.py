@@ -58,7 +58,8 @@ class Scheduler:
         self.mutex: Final = BodyMutex(is_used_on_a_loop=is_async)
         self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", is_background=True)
         self.loop: asyncio.AbstractEventLoop | None = None
-        """The event loop on which the object's code has run last."""
+        """The event loop on which an async object's code has run last."""
+        self._is_async = is_async
         self._actor = actor
         self._observer = observer
         self._scope: ContextVar[Scope | None] = ContextVar("durable call", default=None)
@@ -108,7 +109,7 @@ class Scheduler:
     def scoped(self, scope: Scope) -> Iterator[None]:
         """Runs the block in this scope, and makes the tasks that it starts this scheduler's."""
         if (loop := asyncio._get_running_loop()) is not None:
-            self.loop = loop
+            self.loop = loop if self._is_async else None
             if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
                 loop.set_task_factory(_TaskFactory(factory))
         own, starting = self._scope.set(scope), _SCHEDULER.set(self)
@@ -169,6 +170,8 @@ class Scheduler:
     async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
         """Runs a coroutine that begins outside any step."""
         name = getattr(coroutine, "__qualname__", "a task")
+        if self.holds_mutex() and not self.is_alone():  # an eager task, which has begun inside its parent's step
+            await asyncio.sleep(0)
         if self._needs_mutex(is_foreign):
             await self.enter(Suspending(), name)
         try:

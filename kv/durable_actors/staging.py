@@ -1,4 +1,4 @@
-"""Changes that are too large for one commit, and still take effect at one moment (hazards.md#half-a-large-change).
+"""Changes that are too large for one commit, and still take effect at one moment (hazards.md#unseen-change).
 
 1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
 2. One commit writes a marker, with the queue items. From here on the change has taken effect.
@@ -139,6 +139,8 @@ def _commit_staged(
             current.write(step)
             written += step
         current.write({**last, **freed, **manifest, area.marker: True}, items)
+    except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
+        raise
     except OperationError:
         _remove(current, written)
         raise
@@ -150,6 +152,8 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
     try:
         for step in in_steps((key, MISSING) for key in keys):
             current.write(step)
+    except OUTAGES:
+        raise
     except OperationError:
         raise HeadChanged from None  # so that nothing is written before the next load has removed them
 

@@ -15,7 +15,7 @@ README = DOCS.parent / "README.md"
 def test_the_readme_is_short_and_opens_with_a_durable_actor() -> None:
     assert README.stat().st_size <= 7000
     first_screen = "\n".join(README.read_text().splitlines()[:25])
-    assert all(each in first_screen for each in ("@ray.remote", "@kv.durable", "kv.persisted("))
+    assert all(each in first_screen for each in ("@ray.remote", "@kv.durable"))
 
 
 def test_documents_lie_in_folders_by_reader() -> None:

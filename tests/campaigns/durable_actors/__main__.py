@@ -23,6 +23,7 @@ import psutil
 import ray
 
 from raft_actors import kv
+from tests.campaigns.durable_actors.large import run_large
 from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S, Answers, Caller, classes, make_calls
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import all_running, eventually, kill_process
@@ -33,9 +34,10 @@ PAUSE_S: Final = (0.5, 4.0)
 """The longer ones depose a leader."""
 CASES: Final[dict[str, dict[str, Any] | None]] = {
     "durable": {},
-    "100-records": {"keep_calls": 100, "keep_s": 0},
+    "100-records": {"keep_calls": 100},
     "undecorated": None,
     "each-line": {},
+    "large": {},
 }
 """The settings of `kv.durable` in each case."""
 
@@ -177,6 +179,8 @@ def at_each_line(stage: Stage, files: list[Path]) -> Answers:
 def run_case(case: str, stage: Stage, root: Path, options: argparse.Namespace, rng: random.Random) -> bool:
     """Returns whether the case has ended as it should."""
     print(f"{case}:", flush=True)
+    if case == "large":
+        return run_large(rng)
     began_s, is_plain = time.monotonic(), CASES[case] is None
     if case == "each-line":
         files = [root / "counter.lines", root / "ledger.lines"]

@@ -78,7 +78,9 @@ class Subject:
 class CounterMethods(Subject):
     """A synchronous actor."""
 
-    count: int
+    def __init__(self) -> None:
+        super().__init__()
+        self.count = 0
 
     def add(self) -> int:
         self.count += 1
@@ -91,9 +93,12 @@ class CounterMethods(Subject):
 class LedgerMethods(Subject):
     """An async actor whose entries change in place, across an await, and which hands out a job for each transfer."""
 
-    count: int
-    accounts: dict[str, dict[str, int]]
+    def __init__(self) -> None:
+        super().__init__()
+        self.count = 0
+        self.accounts = kv.Table[str, dict[str, int]]()
 
+    @kv.exclusive
     async def transfer(self, source: str, target: str, amount: int) -> int:
         self.accounts.setdefault(source, {"balance": 0})["balance"] -= amount
         await asyncio.sleep(0)
@@ -114,27 +119,18 @@ def classes(queue: str, settings: dict[str, Any] | None) -> tuple[type, type]:
     if settings is None:
         jobs = kv.connect(STORE, timeout_s=TIMEOUT_S).aio.queue(queue)
 
-        class PlainCounter(CounterMethods):
-            count = 0
-
         class PlainLedger(LedgerMethods):
-            count = 0
-            accounts: dict[str, dict[str, int]] = {}  # noqa: RUF012 - a process has one object
-
             def _hand_out(self, job: int) -> None:
                 self._putting = asyncio.create_task(jobs.put(job))
 
-        return PlainCounter, PlainLedger
+        return CounterMethods, PlainLedger
 
-    @kv.durable(STORE, **settings)
+    @kv.durable(STORE, transient=("killer",), **settings)
     class DurableCounter(CounterMethods):
-        count: int = kv.persisted(0)
+        pass
 
-    @kv.durable(STORE, **settings)
+    @kv.durable(STORE, transient=("killer",), **settings)
     class DurableLedger(LedgerMethods):
-        count: int = kv.persisted(0)
-        accounts: dict[str, dict[str, int]] = kv.persisted(dict)
-
         def _hand_out(self, job: int) -> None:
             kv.enqueue(self, queue, job)
 

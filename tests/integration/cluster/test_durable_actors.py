@@ -9,17 +9,19 @@ import asyncio
 import os
 import shutil
 import threading
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
+from ray.core.generated.gcs_pb2 import ActorTableData
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
 from raft_actors.kv.durable_actors import ray_host
-from tests.support import error_cases
+from raft_actors.kv.durable_actors.live import live_object_of
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, nothing_left_of
 
 pytestmark = pytest.mark.cluster
@@ -44,8 +46,9 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
 
     @kv.durable(store_name, **settings)
     class Counter:
-        count: int = kv.persisted(0)
-        things: dict[str, Any] = kv.persisted(dict)
+        def __init__(self) -> None:
+            self.count = 0
+            self.things = kv.Table[str, Any]()
 
         def __repr__(self) -> str:
             return f"Counter({self.count})"
@@ -58,9 +61,9 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
             kv.enqueue(self, "counts", self.count)
             if die_unless and not Path(die_unless).exists():
                 Path(die_unless).touch()
-                owner = vars(self)["_kv_durable"]._current
+                owner = live_object_of(self).current  # type: ignore[union-attr]
                 write = owner.write
-                owner.write = lambda *args: (write(*args), os._exit(1))  # after the commit, before the answer
+                owner.write = lambda *args: (write(*args), os._exit(1))  # type: ignore[method-assign]
             return self.count
 
         @kv.once(by="name")
@@ -85,15 +88,16 @@ def test_a_call_whose_answer_died_with_the_process_counts_once(store: kv.Client,
     assert get(calls) == [1, 2, 3] == store.queue("counts").get_nowait_batch(3)
     assert get(counter.pid.remote()) != pid
     assert get(counter.__ray_call__.remote(lambda self: (self.add(), self.add()))) == (4, 5)
-    for thing in (counter, [ray.put(1)]):
-        with error_cases.VALUE_NOT_NATIVE.raises():
-            get(counter.keep.remote("a", thing))
-    get([counter.keep.remote("a", 1), counter.keep.remote("a", 2)])
+    get([counter.keep.remote("a", 1), counter.keep.remote("a", 1)])
+    with pytest.raises(kv.InvalidArgument, match="other arguments"):
+        get(counter.keep.remote("a", 2))
     assert get(list(counter.both.remote())) == [5, {"a": 1}]
     assert kv.list_durable(store, "app/") == [kv.DurableState("app/counter", "Counter", 1, ("count", "things"))]
     assert kv.read_durable(store, "app/counter") == {"count": 5, "things": {"a": 1}}
 
     successor = ray.remote(**RESTARTING)(counter_class(key="app/counter")).remote()
+    get(successor.__ray_call__.remote(lambda self: self.things.clear()))
+    assert kv.read_durable(store, "app/counter")["things"] == {}
     assert get(successor.add.remote()) == 6
     get(counter.__ray_call__.remote(lambda _: setattr(ray_host, "END_AFTER_S", 10 * PATIENCE_S)))
     with pytest.raises(kv.ActorReplaced):
@@ -120,18 +124,19 @@ def test_an_async_actor_has_plain_methods_and_background_work(store: kv.Client) 
 
     class Waiting(base):  # type: ignore[misc, valid-type]
         def __init__(self) -> None:
+            super().__init__()
             self.changed = asyncio.Event()
-            self.task = asyncio.get_running_loop().create_task(self.in_a_task())
+            asyncio.get_running_loop().create_task(self.in_a_task())
             threading.Thread(target=self.in_a_thread).start()
 
         async def in_a_task(self) -> None:
-            async with kv.atomic(self):
-                self.add()
+            self.add()
 
         def in_a_thread(self) -> None:
             with kv.atomic(self):
                 base.add(self)
 
+        @kv.exclusive
         async def add_slowly(self) -> int:
             before = self.count
             await asyncio.sleep(0.01)
@@ -139,25 +144,68 @@ def test_an_async_actor_has_plain_methods_and_background_work(store: kv.Client) 
             assert self.add() == before + 1
             return int(self.count)
 
-        @kv.interleaved
-        async def wait_for_a_change(self) -> int:
+        async def wait_for_a_change(self, counts: bool = False) -> int:
+            self.count += counts
             await self.changed.wait()
-            async with kv.atomic(self):
-                return int(self.count)
+            return int(self.count)
 
     waiting: Any = ray.remote(**RESTARTING)(Waiting).options(name="waiting").remote()  # in an anonymous namespace
-    waiter = waiting.wait_for_a_change.remote()
+    get(waiting.pid.remote())
     eventually(lambda: kv.read_durable(store, "waiting")["count"] == 2)
+    waiter, counted = waiting.wait_for_a_change.remote(), waiting.wait_for_a_change.remote(counts=True)
+    eventually(lambda: get(waiting.both.options(num_returns=1).remote())[0] == 3)
+    ray.kill(waiting, no_restart=False)
+    with pytest.raises(kv.Interrupted):
+        get(counted)
+    eventually(lambda: kv.read_durable(store, "waiting")["count"] == 5)
     calls = [method.remote() for _ in range(5) for method in (waiting.add_slowly, waiting.add)]
-    assert sorted(get(calls)) == list(range(3, 13))
-    assert get(waiter) >= 3
+    assert sorted(get(calls)) == list(range(6, 16))
+    assert get(waiter) >= 6
 
 
-def test_without_a_name_each_call_says_so(store: kv.Client) -> None:
-    unnamed = ray.remote(**RESTARTING)(counter_class()).remote()
-    for _ in range(2):
-        with error_cases.ACTOR_UNNAMED.raises():
-            get(unnamed.add.remote())
+def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_it(store: kv.Client) -> None:
+    def unnamed_keys() -> set[str]:
+        return {state.key for state in kv.list_durable(store, ".unnamed/")}
+
+    actor_class = ray.remote(**RESTARTING)(counter_class())
+    unnamed, named = actor_class.remote(), actor_class.options(name="named", namespace="app").remote()
+    get([named.add.remote(), unnamed.keep.remote("a", [ray.put({"b": 1}), named])])
+    with pytest.raises(kv.TypeMismatch, match="actor without a name"):
+        get(unnamed.keep.remote("b", [unnamed]))
+    ray.kill(unnamed, no_restart=False)
+    reference, handle = get(unnamed.both.remote()[1])["a"]
+    assert (get(reference), get(handle.add.remote())) == ({"b": 1}, 2)
+
+    ray.kill(named)
+    eventually(lambda: {"name": "named", "namespace": "app"} not in ray.util.list_named_actors(all_namespaces=True))
+    ray.kill(unnamed, no_restart=False)
+    assert get(unnamed.add.remote()) == 1
+
+    [key] = keys = unnamed_keys()
+    ray.kill(unnamed)
+    eventually(lambda: ray_host._actor_row(key.removeprefix(".unnamed/")).state == ActorTableData.DEAD)
+    cleaning = actor_class.remote()
+    assert get(cleaning.add.remote()) == 1
+    eventually(lambda: not keys & unnamed_keys())
+    assert kv.read_durable(store, "app/named")["count"] == 2
+
+
+def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client) -> None:
+    actor_class = ray.remote(**RESTARTING)(counter_class())
+    carts = [actor_class.options(name="cart", namespace=str(uuid.uuid4())).remote() for _ in range(2)]
+    assert [get(cart.add.remote()) for cart in carts * 2] == [1, 1, 2, 2]
+
+    def check(_: object, other_id: str) -> Any:
+        host = ray_host.RayHost()
+        return (
+            host.default_key(),
+            host.is_other_tenant(other_id),
+            host.is_other_tenant(host.actor_id),
+            host.will_restart(),
+        )
+
+    own = actor_class.options(name="cart", max_restarts=0).remote()
+    assert get(own.__ray_call__.remote(check, carts[0]._actor_id.hex())) == ("cart", True, False, False)
 
 
 def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(

@@ -128,6 +128,7 @@ async def restarted(rig: DurableRig, counter: Counter, *calls: asyncio.Task[Any]
 async def test_calls_overlap_and_wait_for_one_another() -> None:
     counter = Counter()
     calls = [begin(name, counter.add_around) for name in "aba"]
+    await settle()
     assert await counter.get() == 2
     counter.run(open_the_way)
     assert await asyncio.gather(*calls) == [12, 22, 12]
@@ -238,6 +239,7 @@ async def test_a_permit_that_is_handed_to_a_waiter_is_free_and_one_that_a_call_h
 
     counter = Counter()
     await asyncio.gather(counter.do(acquire), counter.do(acquire), counter.do(lambda self: self.lock.acquire()))
+    Counter()
     counter = Counter()
     assert (counter.slots.locked(), counter.lock.locked()) == (True, True)
     waiter = begin("a", counter.do, acquire)
@@ -494,6 +496,22 @@ async def test_a_background_task_is_saved_by_a_timer_and_begins_again_with_a_new
 
 
 @on_a_loop
+async def test_a_task_that_outlives_its_call_may_keep_a_part_of_an_entry() -> None:
+    async def tag(self: Any) -> None:
+        tags = self.table["job"]["tags"]
+        await self.go.wait()
+        tags.append(1)
+
+    counter, tasks = Counter(), list[Any]()
+    counter.run(lambda self: tasks.append(asyncio.create_task(tag(self))))
+    await settle()
+    await counter.do(lambda self: asyncio.sleep(0, self.go.set()))
+    await asyncio.gather(*tasks)
+    await counter.get()
+    assert Counter().table == {"job": {"tags": [1]}}
+
+
+@on_a_loop
 async def test_a_block_runs_alone_and_commits_at_its_end(store: kv.Client) -> None:
     counter, outside = Counter(), asyncio.Event()
 
@@ -541,7 +559,7 @@ def test_a_thread_that_changes_the_state_outside_a_block_is_logged(
             self.count += 1
 
     def outside(self: Any) -> None:
-        until(lambda: has_returned.is_set())
+        has_returned.wait(LONG_S)
         self.count += 1
         until(lambda: kv.read_durable(store, "it") == {"count": 2})
 
@@ -600,7 +618,7 @@ async def test_under_random_faults_and_restarts_each_call_counts_once(seed: int,
         while True:
             try:
                 result = await begin(call_id, attempt, rng.choice(counters[-2:]))
-            except kv.NoQuorum:
+            except kv.ServiceUnavailable:
                 continue
             if result is not None and rng.random() < 0.8:
                 return result

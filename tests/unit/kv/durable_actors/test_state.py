@@ -84,6 +84,20 @@ def test_types_order_aliases_and_cycles_are_those_of_the_plain_class() -> None:
     assert Tracker().do(lambda self: (self.array[0], self.finished)) == (1, 2)
 
 
+def test_views_still_follow_their_array_or_dict() -> None:
+    def build(self: Any) -> None:
+        self.flat, self.by_name = np.zeros((2, 3), order="F"), {}
+        self.column, self.names = self.flat[::-1, 1], self.by_name.keys()
+
+    def change(self: Any) -> Any:
+        self.flat[0] += 1
+        self.by_name[len(self.by_name)] = None
+        return self.column.tolist(), list(self.names)
+
+    Tracker().do(build)
+    assert [Tracker().do(change) for _ in range(2)] == [([0, 1], [0]), ([0, 2], [0, 1])]
+
+
 def test_attributes_that_come_and_go_keep_their_order_and_nothing_of_ours_is_among_them() -> None:
     Tracker().do(lambda self: (delattr(self, "limit"), delattr(self, "finished"), self.set(late=1, finished=2)))
     assert Tracker().do(lambda self: list(vars(self))) == ["cache", "tasks", "log", "late", "finished"]
@@ -143,7 +157,7 @@ def test_an_exception_undoes_nothing(kv_store: kv.Client) -> None:
     with pytest.raises(StopIteration):
         Tracker().do(lambda self: (self.finish("a"), kv.enqueue(self, "q", 1), next(iter(()))))
     with pytest.raises(SystemExit):
-        Tracker().do(lambda self: (self.finish("b"), exec("raise SystemExit")))  # noqa: S102
+        Tracker().do(lambda self: (self.finish("b"), exec("raise SystemExit")))
     assert (kv.read_durable(kv_store, "it")["finished"], kv_store.queue("q").qsize()) == (2, 1)
 
 
@@ -219,8 +233,19 @@ def test_what_cannot_be_committed_fails_its_call_by_name_and_changes_nothing(nam
     assert tracker.finished == 1
 
 
-def test_an_exception_is_loaded_on_trial_every_time() -> None:
+class Node:
+    def __init__(self, name: str) -> None:
+        self.name, self.links = name, set[Node]()
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+
+def test_exceptions_and_objects_with_their_own_hash_are_loaded_on_trial_every_time() -> None:
     tracker = Tracker()
+    tracker.set(node=Node("a"))
+    with pytest.raises(kv.TypeMismatch, match="loaded again"):
+        tracker.do(lambda self: self.node.links.add(self.node))
     tracker.set(error=PickyError("loads"))
     with pytest.raises(kv.TypeMismatch, match="loaded again"):
         tracker.set(error=PickyError("does not"))
@@ -314,6 +339,17 @@ def test_a_transient_that_shares_an_object_with_a_saved_attribute_fails_the_firs
     assert [durable().step(), durable().step()] == [1, 2]
 
 
+def test_a_transient_view_of_a_saved_array_fails_the_first_start() -> None:
+    @kv.durable(transient=("weights",))
+    class Viewing:
+        def __init__(self) -> None:
+            self.flat = np.zeros(4)
+            self.weights = self.flat[:2]
+
+    with pytest.raises(kv.DurableActorError, match="attribute weights share a ndarray"):
+        Viewing()
+
+
 def test_a_new_attribute_that_shares_an_object_with_a_saved_one_fails_the_start() -> None:
     kv.durable(type("Trainer", (), {"__init__": lambda self: setattr(self, "model", Job([5]))}))()
     with pytest.raises(kv.DurableActorError, match="attribute optimizer share"):
@@ -397,6 +433,21 @@ def test_a_change_deep_inside_an_entry_is_saved_also_through_an_object_that_is_k
     tracker.finish("c")
     tracker.do(lambda self: self.cache.tags.append(2))
     assert kv.read_durable(kv_store, "it")["tasks"] == {"a": Job([1]), "b": Job([2]), "c": {"state": "done"}}
+
+
+def test_entries_are_compared_for_as_long_as_something_else_refers_to_them(kv_store: kv.Client) -> None:
+    def fill(self: Any) -> None:
+        self.tasks.update({number: [] for number in range(300)})
+        self.cache = list(self.tasks.values())
+        self.tasks["cycle"] = cycle = Job([])
+        cycle.tags.append(cycle)
+
+    tracker = Tracker()
+    tracker.do(fill)
+    tracker.do(lambda self: [entry.append(1) for entry in self.cache] and self.cache.clear())
+    assert [kv.read_durable(kv_store, "it")["tasks"][number] for number in (0, 299)] == [[1], [1]]
+    with mock.patch.object(StateCodec, "encode", side_effect=AssertionError):
+        tracker.set(limit=2)
 
 
 def test_a_table_may_move_leave_and_return(kv_store: kv.Client) -> None:

@@ -1,0 +1,71 @@
+"""The case `large`: a state, changes and results beyond the store's limits, with a kill during each large call."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+import zlib
+from typing import Any, Final, TypeVar
+
+import ray
+
+from raft_actors import kv
+from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S
+
+T = TypeVar("T")
+
+MB: Final = 10**6
+ENTRIES: Final = 200_000
+
+
+class Depot:
+    def __init__(self) -> None:
+        self.blobs: list[bytes] = []
+        self.entries = kv.Table[int, int]()
+        self.calls = 0
+
+    def pid(self) -> int:
+        return os.getpid()
+
+    def add_blobs(self, count: int) -> int:
+        self.blobs += [random.Random(len(self.blobs) + number).randbytes(MB) for number in range(count)]
+        return self._counted(len(self.blobs))
+
+    def take_blobs(self, count: int) -> Any:
+        return self._counted([self.blobs.pop() for _ in range(count)])
+
+    def fill(self) -> int:
+        self.entries.update((number, number) for number in range(ENTRIES))
+        return self._counted(len(self.entries))
+
+    def clear(self) -> int:
+        count = len(self.entries)
+        self.entries.clear()
+        return self._counted(count)
+
+    def summary(self) -> tuple[int, int, list[int]]:
+        return self.calls, len(self.entries), [zlib.crc32(blob) for blob in self.blobs]
+
+    def _counted(self, result: T) -> T:
+        self.calls += 1
+        return result
+
+
+def run_large(rng: random.Random) -> bool:
+    """Returns whether the durable actor has given the plain object's results."""
+    durable = kv.durable(STORE)(type("Depot", (Depot,), {}))
+    actor: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(durable).remote()
+    plain, is_same = Depot(), True
+    for name, *args in (("fill",), ("clear",), ("add_blobs", 80), ("add_blobs", 20), ("take_blobs", 5), ("summary",)):
+        ray.get(actor.pid.remote(), timeout=TIMEOUT_S)
+        began_s, call = time.monotonic(), getattr(actor, name).remote(*args)
+        is_open = not ray.wait([call], timeout=rng.uniform(0.3, 3))[0]
+        ray.kill(actor, no_restart=False)
+        is_same &= ray.get(call, timeout=TIMEOUT_S) == getattr(plain, name)(*args)
+        killed = "during" if is_open else "after"
+        print(
+            f"  {name}, killed {killed} the call: {'right' if is_same else 'WRONG'} ({time.monotonic() - began_s:.0f} s)"
+        )
+    ray.kill(actor)
+    return is_same
