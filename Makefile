@@ -33,7 +33,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DELETE_ON_ERROR:
 .PHONY: help demo clean lint fix verify test test-rest test-all test-without-ray test-worlds test-on-ray \
 	test-races test-floor test-libraries test-buckets test-platforms sim sim-archives storage-campaign mutants \
-	catalogue chaos soak shutdowns replace lost-clusters archive-accidents durable-actors netns-chaos netns-head \
+	catalogue chaos soak shutdowns replace lost-clusters archive-accidents durable-actors durable-differential netns-chaos netns-head \
 	power-cuts full-disks bench bench-against bench-coordination bench-archive bench-durable-actors bench-serve \
 	failover idle snapshot-pause snapshot-bench sim-speed docs gallery dist-check release-data
 
@@ -164,6 +164,9 @@ storage-campaign: $(STAMP) ## Test the storage layer with crashes, corruption, I
 	$(BIN)/python -m tests.campaigns.storage damage --count $(DAMAGE) --workers $(WORKERS)
 	$(BIN)/python -m tests.campaigns.storage io-errors --count $(IO_ERRORS) --workers $(WORKERS)
 	$(BIN)/python -m tests.campaigns.storage fuzz --count $(FUZZ) --workers $(WORKERS)
+
+durable-differential: $(STAMP) ## Compare durable classes with plain ones, on new random calls and crashes (about 10 minutes). ## SCRIPTS=500
+	DIFFERENTIAL_SCRIPTS=$(or $(SCRIPTS),500) $(BIN)/python -m pytest -q -n $$(nproc) -o timeout=0 tests/unit/kv/durable_actors/test_differential.py
 
 mutants: $(STAMP) ## Insert known bugs into the code, one at a time, and check that the tests catch each. ## ONLY='a* f16*' SEEDS=20000
 	$(BIN)/python -m tests.campaigns.mutants run --workers $$(nproc) $(if $(SEEDS),--seeds $(SEEDS)) $(foreach name,$(ONLY),'$(name)')

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import ray_host
+from raft_actors.kv.durable_actors import libraries, ray_host
 from raft_actors.kv.durable_actors.errors import DurableActorError, FieldUnavailable
 from raft_actors.kv.durable_actors.fields import INSTANCE, SETTINGS, PersistedField, as_value
 from raft_actors.kv.durable_actors.host import Host, LocalHost
@@ -297,6 +297,7 @@ def _start(actor: object, init: Callable[..., None], args: tuple[Any, ...], kwar
 
 
 def choose_host(cls: type) -> Host:
+    libraries.require_own_process(cls)
     return ray_host.RayHost() if ray_host.is_actor_class(cls) else LocalHost(cls.__name__)
 
 

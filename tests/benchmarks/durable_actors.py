@@ -14,6 +14,7 @@ import ray
 from raft_actors import kv
 from raft_actors.network.actors import IN_NO_GROUP
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
+from tests.benchmarks.shapes.durable import actor_call
 
 CALLS: Final = 40
 """Of one turn."""
@@ -40,7 +41,7 @@ class Plain:
         return self.count
 
     def add_and_commit(self) -> int:
-        """The least that a durable call has to write: a fence, the field, and the call's record."""
+        """The least that a durable call has to write: a fence, the count, and the call's record."""
         changes = {"head": "", "count": self.add(), f"records/{self.count}": self.count}
         self._version = self._store.commit(compare=kv.version_of("head") == self._version, then=changes).versions[
             "head"
@@ -56,16 +57,17 @@ class Plain:
 
 
 class PlainAsync:
-    count = 0
+    def __init__(self) -> None:
+        self.count = 0
 
     async def add(self) -> int:
         self.count += 1
         return self.count
 
 
-class Fields:
-    count: int = kv.persisted(0)
-    entries: dict[str, int] = kv.persisted(dict)
+class Counter:
+    def __init__(self) -> None:
+        self.count = 0
 
     def add(self) -> int:
         self.count += 1
@@ -74,15 +76,16 @@ class Fields:
     def get(self) -> int:
         return self.count
 
+
+class Entries:
+    def __init__(self) -> None:
+        self.entries = kv.Table()
+
     def fill(self, first: int, end: int) -> None:
         self.entries.update(dict.fromkeys(map(str, range(first, end)), 0))
 
     def change(self, number: int) -> None:
         self.entries[str(number)] += 1
-
-
-class FieldsAsync(PlainAsync):
-    count: int = kv.persisted(0)
 
 
 def p50_ms(call: Callable[[], object]) -> float:
@@ -103,15 +106,17 @@ async def calls_per_s(actor: Any) -> float:
 
 
 def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None]) -> list[Figure]:
-    """The four ratios, and the times that they are made of."""
+    """The ratios, and the times that they are made of."""
     remote: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, **IN_NO_GROUP)
 
     def durable(cls: type, key: str) -> Any:
         return remote(kv.durable(store.group, key=key)(type(cls.__name__, (cls,), {}))).remote()
 
     plain, plain_async = remote(Plain).remote(store.group), remote(PlainAsync).remote()
-    small, large, shared = durable(Fields, "small"), durable(Fields, "large"), durable(FieldsAsync, "async")
-    say(f"filling a dict with {ENTRIES:,} entries")
+    counter, shared = durable(Counter, "counter"), durable(PlainAsync, "async")
+    small, large = durable(Entries, "small"), durable(Entries, "large")
+    plain_report, report = actor_call("report", None), actor_call("report", store.group)
+    say(f"filling a table with {ENTRIES:,} entries")
     ray.get([large.fill.remote(first, first + FILLED_AT_ONCE) for first in range(0, ENTRIES, FILLED_AT_ONCE)])
     ray.get(small.fill.remote(0, 10))
     numbers = itertools.count(step=7919)
@@ -124,11 +129,13 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
             "plain call": p50_ms(lambda: ray.get(plain.add.remote())),
             "plain call that puts": p50_ms(lambda: ray.get(plain.add_and_put.remote())),
             "plain call that commits": p50_ms(lambda: ray.get(plain.add_and_commit.remote())),
-            "changing call": p50_ms(lambda: ray.get(small.add.remote())),
+            "changing call": p50_ms(lambda: ray.get(counter.add.remote())),
             "plain call that gets": p50_ms(lambda: ray.get(plain.get_from_store.remote())),
-            "reading call": p50_ms(lambda: ray.get(small.get.remote())),
+            "reading call": p50_ms(lambda: ray.get(counter.get.remote())),
             "one entry of 10": p50_ms(lambda: ray.get(small.change.remote(next(numbers) % 10))),
             "one entry of 100,000": p50_ms(lambda: ray.get(large.change.remote(next(numbers) % ENTRIES))),
+            "plain call that returns 2,000 dataclasses": p50_ms(lambda: plain_report("", "")),
+            "call that returns 2,000 dataclasses": p50_ms(lambda: report("", "")),
             "plain async": asyncio.run(calls_per_s(plain_async)),
             "durable async": asyncio.run(calls_per_s(shared)),
         }
@@ -157,5 +164,10 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
         ),
         Figure(
             name="one entry of 100,000 / of 10", value=ratio("one entry of 100,000", "one entry of 10"), at_most=1.2
+        ),
+        Figure(
+            name="durable / plain, 2,000 dataclasses",
+            value=ratio("call that returns 2,000 dataclasses", "plain call that returns 2,000 dataclasses"),
+            at_most=4,
         ),
     ]

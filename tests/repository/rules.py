@@ -89,6 +89,7 @@ RAY_AT_THE_RIM = (
     "kv/server/actor.py",
     "kv/client.py",
     "kv/admin.py",
+    "kv/durable_actors/libraries.py",
     "kv/durable_actors/ray_host.py",
     "kv/testing/on_ray.py",
     "kv/cli/*",

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
+Operation: TypeAlias = Literal["put", "get", "lease get", "lock", "count", "entry", "report"]
+"""The last three are calls of a durable actor (durable.py)."""
 Event: TypeAlias = Literal["first contact", "idle", "failover", "restart"]
 StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
@@ -55,7 +56,15 @@ class Shape:
         return f"{load.processes} process{'es' if load.processes > 1 else ''}, {where}: {what}"
 
 
-OPERATIONS: Final = {"put": "`put`", "get": "`get`", "lease get": "lease `get`", "lock": "lock and release"}
+OPERATIONS: Final = {
+    "put": "`put`",
+    "get": "`get`",
+    "lease get": "lease `get`",
+    "lock": "lock and release",
+    "count": "a durable counter",
+    "entry": "one entry of a durable table of 100,000",
+    "report": "2,000 dataclasses from a durable actor",
+}
 
 SHAPES: Final = {
     # Neighbours share their store and their callers, which take long to start.
@@ -82,6 +91,11 @@ SHAPES: Final = {
     "restart": Shape(
         "large", "restart", (Target("restart_s", 2, 4), Target("member_mb", 1.2, 1.6), Target("shutdown_s"))
     ),
+    # These come last, because `TARGETS_BASE` has no durable actors.
+    **{
+        f"durable-{operation}": Shape("near", Load(operation), (Target("p50_ms"), Target("cpu_us")))
+        for operation in ("count", "entry", "report")
+    },
 }
 
 

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 import ray
 
-from tests.integration.libraries.guests import SERVE_CAP
+from tests.integration.libraries.guests import SERVE_CAP, SERVE_DURABLE
 from tests.support.cluster.world import PATIENCE_S, REPOSITORY
 from tests.support.repository.blocks import PAGES_ON_RAY, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
-EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP})
+EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SERVE_DURABLE})
 """But the one that tests/integration/libraries runs."""
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",

@@ -22,7 +22,8 @@ from tests.support.cluster.world import FAST, all_running, eventually, keeper_of
 
 PROGRAMS: Final = Path(__file__).with_name("programs")
 SERVE_CAP: Final = Path(__file__).parents[3] / "docs" / "examples" / "serve_cap.py"
-"""An example that needs Ray Serve."""
+SERVE_DURABLE: Final = SERVE_CAP.with_name("serve_durable.py")
+"""The examples that need Ray Serve."""
 CONFIG: Final = kv.Config(raft=FAST)
 PROGRAM_S: Final = 200.0
 """Ray Serve and Ray Tune take ten seconds to begin, on a busy machine many times that."""
@@ -43,6 +44,7 @@ def check_program(command: str, starts: tuple[str, ...], folder: Path) -> None:
     """
     shutil.copytree(PROGRAMS, folder)
     shutil.copy(SERVE_CAP, folder)
+    shutil.copy(SERVE_DURABLE, folder)
     environment = {
         **os.environ,
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",

@@ -1,56 +1,142 @@
-"""A durable actor as a deployment actor of Serve, which creates a new one where Ray would restart the old."""
+"""Durable actors with Ray Serve and Ray Data: what is rejected, and the guide's recipes for both."""
 
 from __future__ import annotations
 
-import contextlib
-import os
+import runpy
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
 import ray
-from ray.exceptions import RayError
 
 pytest.importorskip("ray.serve")
 
+import ray.data
 from ray import serve
 from ray.serve.config import DeploymentActorConfig
 
 from raft_actors import kv
-from tests.support.cluster.world import PATIENCE_S, eventually, kill_process
+from tests.integration.libraries.guests import CONFIG, PROGRAM_S, SERVE_DURABLE
+from tests.support.cluster.world import eventually, nothing_left_of
 
-pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.usefixtures("whole_ray"),
+    pytest.mark.filterwarnings("ignore::DeprecationWarning:ray"),
+]
+
+NO_CPU = {"num_cpus": 0}
+CALLERS = 4
 
 
-@pytest.mark.usefixtures("whole_ray")
-def test_the_state_outlives_the_actor_and_its_application() -> None:
-    @ray.remote(num_cpus=0)
-    @kv.durable(store="running", key="visits")
-    class Visits:
-        count: int = kv.persisted(0)
-
-        @kv.once(by="visitor")
-        def add(self, visitor: str) -> tuple[int, int]:
-            self.count += 1
-            return self.count, os.getpid()
-
-    actors = [DeploymentActorConfig(name="visits", actor_class=Visits)]
-
-    @serve.deployment(deployment_actors=actors, health_check_period_s=0.5, ray_actor_options={"num_cpus": 0})
-    class Door:
-        async def __call__(self, visitor: str) -> Any:
-            with contextlib.suppress(RayError, ValueError):  # Serve has yet to create the next actor
-                return await serve.get_deployment_actor("visits").add.remote(visitor)
-
-    def visit(door: Any, visitor: str) -> Any:
-        return eventually(lambda: door.remote(visitor).result(timeout_s=PATIENCE_S))
-
+@pytest.fixture(scope="module")
+def serving(whole_ray: None) -> Iterator[None]:
     serve.start(proxy_location="Disabled")
-    try:
-        door = serve.run(Door.bind(), name="first", route_prefix=None)
-        first = visit(door, "ann")
-        kill_process(first[1])
-        assert (visit(door, "ann"), visit(door, "bob")[0]) == (first, 2)
-        serve.delete("first")
-        assert visit(serve.run(Door.bind(), name="second", route_prefix=None), "cy")[0] == 3
-    finally:
-        serve.shutdown()
+    yield
+    serve.shutdown()
+
+
+def counter_class() -> Any:
+    @kv.durable(store="running")
+    class Counter:
+        def __call__(self, batch: Any) -> Any:
+            return batch
+
+    return Counter
+
+
+def failure_of(deployment: Any) -> str:
+    """`serve.run` only names the deployment that has failed. The cause is in the status."""
+    with pytest.raises(RuntimeError, match="failed"):
+        serve.run(deployment.bind(), name="failing", route_prefix=None)
+    [status] = serve.status().applications["failing"].deployments.values()
+    serve.delete("failing")
+    return str(status.message)
+
+
+@pytest.mark.usefixtures("serving")
+def test_a_durable_deployment_is_rejected() -> None:
+    deployment = serve.deployment(num_replicas=2, ray_actor_options=NO_CPU, max_constructor_retry_count=1)
+    assert "class Counter cannot run in a replica of Ray Serve" in failure_of(deployment(counter_class()))
+
+
+@pytest.mark.usefixtures("serving")
+def test_a_durable_deployment_actor_is_rejected() -> None:
+    actors = [DeploymentActorConfig(name="counter", actor_class=ray.remote(**NO_CPU)(counter_class()))]
+
+    @serve.deployment(deployment_actors=actors, ray_actor_options=NO_CPU, max_constructor_retry_count=1)
+    class Door:
+        pass
+
+    assert "class Counter cannot run in a deployment actor of Ray Serve" in failure_of(Door)
+
+
+@pytest.mark.usefixtures("serving")
+def test_the_recipe_fails_no_request_during_updates_and_a_crash(tmp_path: Any) -> None:
+    example = runpy.run_path(str(SERVE_DURABLE))
+    answers: list[tuple[str, int]] = []
+    stop = threading.Event()
+
+    def deploy(greeting: str) -> Any:
+        return serve.run(example["Desk"].bind(greeting), name="desk", route_prefix=None)
+
+    def ask() -> None:
+        while not stop.is_set():
+            answers.append(desk.remote().result(timeout_s=PROGRAM_S))
+
+    def under_load(change: Callable[[], object]) -> None:
+        change()
+        enough = len(answers) + 10 * CALLERS
+        eventually(lambda: len(answers) > enough or any(caller.done() for caller in callers), PROGRAM_S)
+
+    with nothing_left_of("shop"), ThreadPoolExecutor(CALLERS) as pool:
+        kv.start("shop", members=1, data_dir=str(tmp_path), config=CONFIG).close()
+        example["deploy_tickets"]()
+        desk = deploy("old")
+        callers = [pool.submit(ask) for _ in range(CALLERS)]
+        try:
+            under_load(lambda: None)
+            under_load(lambda: deploy("new"))
+            under_load(lambda: ray.kill(ray.get_actor("tickets", namespace="shop"), no_restart=False))
+            under_load(example["deploy_tickets"])
+        finally:
+            stop.set()
+        for caller in callers:
+            caller.result()
+        serve.delete("desk")
+        ray.kill(ray.get_actor("tickets", namespace="shop"))
+    print(len(answers), "requests")
+    assert (answers[0][0], answers[-1][0]) == ("old", "new")
+    assert sorted(ticket for _, ticket in answers) == list(range(1, len(answers) + 1))
+
+
+def test_a_durable_class_of_map_batches_is_rejected() -> None:
+    with pytest.raises(Exception, match="the durable class Counter cannot run in a worker of Ray Data"):
+        ray.data.range(4).map_batches(counter_class(), compute=ray.data.ActorPoolStrategy(size=2)).take_all()
+
+
+def test_the_workers_of_map_batches_share_a_durable_actor() -> None:
+    @ray.remote(max_restarts=-1, max_task_retries=-1, **NO_CPU)
+    @kv.durable(store="running")
+    class Seen:
+        def __init__(self) -> None:
+            self.rows: set[int] = set()
+
+        def add(self, rows: list[int]) -> int:
+            self.rows.update(rows)
+            return len(self.rows)
+
+    class Mark:
+        def __init__(self, seen: Any) -> None:
+            self.seen = seen
+
+        def __call__(self, batch: Any) -> Any:
+            ray.get(self.seen.add.remote(batch["id"].tolist()))
+            return batch
+
+    seen = Seen.options(name="seen").remote()  # type: ignore[attr-defined]
+    rows = ray.data.range(40, override_num_blocks=4)
+    rows.map_batches(Mark, fn_constructor_args=(seen,), compute=ray.data.ActorPoolStrategy(size=2)).take_all()
+    assert ray.get(seen.add.remote([])) == 40

@@ -1,0 +1,350 @@
+"""Runs a script on a durable class, and records the history. It plays Ray, and the network to a store in memory.
+
+The event loop and the instance's background thread take turns, so a script gives the same history each time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import inspect
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Literal, TypeAlias
+from unittest import mock
+
+from hypothesis import strategies as st
+
+from raft_actors import RaftActorsError, kv
+from raft_actors.kv.calls import Calls
+from raft_actors.kv.durable_actors import wrappers
+from raft_actors.kv.durable_actors.waiting import BackgroundThread
+from raft_actors.kv.testing import memory_store
+from tests.support.kv import durable
+from tests.support.kv.differential import oracle
+from tests.support.kv.differential.loop import SteppedLoop
+from tests.support.kv.differential.oracle import Call, Carried, Epoch, Idle, Tick
+from tests.support.kv.differential.subjects import Subject
+
+OPEN_CALLS_MAX: Final = 4
+"""The oracle tries all orders of the open calls."""
+PATIENCE_S: Final = 60.0
+CRASHES: Final = ("crash before", "crash after", "crash, and it arrives late")
+FAULTS: Final = (*CRASHES, "answer lost", "request lost", "rejected")
+
+
+@dataclass(frozen=True)
+class Send:
+    method: str
+    arguments: tuple[Any, ...] = ()
+
+
+@dataclass(frozen=True)
+class Crash:
+    """The process dies now. Ray repeats the open calls, and the last `lost` calls whose answers it has lost."""
+
+    lost: int = 0
+    is_reversed: bool = False
+    in_flight: str = CRASHES[0]
+    """What becomes of a request that is held."""
+
+
+@dataclass(frozen=True)
+class Fault:
+    """Strikes a coming request to the store, after `skip` others. That may be a request of the next start."""
+
+    kind: str
+    skip: int = 0
+
+
+Step: TypeAlias = Send | Tick | Crash | Fault | Literal["hold", "release"]
+"""Between "hold" and "release" the store answers no request of an async actor's calls, so they share commits."""
+
+
+def scripts(subject: Subject, steps_max: int) -> st.SearchStrategy[list[Step]]:
+    sends = st.sampled_from(sorted(subject.methods)).flatmap(
+        lambda name: st.builds(Send, st.just(name), st.tuples(*map(st.sampled_from, subject.methods[name])))
+    )
+    kinds: dict[str, Any] = {
+        "send": sends,
+        "crash": st.builds(Crash, st.integers(0, 2), st.booleans(), st.sampled_from(CRASHES)),
+        "fault": st.builds(Fault, st.sampled_from(FAULTS), st.sampled_from((0, 0, 1, 2, 3, 5))),
+        "tick": st.just(Tick()),
+        "store": st.sampled_from(("hold", "release")),
+    }
+    weighted = ["send"] * 6 + ["crash", "fault"] + (["tick", "tick", "store"] if subject.is_async else [])
+    steps = st.sampled_from(weighted).flatmap(kinds.__getitem__)
+    return st.lists(steps, min_size=1, max_size=steps_max) | st.lists(
+        steps, min_size=steps_max // 2, max_size=steps_max
+    )
+
+
+class Process:
+    """One process of the actor."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self.loop = SteppedLoop(wake)
+        self.actor: Any = None
+        self.is_dead = False
+
+
+class Driver:
+    def __init__(self, subject: Subject, cls: type, seen: Counter[str]) -> None:
+        self.history: list[Epoch] = []
+        self._subject, self._seen = subject, seen
+        self._class = type(cls.__name__, (cls,), {"__ray_ready__": lambda _: True})  # as `ray.remote` does
+        self._processes: list[Process] = []
+        self._calls: list[Call] = []
+        self._open: list[Call] = []
+        self._answered: list[Call] = []
+        self._fault: Fault | None = None
+        self._late: list[Callable[[], Any]] = []
+        self._is_held = self._is_starting = False
+        self._rejected_in: Epoch | None = None
+        self._changed = threading.Condition()
+        self._thread = threading.current_thread()
+        self._jobs = 0
+        self._waiting: Literal["job", "request"] | None = None
+        """What the background thread waits to begin."""
+        self._local = threading.local()
+
+    # -- the script ---------------------------------------------------------------------------------------------------
+
+    def run(self, script: Sequence[Step]) -> None:
+        try:
+            self._restart(Crash())
+            for step in script:
+                self._take(step)
+            self._fault = None
+            self._take("release")
+            for _ in range(2 * OPEN_CALLS_MAX):
+                if self._open:
+                    self._take(Tick())
+            for step in (Send("describe"), Crash(), Send("describe")):
+                self._take(step)
+        finally:
+            self._kill()
+            for process in self._processes:
+                process.loop.dispose()
+                self._kill()
+
+    def _take(self, step: Step) -> None:
+        match step:
+            case Send(method, arguments) if len(self._open) < OPEN_CALLS_MAX or method == "describe":
+                self._calls.append(Call(len(self._calls), method, arguments))
+                self._open.append(self._calls[-1])
+                self._seen["calls that overlap"] += len(self._open) > 1
+                self._send(self._calls[-1])
+            case Send() | Tick():
+                self.history[-1].events.append(Tick())
+                self._processes[-1].loop.tick()
+            case Fault():
+                self._fault = step
+            case "hold" | "release":
+                self._is_held = step == "hold"
+            case Crash():
+                if self._waiting == "request":
+                    armed, self._fault, self._is_held = self._fault, Fault(step.in_flight), False
+                    self._settle()
+                    self._fault = armed
+                self._restart(step)
+        self._settle()
+        if self._processes[-1].is_dead:
+            self._restart(Crash())
+
+    def _restart(self, crash: Crash) -> None:
+        if crash.lost:
+            self._open = self._answered[-crash.lost :] + self._open
+            del self._answered[-crash.lost :]
+        while True:
+            self._kill()
+            self._seen["crashes with open calls"] += bool(self._open)
+            self._processes.append(process := Process(self._wake))
+            self.history.append(Epoch())
+            self._is_held, self._is_starting = False, True
+            with contextlib.suppress(durable.Exited), self._as_ray(process):
+                process.actor = self._class(*self._subject.constructor_arguments(is_durable=True))
+            self._settle()
+            self._is_starting = False
+            while self._late and not process.is_dead:
+                with contextlib.suppress(RaftActorsError):
+                    self._late.pop()()
+            for call in self._open[:: -1 if crash.is_reversed else 1]:
+                if not process.is_dead:
+                    self._send(call)
+                    self._settle()
+            if not process.is_dead:
+                return
+
+    def _as_ray(self, process: Process) -> contextlib.AbstractContextManager[None]:
+        return process.loop.running() if self._subject.is_async else contextlib.nullcontext()
+
+    def _kill(self) -> None:
+        """Returns when the dead process has no job left."""
+        for process in self._processes:
+            process.is_dead = True
+        with self._changed:
+            self._waiting = None
+            self._changed.notify_all()
+            assert self._changed.wait_for(lambda: not self._jobs, PATIENCE_S), "the background thread hangs"
+
+    def _send(self, call: Call) -> None:
+        process = self._processes[-1]
+        self.history[-1].events.append(call)
+        method, arguments = getattr(type(process.actor), call.method), copy.deepcopy(call.arguments)
+
+        async def run() -> None:
+            try:
+                result = method(process.actor, *arguments)
+                answer = oracle.returned(await result if inspect.isawaitable(result) else result)
+            except Exception as error:
+                answer = self._answer_of(error)
+            self._deliver(process, call, answer)
+
+        if self._subject.is_async:
+            durable.call(f"task-{call.number}", process.loop.create_task, run())
+        else:
+            with contextlib.suppress(StopIteration, durable.Exited):
+                durable.call(f"task-{call.number}", run().send, None)
+
+    def _answer_of(self, error: Exception) -> oracle.Answer:
+        if isinstance(error, kv.Interrupted):
+            return oracle.INTERRUPTED
+        if isinstance(error, kv.NoQuorum | kv.Conflict) and error.outcome == "not_done":
+            return oracle.NOT_DONE
+        return oracle.raised(error)
+
+    def _deliver(self, process: Process, call: Call, answer: oracle.Answer) -> None:
+        if process.is_dead:
+            return
+        self._open.remove(call)
+        self._seen[answer[0]] += 1
+        epoch = self.history[-1]
+        if answer == oracle.NOT_DONE:
+            assert self._rejected_in is not None, f"{call} has failed, and the store has rejected nothing"
+            epoch.events[0] = Carried(tuple(each for each in epoch.events[0].calls if each != call))
+            epoch = self._rejected_in
+        else:
+            self._answered.append(call)
+        epoch.answers[call.number] = answer
+
+    # -- taking turns -------------------------------------------------------------------------------------------------
+
+    def _wake(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    def _settle(self) -> None:
+        """Runs the loop and the background thread in turns, until both wait for the script."""
+        process = self._processes[-1]
+        while not process.is_dead:
+            with self._changed:
+                is_quiet = self._changed.wait_for(lambda: self._waiting or not self._jobs, PATIENCE_S)
+                assert is_quiet, "the background thread hangs"
+            if process.is_dead:
+                break
+            if process.loop._ready:
+                process.loop.run_ready()
+            elif not self._jobs:
+                self.history[-1].events.append(Idle(frozenset(self.history[-1].answers)))
+                self._rejected_in = None
+                return
+            elif self._is_held and self._waiting == "request":
+                return
+            else:
+                with self._changed:
+                    self._waiting = None
+                    self._changed.notify_all()
+
+    def _wait_for_turn(self, process: Process, what: Literal["job", "request"]) -> None:
+        with self._changed:
+            if not (process.is_dead or self._is_starting):
+                self._waiting = what
+                self._changed.notify_all()
+                self._changed.wait_for(lambda: self._waiting is None)
+
+    def submitting(self, submit: Callable[..., Any]) -> Callable[..., Any]:
+        """Wraps `BackgroundThread.submit`."""
+
+        def counted(thread: BackgroundThread, job: Callable[[], None]) -> Any:
+            process = getattr(self._local, "process", None) or self._processes[-1]
+
+            def in_turn() -> Any:
+                self._local.process = process
+                self._wait_for_turn(process, "job")
+                return job()
+
+            def ended() -> None:
+                with self._changed:
+                    self._jobs -= 1
+                    self._changed.notify_all()
+
+            with self._changed:
+                self._jobs += 1
+            future = submit(thread, in_turn)
+            submit(thread, ended)  # after the callbacks of the future
+            return future
+
+        return counted
+
+    # -- the network --------------------------------------------------------------------------------------------------
+
+    def intercepting(self, wait: Callable[..., Any]) -> Callable[..., Any]:
+        """Wraps `Calls.wait`."""
+
+        def intercepted(calls: Calls, request: Any, *args: Any, **kwargs: Any) -> Any:
+            process = getattr(self._local, "process", None) or self._processes[-1]
+            if threading.current_thread() is not self._thread:
+                self._wait_for_turn(process, "request")
+            if process.is_dead:
+                raise durable.Exited
+            return self._carry(process, lambda: wait(calls, request, *args, **kwargs), request.read is None)
+
+        return intercepted
+
+    def _carry(self, process: Process, send: Callable[[], Any], is_write: bool) -> Any:
+        fault = self._fault
+        if fault is None or not (is_write or fault.kind in CRASHES):
+            return send()
+        if fault.skip or (fault.kind == "rejected" and (self._is_starting or self._rejected_in)):
+            self._fault = Fault(fault.kind, max(0, fault.skip - 1))
+            return send()
+        self._fault = None
+        self._seen[f"{fault.kind}, at {'a start' if self._is_starting else 'a write' if is_write else 'a read'}"] += 1
+        if fault.kind == "rejected":
+            self._rejected_in = self.history[-1]
+            arrived = {event.number for event in self._rejected_in.events if isinstance(event, Call)}
+            arrived |= {each.number for each in getattr(next(iter(self._rejected_in.events), None), "calls", ())}
+            self.history.append(Epoch([Carried(tuple(each for each in self._open if each.number in arrived))]))
+            return durable.down(send)
+        if fault.kind not in CRASHES:
+            return (durable.answer_lost if fault.kind == "answer lost" else durable.request_lost)(send)
+        if fault.kind == CRASHES[1]:
+            with contextlib.suppress(RaftActorsError):
+                send()
+        elif fault.kind == CRASHES[2]:
+            self._late.append(send)
+        process.is_dead = True
+        raise durable.Exited
+
+
+@contextlib.contextmanager
+def _driving(driver: Driver) -> Iterator[None]:
+    hosts = durable.DurableRig(None)
+    with (
+        memory_store(),
+        mock.patch.object(wrappers, "choose_host", hosts.choose_host),
+        mock.patch.object(Calls, "wait", driver.intercepting(Calls.wait)),
+        mock.patch.object(BackgroundThread, "submit", driver.submitting(BackgroundThread.submit)),
+    ):
+        yield
+
+
+def history_of(subject: Subject, script: Sequence[Step], seen: Counter[str], cls: type | None = None) -> list[Epoch]:
+    """Runs the script on the subject's durable class, or on `cls`. `seen` counts what has happened."""
+    driver = Driver(subject, cls or subject.durable(), seen)
+    with _driving(driver):
+        driver.run(script)
+    return driver.history

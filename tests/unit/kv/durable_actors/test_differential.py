@@ -1,0 +1,110 @@
+"""A durable class gives the results of the plain class, whenever it crashes.
+
+The rules are in tests/support/kv/differential/oracle.py. `make durable-differential` runs many more scripts, and other
+ones each time.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from hypothesis import HealthCheck, Phase, given, settings
+
+from tests.support.kv.differential.driver import Step, history_of, scripts
+from tests.support.kv.differential.fingerprint import fingerprint
+from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
+from tests.support.kv.differential.subjects import SUBJECTS, Subject
+
+LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
+"""Scripts for each sync class; 0: the short run."""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("subject", SUBJECTS.values(), ids=repr)
+def test_the_plain_class_explains_every_history(subject: Subject) -> None:
+    count = (LONG_RUN or 10) * (3 if subject.is_async else 1)
+    seen: Counter[str] = Counter()
+
+    @settings(
+        max_examples=max(2, count // 25) if subject.is_large else count,
+        derandomize=not LONG_RUN,
+        database=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    @given(scripts(subject, 6 if subject.is_large else 20))
+    def explained(script: list[Step]) -> None:
+        check(subject, history_of(subject, script, seen))
+
+    explained()
+    print(subject, dict(+seen))
+
+
+# -- the test can fail ------------------------------------------------------------------------------------------------
+
+ADD, FETCH, GET = Call(0, "add", (1,)), Call(0, "fetch", ("a", 1)), Call(0, "get", (None,))
+COUNT, STATUS, PUT = Call(1, "get", ()), Call(1, "status", ()), Call(1, "put_nowait", (5,))
+TRANSFER, TOTAL = Call(0, "transfer", (1, 1)), Call(1, "total", ())
+
+
+def epoch(*events: Any, **answers: Any) -> Epoch:
+    """`_0=8` is the result of call 0. Unless a call's answer is given, it gets none."""
+    known = (INTERRUPTED, NOT_DONE)
+    return Epoch(
+        list(events), {int(name[1:]): each if each in known else returned(each) for name, each in answers.items()}
+    )
+
+
+HISTORIES = {
+    "a lost write": ("Tally", lambda n: [epoch(ADD, _0=8), epoch(COUNT, _1=n)], 8, 7),
+    "a call runs twice": ("Tally", lambda n: [epoch(ADD, _0=8), epoch(ADD, _0=n)], 8, 9),
+    "twice, with the first answer": ("Tally", lambda n: [epoch(ADD), epoch(ADD, COUNT, _0=8, _1=n)], 8, 9),
+    "another type": ("Tally", lambda n: [epoch(ADD, _0=n)], 8, 8.0),
+    "a sync call is interrupted": ("Tally", lambda n: [epoch(ADD), epoch(ADD, _0=n)], 8, INTERRUPTED),
+    "a failed call takes effect": ("Tally", lambda n: [epoch(ADD, _0=NOT_DONE), epoch(COUNT, _1=n)], 7, 8),
+    "a waiter is interrupted": ("RayQueue", lambda n: [epoch(GET), epoch(GET, PUT, _0=n, _1=None)], 5, INTERRUPTED),
+    "a waiter hangs": ("RayQueue", lambda n: [epoch(GET, PUT, Idle(frozenset(n)), _1=None)], {0, 1}, {1}),
+    "half a call runs again": (
+        "Fetcher",
+        lambda n: [epoch(FETCH, STATUS, _1=(1, 1, {})), epoch(FETCH, Tick(), _0=n)],
+        INTERRUPTED,
+        {"a": 2},
+    ),
+    "half an exclusive call": ("Bank", lambda n: [epoch(TRANSFER), epoch(TOTAL, _1=n)], (10, 0, 0), (9, 0, 0)),
+}
+
+
+@pytest.mark.parametrize(("name", "history", "right", "wrong"), HISTORIES.values(), ids=HISTORIES)
+def test_the_oracle_rejects(name: str, history: Callable[[Any], list[Epoch]], right: Any, wrong: Any) -> None:
+    check(SUBJECTS[name], history(right))
+    with pytest.raises(AssertionError, match="differs from the plain class"):
+        check(SUBJECTS[name], history(wrong))
+
+
+def test_a_fingerprint_shows_what_equality_hides() -> None:
+    shared: list[int] = []
+    for one, other in [
+        ([shared, shared], [[], []]),
+        ({1: 1, 2: 2}, {2: 2, 1: 1}),
+        (deque([1], maxlen=2), deque([1])),
+        ([0.0], [-0.0]),
+        ({1}, frozenset({1})),
+    ]:
+        assert one == other
+        assert fingerprint(one) != fingerprint(other)
+
+
+@pytest.mark.parametrize("name", ["Aliases", "Fetcher"])
+def test_the_scripts_expose_a_class_that_saves_nothing(name: str) -> None:
+    subject = SUBJECTS[name]
+
+    @settings(max_examples=10, database=None, phases=[Phase.generate], report_multiple_bugs=False)
+    @given(scripts(subject, 20))
+    def explained(script: list[Step]) -> None:
+        check(subject, history_of(subject, script, Counter(), subject.plain))
+
+    with pytest.raises(AssertionError, match="differs from the plain class"):
+        explained()
