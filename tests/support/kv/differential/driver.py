@@ -94,7 +94,7 @@ class Driver:
     def __init__(self, subject: Subject, cls: type, seen: Counter[str]) -> None:
         self.history: list[Epoch] = []
         self._subject, self._seen = subject, seen
-        self._class = type(cls.__name__, (cls,), {"__ray_ready__": lambda _: True})  # as `ray.remote` does
+        self._class = type(cls.__name__, (cls,), {"__ray_actor_class__": cls, "__ray_ready__": None})  # as Ray does
         self._processes: list[Process] = []
         self._calls: list[Call] = []
         self._open: list[Call] = []
