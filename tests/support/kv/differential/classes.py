@@ -808,7 +808,7 @@ class Jobs:
     """Keeps a table's entry across an await."""
 
     def __init__(self, table):
-        self.jobs = table()
+        self.jobs, self.rebuilds = table(), 0
 
     async def run(self, key, delay):
         job = self.jobs.setdefault(key, Job(0, key))
@@ -827,6 +827,7 @@ class Jobs:
         return sorted(self.jobs.items())
 
     async def rebuild(self, delay):
+        self.rebuilds += 1
         jobs, self.jobs = self.jobs, type(self.jobs)()
         await asyncio.sleep(delay)
         self.jobs = jobs

@@ -70,15 +70,15 @@ def scripts(subject: Subject, steps_max: int) -> st.SearchStrategy[list[Step]]:
     kinds: dict[str, Any] = {
         "send": sends,
         "crash": st.builds(Crash, st.integers(0, 2), st.booleans(), st.sampled_from(CRASHES)),
-        "fault": st.builds(Fault, st.sampled_from(FAULTS), st.sampled_from((0, 0, 1, 2, 3, 5))),
+        "fault": st.builds(
+            Fault, st.sampled_from((*FAULTS, "rejected", "rejected")), st.sampled_from((0, 0, 1, 2, 3, 5))
+        ),
         "tick": st.just(Tick()),
         "store": st.sampled_from(("hold", "release")),
     }
-    weighted = ["send"] * 6 + ["crash", "fault"] + (["tick", "tick", "store"] if subject.is_async else [])
+    weighted = ["send"] * 6 + ["crash", "fault", "fault"] + (["tick", "tick", "store"] if subject.is_async else [])
     steps = st.sampled_from(weighted).flatmap(kinds.__getitem__)
-    return st.lists(steps, min_size=1, max_size=steps_max) | st.lists(
-        steps, min_size=steps_max // 2, max_size=steps_max
-    )
+    return st.lists(steps, min_size=steps_max // 3, max_size=steps_max)
 
 
 class Process:

@@ -37,7 +37,7 @@ class SteppedLoop(asyncio.BaseEventLoop):
 
     def tick(self) -> None:
         """One second passes."""
-        self._now_s += 1
+        self._now_s += 1.0001  # rounding must not leave a timer that is due
         while self._scheduled and self._scheduled[0].when() <= self._now_s:
             timer = heapq.heappop(self._scheduled)
             timer._scheduled = False

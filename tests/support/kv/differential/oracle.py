@@ -131,8 +131,11 @@ class PlainWorld:
         self._runs: dict[Any, Run] = {}
         """The last run of each call, by its number or its `kv.once` id."""
         self._last_writer: Run | None = None
+        self._held: list[asyncio.Handle] = []
+        """The steps that wait for the end of an exclusive call."""
 
     def dispose(self) -> None:
+        self._loops[-1]._ready += self._held
         for loop in self._loops:
             loop.dispose()
 
@@ -144,7 +147,6 @@ class PlainWorld:
         self._epoch, self._choices = epoch, choices
         self._present: dict[int, Run] = {}
         self._exclusive: Run | None = None
-        self._held: list[asyncio.Handle] = []
         self._is_news = True
         yield self._may_cut()
         yield from self._settle()
@@ -238,6 +240,8 @@ class PlainWorld:
             yield self._may_cut()
 
     def crash(self) -> None:
+        self._loops[-1]._ready += self._held
+        self._held = []
         self._loops.append(SteppedLoop())
         self._last_writer = None
         for each in getattr(self._actor, "__dict__", {}).values():

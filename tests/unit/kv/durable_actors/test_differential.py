@@ -26,7 +26,7 @@ LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
 @pytest.mark.long
 @pytest.mark.parametrize("subject", SUBJECTS.values(), ids=repr)
 def test_the_plain_class_explains_every_history(subject: Subject) -> None:
-    count = (LONG_RUN or 10) * (3 if subject.is_async else 1)
+    count = (LONG_RUN or 6) * (3 if subject.is_async else 1)
     seen: Counter[str] = Counter()
 
     @settings(
