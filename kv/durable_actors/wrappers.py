@@ -20,7 +20,7 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import nested, ray_host
+from raft_actors.kv.durable_actors import libraries, nested, ray_host
 from raft_actors.kv.durable_actors.host import Host, LocalHost
 from raft_actors.kv.durable_actors.instance import DurableInstance
 from raft_actors.kv.durable_actors.live import LiveObject, live_object_of
@@ -53,6 +53,7 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 
 def choose_host(cls: type) -> Host:
+    libraries.require_own_process(cls)
     return ray_host.RayHost() if ray_host.is_actor_class(cls) else LocalHost(cls.__name__)
 
 
