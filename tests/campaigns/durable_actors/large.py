@@ -63,9 +63,7 @@ def run_large(rng: random.Random) -> bool:
         is_open = not ray.wait([call], timeout=rng.uniform(0.3, 3))[0]
         ray.kill(actor, no_restart=False)
         is_same &= ray.get(call, timeout=TIMEOUT_S) == getattr(plain, name)(*args)
-        killed = "during" if is_open else "after"
-        print(
-            f"  {name}, killed {killed} the call: {'right' if is_same else 'WRONG'} ({time.monotonic() - began_s:.0f} s)"
-        )
+        killed, verdict = "during" if is_open else "after", "right" if is_same else "WRONG"
+        print(f"  {name}, killed {killed} the call: {verdict} ({time.monotonic() - began_s:.0f} s)", flush=True)
     ray.kill(actor)
     return is_same

@@ -13,11 +13,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Final
 
-from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lost, next_steps
+from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lost_learners, lost_voters, next_steps
 from raft_actors.core.effects import ChangeRejection, TransferEnded
 from raft_actors.core.entries import Configuration
 from raft_actors.core.entries import Member as Line
-from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot
+from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, LogIndex, MemberId, Role
 from raft_actors.peer.membership import membership_of
@@ -104,14 +104,13 @@ class Administrator:
         if view is None or leader.engine.state.configurations.in_force != self._world.checks.newest_configuration:
             return None
         view = self._liveness.across_leaders(view, self._world.timeline.now_us // 1000)
-        steps = next_steps(
-            view,
-            seen,
-            promotion_lag_max=self._options.promotion_lag_max,
-            replace_after_s=REPLACE_AFTER_S,
-            lost_before=self._lost_before,
-        )
-        self._lost_before = frozenset(lost(view, REPLACE_AFTER_S))
+        steps = next_steps(view, seen, promotion_lag_max=self._options.promotion_lag_max, lost_before=self._lost_before)
+        silent = [line.directory_id for line in lost_voters(view, REPLACE_AFTER_S) if line.directory_id is not None]
+        if view.committed and all(isinstance(step, End | Fill) for step in steps):  # every machine is free here
+            steps += [RemoveMember(directory_id=each, keep_slot=True) for each in silent if each in self._lost_before][
+                :1
+            ]
+        self._lost_before = frozenset((*silent, *lost_learners(view)))
         for step in steps:
             if isinstance(step, End):
                 self._end(step.member_id, seen[step.member_id])
@@ -185,12 +184,13 @@ class Administrator:
             for keep in (False, True)
         ]
         for member in self._world.everybody():
-            wanted += [_place(member.number)] * 2
+            source = configuration.members[member.number % len(configuration.members)].member_id
+            wanted += [_place(member.number), BeginMove(source=source, target=member.number)]
             wanted += [RemoveSlot(member_id=member.number)]
             if member.directory_id is not None:
                 wanted += _seat(member) * 3
                 wanted += [Promote(directory_id=member.directory_id)] * 3
-        return wanted
+        return [*wanted, Annotate(annotations=b"" if configuration.annotations else b"notes")]
 
     # -- how it is asked for ------------------------------------------------------------------------------------------
 
@@ -243,6 +243,10 @@ class Administrator:
                     count("place kept empty")
             case RemoveSlot():
                 count("place removed")
+            case BeginMove():
+                count("move begun")
+            case Annotate():
+                count("annotations changed")
 
     def rejected(self, reason: ChangeRejection) -> None:
         """A peer rejected a change."""
