@@ -174,6 +174,19 @@ async def test_an_exclusive_call_holds_the_open_ones_and_no_commit_holds_a_part_
 
 
 @on_a_loop
+async def test_an_exclusive_call_holds_the_child_tasks_of_open_calls() -> None:
+    async def body(self: Any) -> int:
+        self.jobs.put_nowait("job")
+        await settle()
+        return int(self.jobs.qsize())
+
+    counter = Counter()
+    taking = begin("a", counter.do, lambda self: asyncio.gather(self.jobs.get()))
+    await settle()
+    assert (await counter.do_alone(body), await taking) == (1, ["job"])
+
+
+@on_a_loop
 async def test_an_exclusive_call_may_depend_on_the_background_task_of_a_library() -> None:
     requests, tasks = asyncio.Queue[asyncio.Future[int]](), list[Any]()
 

@@ -6,6 +6,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -32,6 +33,7 @@ from tests.support.kv.durable import (
     die,
     down,
     passes,
+    queued,
     request_lost,
 )
 from tests.support.kv.waiters import restore, until
@@ -89,6 +91,13 @@ def test_repeats_in_any_order_get_their_results_also_from_the_next_process() -> 
     assert [call(name, first.add) for name in "baba"] == [1, 2, 1, 2]
     second = Counter()
     assert ([call(name, second.add) for name in "cab"], second.runs) == ([3, 2, 1], 1)
+
+
+def test_a_repeat_of_a_sync_call_that_waits_for_its_commit_does_not_run_again(rig: DurableRig) -> None:
+    counter = Counter()
+    rig.writes.append(after(lambda: until(lambda: queued(counter) == 2)))
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(call, "aa", [counter.add] * 2)) == [1, 1]
 
 
 def test_an_own_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> None:
