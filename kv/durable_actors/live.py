@@ -65,7 +65,7 @@ class LiveObject:
         self._settings = settings
         self._deferred: Changes = {}
         self._author: ActorCall | None = None
-        """Whose steps have run since the last snapshot."""
+        """The call whose steps have run since the last snapshot."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
         self._unscheduled: set[ActorCall] = set()

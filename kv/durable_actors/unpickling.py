@@ -35,7 +35,7 @@ def readable_attributes(snapshots: ObjectSnapshots, *, allow_pickle: bool) -> di
 
 
 def readable_fields(manifest: ActorManifest, stored: Mapping[str, Any], *, allow_pickle: bool) -> dict[str, Any]:
-    """The same for format 1, in which each field and each entry of a dict was a value of the store."""
+    """Returns the fields of format 1, in which each field and each entry of a dict was a value of the store."""
     return manifest.assemble(
         {
             path: decode_listed(value, allow_pickle) if type(value) is Encoded else value

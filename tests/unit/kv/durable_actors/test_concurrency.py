@@ -556,7 +556,8 @@ class Threaded:
         return self.count
 
     def in_a_thread(self, body: Callable[[Any], Any]) -> threading.Thread:
-        (thread := threading.Thread(target=self._run, args=(body,))).start()
+        thread = threading.Thread(target=self._run, args=(body,))
+        thread.start()
         return thread
 
     def _run(self, body: Callable[[Any], Any]) -> None:

@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
 from tests.support.kv.durable import on_a_loop
-from tests.support.kv.waiters import LONG_S, until
+from tests.support.kv.waiters import LONG_S
 
 pytestmark = pytest.mark.usefixtures("kv_store")
 
@@ -358,13 +358,14 @@ def test_a_new_attribute_that_shares_an_object_with_a_saved_one_fails_the_start(
 
 @on_a_loop
 async def test_a_task_thread_or_callback_that_keeps_a_replaced_object_fails_the_first_start() -> None:
-    callbacks, stop = list[Any](), threading.Event()
+    callbacks, threads, stop = list[Any](), list[threading.Thread](), threading.Event()
 
     async def work(jobs: Any) -> None:
         await jobs.get()
 
     def in_a_thread(self: Any) -> None:
-        threading.Thread(target=lambda _: stop.wait(LONG_S), args=(self.items,), name="worker").start()
+        threads.append(threading.Thread(target=lambda _: stop.wait(LONG_S), args=(self.items,), name="worker"))
+        threads[0].start()
 
     hand_overs: dict[str, Callable[[Any], Any]] = {
         "task .*work share a Queue with the saved attribute jobs": lambda self: asyncio.create_task(work(self.jobs)),
@@ -382,7 +383,7 @@ async def test_a_task_thread_or_callback_that_keeps_a_replaced_object_fails_the_
         with pytest.raises(kv.DurableActorError, match=words):
             Handing(hand_over)
     stop.set()
-    until(lambda: all(thread.name != "worker" for thread in threading.enumerate()))
+    threads[0].join()
 
 
 # -- tables -----------------------------------------------------------------------------------------------------------
