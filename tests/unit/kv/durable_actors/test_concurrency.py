@@ -23,6 +23,7 @@ from tests.support.kv.durable import (
     DurableRig,
     Exited,
     Gate,
+    after,
     answer_lost,
     begin,
     call,
@@ -604,6 +605,22 @@ def test_the_thread_of_a_discarded_object_cannot_change_the_next(rig: DurableRig
     has_failed.set()
     thread.join()
     assert (counter.add(), len(errors)) == (2, 1)
+
+
+def test_a_body_that_is_running_when_a_commit_fails_is_undone_too(rig: DurableRig) -> None:
+    counter, is_running = Threaded(), threading.Event()
+    first_object = live(counter)
+
+    def meanwhile() -> None:
+        is_running.set()
+        until(lambda: first_object.is_discarded)
+
+    rig.writes.append(after(lambda: is_running.wait(LONG_S), down))
+    with ThreadPoolExecutor(2) as pool:
+        first = pool.submit(counter.add)
+        until(lambda: queued(counter) == 1)
+        second = pool.submit(counter.add, meanwhile)
+    assert (type(first.exception()), type(second.exception()), counter.add()) == (kv.NoQuorum, kv.Conflict, 1)
 
 
 def test_threads_take_turns_and_share_commits(rig: DurableRig) -> None:
