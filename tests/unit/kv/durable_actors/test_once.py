@@ -372,11 +372,15 @@ def test_the_late_start_of_a_dead_actor_does_not_supersede_a_later_actor(
 
 
 @pytest.mark.parametrize("has_state", [False, True])
-def test_a_start_that_has_lost_its_answer_does_not_supersede_a_later_actor(has_state: bool, rig: DurableRig) -> None:
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_a_start_that_has_lost_its_answer_does_not_supersede_a_later_actor(
+    is_applied: bool, has_state: bool, rig: DurableRig
+) -> None:
     later = []
 
     def lose_the_answer(send: Callable[[], object]) -> None:
-        send()
+        if is_applied:
+            send()
         rig.actor = 3
         later.append(Counter())
         raise kv.Timeout("lost", outcome="unknown")
