@@ -229,6 +229,22 @@ class Trainer:
         return self.weights
 
 
+class FlatParameters:
+    """The layers are views of one array."""
+
+    def __init__(self):
+        self.flat = np.zeros(6)
+        self.layers = [self.flat[:4].reshape(2, 2).T, self.flat[:3:-1]]
+
+    def step(self, n):
+        self.flat += np.arange(6) * n
+        return self.layers[0].tolist()
+
+    def clip(self, n):
+        self.layers[n % 2][0] = 0
+        return self.flat.tolist()
+
+
 class Buffers:
     def __init__(self):
         self.raw, self.numbers = bytearray(), array.array("h")

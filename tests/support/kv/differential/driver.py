@@ -132,11 +132,8 @@ class Driver:
 
     def _take(self, step: Step) -> None:
         match step:
-            case Send(method, arguments) if len(self._open) < OPEN_CALLS_MAX or method == "describe":
-                self._calls.append(Call(len(self._calls), method, arguments))
-                self._open.append(self._calls[-1])
-                self._seen["calls that overlap"] += len(self._open) > 1
-                self._send(self._calls[-1])
+            case Send() if len(self._open) < OPEN_CALLS_MAX or step.method == "describe":
+                self._begin(step)
             case Send() | Tick():
                 self.history[-1].events.append(Tick())
                 self._processes[-1].loop.tick()
@@ -153,6 +150,12 @@ class Driver:
         self._settle()
         if self._processes[-1].is_dead:
             self._restart(Crash())
+
+    def _begin(self, step: Send) -> None:
+        self._calls.append(call := Call(len(self._calls), step.method, step.arguments))
+        self._seen["calls that overlap"] += bool(self._open)
+        self._open.append(call)
+        self._send(call)
 
     def _restart(self, crash: Crash) -> None:
         if crash.lost:
@@ -249,8 +252,10 @@ class Driver:
                 process.loop.run_ready()
             elif not self._jobs:
                 self.history[-1].events.append(Idle(frozenset(self.history[-1].answers)))
+                if self._rejected_in is None:
+                    return
                 self._rejected_in = None
-                return
+                self._begin(Send("describe"))  # the object may be built only for the next call: let that be now
             elif self._is_held and self._waiting == "request":
                 return
             else:
@@ -308,7 +313,7 @@ class Driver:
         fault = self._fault
         if fault is None or not (is_write or fault.kind in CRASHES):
             return send()
-        if fault.skip or (fault.kind == "rejected" and (self._is_starting or self._rejected_in)):
+        if fault.skip or (fault.kind == "rejected" and self._is_starting):
             self._fault = Fault(fault.kind, max(0, fault.skip - 1))
             return send()
         self._fault = None

@@ -99,6 +99,7 @@ SUBJECTS: Final = {
         Subject(classes.Crawler),
         Subject(classes.Scheduler),
         Subject(classes.Trainer),
+        Subject(classes.FlatParameters),
         Subject(classes.Buffers),
         Subject(classes.WordCounts),
         Subject(classes.Index),
