@@ -48,7 +48,7 @@ class Subject:
         """The values of each parameter of each public method."""
         functions = inspect.getmembers(self.cls, inspect.isfunction)
         return {
-            name: [VALUES[parameter] for parameter in list(inspect.signature(function).parameters)[1:]]
+            name: [VALUES[parameter] for parameter in _parameters(function)]
             for name, function in functions
             if not name.startswith("_")
         }
@@ -84,6 +84,11 @@ class Subject:
             return repr(state_of(actor, ignored))
 
         return type(self.cls.__name__, bases, members | {"describe": describe})
+
+
+def _parameters(function: Any) -> list[str]:
+    """`ray.remote` adds a parameter of its own to the signatures of a class's functions."""
+    return [name for name in inspect.signature(function).parameters if name not in ("self", "_ray_trace_ctx")]
 
 
 SUBJECTS: Final = {
