@@ -48,7 +48,7 @@ class Subject:
         """The values of each parameter of each public method."""
         functions = inspect.getmembers(self.cls, inspect.isfunction)
         return {
-            name: [VALUES[parameter] for parameter in list(inspect.signature(function).parameters)[1:]]
+            name: [VALUES[parameter] for parameter in _parameters(function)]
             for name, function in functions
             if not name.startswith("_")
         }
@@ -86,6 +86,11 @@ class Subject:
         return type(self.cls.__name__, bases, members | {"describe": describe})
 
 
+def _parameters(function: Any) -> list[str]:
+    """`ray.remote` adds a parameter of its own to the signatures of a class's functions."""
+    return [name for name in inspect.signature(function).parameters if name not in ("self", "_ray_trace_ctx")]
+
+
 SUBJECTS: Final = {
     repr(subject): subject
     for subject in (
@@ -99,6 +104,7 @@ SUBJECTS: Final = {
         Subject(classes.Crawler),
         Subject(classes.Scheduler),
         Subject(classes.Trainer),
+        Subject(classes.FlatParameters),
         Subject(classes.Buffers),
         Subject(classes.WordCounts),
         Subject(classes.Index),
