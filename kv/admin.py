@@ -12,10 +12,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.client.timeouts import limit_s
+from raft_actors.client.timeouts import finite_s, limit_s
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.group import MemberStatus, archive_problem, start_and_write, status_and_phase
-from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
+from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress, ignore_progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.options import (
@@ -91,6 +91,7 @@ def start(
     faults: bool = False,
     allow_pickle: bool = True,
     replace_after_s: float | None = None,
+    recover_after_s: float | None = None,
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
     start_timeout_s: float | None = 60.0,
@@ -137,16 +138,22 @@ def start(
         replace_after_s: Seconds (at least 5) after which a member that does not answer is replaced, on its own machine
             or on a free one; `math.inf` means never. By default a member is replaced only if its node is gone, after
             30 s, and only without a `placement`. The value is stored in the log, and a later start can change it.
+        recover_after_s: If set, a store with a `storage_path` recovers by itself once Ray has reported the nodes of a
+            majority dead for this many seconds (at least 5). A recovery can lose acknowledged writes that were not
+            flushed. By default such a store is recovered only by the next `start`, and never if it has a `placement`.
+            The value is stored in the log, and a later start can change it; `math.inf` restores the default.
         must_exist: Whether to raise `NotFound` instead of creating a new store, if the store is not running and has
             neither local data nor an archive.
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
+            Nodes that lack raft-actors get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
             previous owner, or on a download that is making progress, is not included.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
             `raft_actors.Progress` lists the phases.
 
     Returns:
-        A client. Its `began` is "created", "resumed" (data existed), "restored" (from the archive) or "running".
+        A client. Its `began` is "created", "resumed" (data existed), "restored" (from the archive), "running", or
+        "recovered" (the running store had lost its majority; a logged warning says what may be lost).
 
     Raises:
         ConfigError: The name or an option is invalid, or an option that you passed differs from that of the running
@@ -192,6 +199,7 @@ def start(
         placement=placement,
         record_dir=record_dir,
         replace_after_s=replace_after_s,
+        recover_after_s=recover_after_s,
         faults=faults,
         must_exist=must_exist,
         runtime_env=runtime_env,
@@ -204,6 +212,7 @@ def start(
         "placement": placement,
         "record_dir": record_dir,
         "replace_after_s": replace_after_s,
+        "recover_after_s": recover_after_s,
         "faults": faults or None,
         "runtime_env": runtime_env,
         "config": config,
@@ -240,8 +249,8 @@ class Status:
     members: tuple[MemberStatus, ...]
     keeper_phase: str | None = None
     """What the keeper (the actor that starts and replaces members) is doing: "starting the keeper", "checking the
-    archive", "restoring from the archive", "starting members", "supervising" or "stopped". None if the keeper does not
-    answer."""
+    archive", "restoring from the archive", "starting members", "supervising", "waiting for lost nodes", "recovering
+    from a lost majority" or "stopped". None if the keeper does not answer."""
 
     @property
     def leader(self) -> int | None:
@@ -260,7 +269,8 @@ class Status:
 
     @property
     def keeper_failure(self) -> str | None:
-        """The exception that keeps repeating in the keeper (the actor that restarts and replaces members), or None."""
+        """The exception that keeps repeating in the keeper (the actor that restarts and replaces members), or that
+        Ray's memory monitor has recently killed the keeper. None if all is well."""
         return next((member.keeper_failure for member in self.members), None)
 
     @property
@@ -278,11 +288,13 @@ class Status:
         return [member.row() for member in self.members]
 
 
-def status(name: str = "default") -> Status:
+def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) -> Status:
     """Asks every member for its status.
 
     Args:
         name: The store's name.
+        timeout_s: Seconds to wait for the members. One that has not answered by then is reported as unreachable. None:
+            no limit.
 
     Returns:
         The members' reports, from which `leader` and `has_quorum` are derived.
@@ -292,7 +304,7 @@ def status(name: str = "default") -> Status:
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    members, keeper_phase = status_and_phase(name)
+    members, keeper_phase = status_and_phase(name, finite_s(limit_s(timeout_s)))
     return Status(name=name, members=members, keeper_phase=keeper_phase)
 
 

@@ -21,10 +21,11 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus, archive_thinned, shared_machine
+from raft_actors.cluster.caller.group import MemberStatus, archive_thinned, memory_problem, shared_machine
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.cluster.nodes import live_nodes
+from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
@@ -34,7 +35,7 @@ from raft_actors.kv.cli.archives import archive
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
 from raft_actors.kv.cli.demo import demo
-from raft_actors.kv.cli.doctor import Findings, archive_progress, examine
+from raft_actors.kv.cli.doctor import EXAMINE_TIMEOUT_S, Findings, archive_progress, examine
 from raft_actors.kv.cli.load import load
 from raft_actors.kv.cli.options import (
     Commands,
@@ -165,6 +166,14 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     "changes the setting of a running store. [default: 30, and only if the member's node is gone]",
 )
 @click.option(
+    "--recover-after",
+    "recover_after_s",
+    type=float,
+    metavar="SECONDS",
+    help="Automatically recover the store when the nodes of most members have been dead for this many seconds (at "
+    "least 5). Needs --storage-path, and can lose writes that were not flushed. [default: only at the next start]",
+)
+@click.option(
     "--must-exist",
     is_flag=True,
     help="Fail if the store is not running and has neither local data nor an archive, instead of creating an empty "
@@ -211,7 +220,15 @@ def start(common: Common, **options: Any) -> None:
       raft-kv start
       raft-kv --name jobs start --members 5 --storage-path s3://bucket/stores
     """
-    own = ("replace_after_s", "must_exist", "retain_s", "retain_bytes_max", "restore_point", "restore_from")
+    own = (
+        "replace_after_s",
+        "recover_after_s",
+        "must_exist",
+        "retain_s",
+        "retain_bytes_max",
+        "restore_point",
+        "restore_from",
+    )
     with common.connected(), showing_progress() as on_progress:
         kv.start(
             common.name,
@@ -258,8 +275,8 @@ def status(common: Common) -> None:
     taken over its archive; 2 if the status could not be read.
     """
     with common.connected():
-        found = kv.status(common.name)
-        hint = "" if found.has_quorum else _recovery_hint(common.name)
+        found = kv.status(common.name, timeout_s=common.timeout_s)
+        hint = "" if found.has_quorum or found.keeper_phase is None else _recovery_hint(common.name, found.keeper_phase)
         crowded = shared_machine(common.name, found.members, live_nodes())
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
@@ -267,7 +284,8 @@ def status(common: Common) -> None:
         say(f"Keeper: {found.keeper_phase or 'no answer'}.")
         if found.keeper_failure:
             say(found.keeper_failure)
-        for warning in filter(None, (crowded, *(member.warning for member in found.members))):
+        warnings = (member.warning for member in found.members)
+        for warning in filter(None, (crowded, *warnings, memory_problem(found.members))):
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
@@ -282,8 +300,10 @@ def status(common: Common) -> None:
         )
 
 
-def _recovery_hint(name: str) -> str:
+def _recovery_hint(name: str, keeper_phase: str | None) -> str:
     """Returns a sentence on how to restore a store without a quorum from its archive, or "" if it has no archive."""
+    if keeper_phase == RECOVERING:
+        return " The keeper is recovering the store."
     running = ask(keeper_name(name), "options", timeout_s=KEEPER_TIMEOUT_S)
     if not running or not running.get("storage_path"):
         return ""
@@ -572,12 +592,13 @@ def doctor(common: Common) -> None:
 
     The command shows each node's package versions and disk latency, each member's state and data directory, and Ray's
     authentication settings. It then prints a PROBLEM line for each thing that does not work, and a RISK line for each
-    thing that works but is unsafe. It changes nothing, and the store does not have to be running.
+    thing that works but is unsafe. It changes nothing, and the store does not have to be running. The checks end after
+    --timeout, 20 seconds by default; whatever has not answered by then is reported as a problem.
 
     Exit code: 0 if there is no problem, 1 if there is one, 2 if the checks could not be run.
     """
     with common.connected():
-        found = examine(common.name)
+        found = examine(common.name, common.timeout or EXAMINE_TIMEOUT_S)
     with preserve_exit_code(NO if found.problems else 0):
         click.echo(_findings_text(found, common.format))
         for problem in found.problems:

@@ -17,6 +17,8 @@ from their answers, so the keeper may crash before or after any action. The keep
 - If the keeper rejects the start (admission.py), it does so before it creates a member, reports the reason and stops.
 - If the group has an archive, the keeper first compares the local data with the archive. It does so only while the
   group has no member actors (archive_start.py).
+- A recovery kills what is left of a group that has lost its majority, and then starts it like any stopped group. It is
+  recorded before the first member is killed, and again before the first new one is created (docs/internals/adr/0051).
 - An empty directory replaces a member only if the log marks the member's slot as empty (docs/internals/adr/0013).
 - If a member's node comes back under another address, the keeper recreates the member there, because Ray would wait for
   the old address forever. A member that is only slow or paused is left alone (docs/internals/adr/0007).
@@ -34,8 +36,9 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.cluster.descriptions import ALIVE, SILENT
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import admission, plan
+from raft_actors.cluster.keeper import admission, plan, recovery
 from raft_actors.cluster.keeper import observations as seen
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import NEVER, Check, Health, KeeperState, Stage
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
@@ -43,7 +46,7 @@ from raft_actors.cluster.placement import Held
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import EntryId, MemberId
-from raft_actors.errors import RaftActorsError, RequestRejected
+from raft_actors.errors import ArchiveInUse, RaftActorsError, RequestRejected
 from raft_actors.failures import describe
 from raft_actors.network.names import shell_command
 from raft_actors.peer.status import PeerState
@@ -101,7 +104,10 @@ class _Transition:
                 self._enter(Stage.LISTING, do.ListActors())
             case Stage.LISTING, seen.ActorsListed() as actors:
                 self._set(actors=actors)
-                self._enter(Stage.DESCRIBING, do.Describe())
+                if actors.recovery is not None and actors.recovery.has_old_members:
+                    self._end_old_members(actors.recovery)
+                else:
+                    self._enter(Stage.DESCRIBING, do.Describe())
             case Stage.DESCRIBING, seen.Described() as described:
                 self._update_view(described)
                 self._evacuate()
@@ -110,9 +116,11 @@ class _Transition:
 
             case Stage.SEARCHING, seen.Surveyed(reports):
                 self._begin(reports)
+            case Stage.IDENTIFYING_DIRECTORIES, seen.ContentsRead(contents):
+                self._skip_other_clusters(contents)
             case Stage.REVIEWING_ARCHIVE, seen.ArchiveReviewed() as candidate:
                 self._admit(candidate)
-            case Stage.ADMITTING, seen.RestartKnown(True):
+            case Stage.ADMITTING, seen.RestartKnown(was_restarted) if was_restarted or self.state.recovery:
                 self._admitted()  # the members may have changed since this keeper's start was admitted
             case Stage.ADMITTING, seen.RestartKnown(False):
                 self._enter(Stage.ADMITTING, do.ReadSettings(self._candidate_data))
@@ -122,10 +130,14 @@ class _Transition:
                 self._judge_data(contents)
             case Stage.ADMITTING, seen.NodesChecked(unfit):
                 self._judge_nodes(unfit)
-            case Stage.ACQUIRING_ARCHIVE, seen.ArchiveAcquired(restores):
-                self._set(is_restoring=restores)
+            case Stage.ACQUIRING_ARCHIVE, seen.ArchiveAcquired() as acquired:
+                self._set(is_restoring=acquired.restores)
+                self._record_loss(acquired)
                 self._enter(Stage.APPLYING_ARCHIVE, do.ApplyArchive())
-            case Stage.APPLYING_ARCHIVE, seen.ArchiveApplied(restored=restored, is_pending=is_pending):
+            case Stage.APPLYING_ARCHIVE, seen.ArchiveApplied(restored=restored, is_pending=is_pending, cluster=cluster):
+                if self._options.archive is not None:
+                    self._set(actors=replace(self.state.actors, cluster=cluster))
+                    self.actions.append(do.RecordCluster(cluster))
                 self._set(is_pending=is_pending, began=self.state.began if restored is None else "restored")
                 self._note(restored=restored)
                 self._enter(Stage.SEARCHING_AGAIN, do.SurveyNodes())  # directories may have been created or moved
@@ -150,7 +162,14 @@ class _Transition:
                 self._recreate_missing(others)
 
             case Stage.CREATING, seen.ActionsDone():
+                for member_id, pin in self.state.check.created.items():  # only now have the actions been executed
+                    self._wait_for(member_id, plan.NOT_STARTED.format(pin_in_words(pin)))
+                self._watch_majority()
+            case Stage.CONFIRMING_NO_QUORUM, seen.QuorumKnown(True):
+                self._set(lost=())  # the keeper's configuration is outdated
                 self._bootstrap()
+            case Stage.CONFIRMING_NO_QUORUM, seen.QuorumKnown(False):
+                self._begin_recovery(self.state.check.recovery_reason)
             case Stage.CONFIRMING_NO_DATA, seen.Surveyed(reports):
                 self._create_group(reports)
             case Stage.RECORDING_GENERATION, seen.GenerationRecorded(True):
@@ -178,7 +197,7 @@ class _Transition:
     def fail(self, error: Exception) -> None:
         """Ends the check. One of this package's own errors rejects the start if it concerns the archive's decision."""
         if self.state.has_archive and self.state.stage in SETTLING_ARCHIVE:
-            if isinstance(error, RaftActorsError):
+            if isinstance(error, RaftActorsError) and self._may_reject(error):
                 self._reject(error)
                 return
             self.actions.append(do.ReleaseArchive())
@@ -196,7 +215,7 @@ class _Transition:
     # -- the beginning and the end of every check ---------------------------------------------------------------------
 
     def _update_view(self, described: seen.Described) -> None:
-        descriptions = plan.of_the_present_cluster(described.descriptions)
+        descriptions = plan.of_the_present_cluster(described.descriptions, self.state.actors.cluster)
         self._note(descriptions=descriptions, actor_states=described.states)
         self._set(configuration=plan.newest_configuration(descriptions) or self.state.configuration)
         if self.state.configuration is not None:
@@ -261,8 +280,15 @@ class _Transition:
         return is_voter and may_move and member_id not in self.state.leaving
 
     def _find_missing_members(self) -> None:
-        if has_lost_restored_member(self.state):
+        outdated = [member_id for member_id, each in self.state.check.descriptions.items() if plan.is_superseded(each)]
+        if has_lost_restored_member(self.state) and self.state.recovery is not None:
+            self._begin_recovery("the recovered group has lost its only voter before the other members had joined")
+        elif has_lost_restored_member(self.state):
             self._begin_again(sorted(self.state.actors.members))
+        elif self.state.configuration is None and self.state.actors.cluster is not None and outdated:
+            self._end(outdated)  # Ray has restarted them on old directories, and no reconciler runs yet to end them
+            self._set(surveyed=NEVER)
+            self._enter(Stage.FINISHING)
         elif self.state.configuration is None:
             self._search()
         else:
@@ -307,9 +333,58 @@ class _Transition:
 
         The keeper consults the archive only in a check that finds no members.
         """
-        self._set(configuration=None, settings=None, has_run=False, surveyed=NEVER)
+        self._set(configuration=None, settings=None, has_run=False, surveyed=NEVER, created_empty=frozenset())
         self._end(members)
         self._enter(Stage.FINISHING, do.AwaitNoMembers())
+
+    # -- recovering from the loss of a majority -----------------------------------------------------------------------
+
+    def _watch_majority(self) -> None:
+        """Runs after the keeper has recreated every member whose directory it could find."""
+        lost = recovery.lost_majority(self.state, self._gone())
+        is_new = bool(lost and not self.state.lost)
+        self._set(lost=lost)
+        if is_new:  # a start that finds the group from now on has not created it
+            self._set(lost_since_s=self._now_s, began="resumed" if self.state.has_started else self.state.began)
+            self.actions.append(do.Warn(recovery.what_happens_next(self.state)))
+        if lost:
+            lost_for_s = self._now_s - self.state.lost_since_s
+            self._set(excused_s=min(lost_for_s, recovery.NODES_WAIT_S))
+            if reason := recovery.reason_to_begin(self.state, lost_for_s):
+                self._note(recovery_reason=reason)
+                self._enter(Stage.CONFIRMING_NO_QUORUM, do.AskForQuorum())
+                return
+        self._bootstrap()
+
+    def _begin_recovery(self, reason: str) -> None:
+        """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
+        before = self.state.recovery
+        self._record(RecoveryRecord(number=1 if before is None else before.number + 1, reason=reason))
+        self._set(lost=(), has_run=False)
+        self._enter(Stage.FINISHING, do.Warn(f"a recovery begins, because {reason}"))
+
+    def _end_old_members(self, record: RecoveryRecord) -> None:
+        self._set(lost=(), is_pending=False, waiting_for={}, doubted={}, placement_risks=())
+        if not self.state.actors.members:
+            self._record(replace(record, has_old_members=False))
+        self._begin_again(sorted(self.state.actors.members))
+
+    def _record_loss(self, acquired: seen.ArchiveAcquired) -> None:
+        """Records what a recovery may lose before it changes any directory. If the old majority resumes, nothing is."""
+        if (record := self.state.recovery) is None:
+            return
+        if acquired.loss is not None:
+            self._record(replace(record, loss=acquired.loss, replaced_cluster=acquired.cluster))
+        elif acquired.cluster is not None and acquired.cluster == record.replaced_cluster:
+            self._record(replace(record, loss=None, replaced_cluster=None))
+
+    def _record(self, record: RecoveryRecord) -> None:
+        self._set(actors=replace(self.state.actors, recovery=record))
+        self.actions.append(do.RecordRecovery(record))
+
+    def _may_reject(self, error: RaftActorsError) -> bool:
+        """A recovery keeps trying, because nobody may be there to start again, unless another cluster has the group."""
+        return self.state.recovery is None or isinstance(error, ArchiveInUse)
 
     # -- while no configuration is known: admitting the start ---------------------------------------------------------
 
@@ -325,7 +400,7 @@ class _Transition:
         plan.require_enough_answers(reports)
         self._note(reports=reports)
         if self.state.actors.members:
-            self._choose_directories()
+            self._identify_directories()
         elif self.state.has_archive:
             self._set(is_pending=False, is_restoring=False)
             self._enter(Stage.REVIEWING_ARCHIVE, do.ReviewArchive(reports))
@@ -335,7 +410,9 @@ class _Transition:
     def _admit(self, candidate: seen.ArchiveReviewed) -> None:
         """Begins to check the directories to be opened, or the nodes of a group that is to be created or restored."""
         self._note(candidate=candidate)
-        if self._candidate_data:
+        if self._options.recovers_by_itself and self._options.archive is None:
+            self._reject(admission.nothing_to_recover_from(self._options))
+        elif self._candidate_data:
             self._enter(Stage.ADMITTING, do.AskIfRestarted())
         elif self._options.must_exist and candidate.restored is None:
             self._reject(admission.nothing_to_resume(self._options, candidate.reports))
@@ -400,6 +477,27 @@ class _Transition:
 
     # -- while no configuration is known: creating the first members --------------------------------------------------
 
+    def _identify_directories(self) -> None:
+        """Reads the directories that may be opened. Their nodes may have joined after the archive was reviewed."""
+        if self.state.actors.cluster is not None and self._unopened_data:
+            self._enter(Stage.IDENTIFYING_DIRECTORIES, do.ReadContents(self._unopened_data))
+        else:
+            self._choose_directories()
+
+    def _skip_other_clusters(self, contents: Sequence[Holds | str]) -> None:
+        present = None, self.state.actors.cluster
+        read = zip(self._unopened_data, contents, strict=True)
+        outdated = [held for held, holds in read if isinstance(holds, Holds) and holds.cluster not in present]
+        for _, found in outdated:
+            self._wait_for(found.member_id, plan.DIRECTORY_AWAY)
+        self._note(reports=placement.without(self.state.check.reports, outdated), has_outdated_data=bool(outdated))
+        self._choose_directories()
+
+    @property
+    def _unopened_data(self) -> list[Held]:
+        held = placement.directories_with_data(self.state.check.reports)
+        return [each for each in held if each[1].member_id not in self.state.actors.peers]
+
     def _choose_directories(self) -> None:
         """Reads the directories of each member that has several, and then creates the members."""
         for member_id, held in self._undecided_directories().items():
@@ -433,20 +531,30 @@ class _Transition:
         check = self.state.check
         one, several = placement.directories_by_member(check.reports)
         found = {**one, **check.newest}
-        for member_id, (node, _) in sorted(found.items()):
+        for member_id, (node, directory) in sorted(found.items()):
             if member_id not in self.state.actors.complete:
+                self._note_creation(member_id, is_empty=directory.empty)
                 self._create_at(member_id, self._doubt(member_id) or node)
-        if check.restored is not None and self.state.actors.members:
+        # A recovery may leave the first member on any node, so the reconciler places the others around it.
+        if check.restored is not None and self.state.actors.members and self.state.recovery is None:
             self._start_newcomers(check.restored)
-        away = self.state.actors.displaced - {*found, *several}
+        away = self.state.actors.displaced - {*found, *several} - self.state.created_empty
         for member_id in away:
             self._wait_for(member_id, plan.DIRECTORY_AWAY)
         # A directory that is away, or that no peer has reported as empty, may contain the genesis.
-        if not away and {*found, *several} <= self._empty_members:
+        if not away and not check.has_outdated_data and {*found, *several} <= self._empty_members:
             for member_id in self.state.slots:
                 if member_id not in self.state.actors.complete:
+                    self._note_creation(member_id, is_empty=True)
                     self._create(member_id, placement.first_pin(member_id, self._options.placement, check.reports))
         self._enter(Stage.CREATING)
+
+    def _note_creation(self, member_id: MemberId, *, is_empty: bool) -> None:
+        """Remembers a new member without data, so that the start does not wait for its node if that node dies."""
+        if not is_empty:
+            self._set(created_empty=self.state.created_empty - {member_id})
+        elif member_id not in self.state.actors.peers:
+            self._set(created_empty=self.state.created_empty | {member_id})
 
     def _start_newcomers(self, restored: GroupOptions) -> None:
         """Creates the actors for a restored group's empty slots now, so that they start in parallel with the first
@@ -571,10 +679,15 @@ class _Transition:
         This happens when nodes with empty disks take over the labels or addresses of the old nodes. The members now
         look new, but a group must have existed, because a group is created as soon as all members run. The old disks
         may still return.
+
+        If an actor has an id beyond those of a new group, a member was moving. Its empty successor has kept its node,
+        so one member that ran elsewhere is enough.
         """
         alive = {node.node_id for node in self.state.actors.nodes}
         states = map(self.state.check.actor_states.get, self.state.check.descriptions)
-        return all(state is not None and state.ran_on - alive for state in states)
+        moved = [state is not None and not state.ran_on <= alive for state in states]
+        was_moving = any(member_id >= self._options.members for member_id in self.state.actors.members)
+        return all(moved) or (was_moving and (any(moved) or bool(self.state.actors.displaced)))
 
     def _create_group(self, reports: Sequence[NodeReport]) -> None:
         """Makes the empty members a new group, unless the group has data or once had data.
@@ -622,6 +735,7 @@ class _Transition:
             command = shell_command(self._options.group, f"member replace {member_id}")
             self._wait_for(member_id, plan.NOT_NAMED.format(command))
         self._set(has_run=not named and self._does_majority_run(self.state.configuration))
+        self._set(created_empty=frozenset())
         self._note(record=record)
         self._send_to(named)
 
@@ -633,7 +747,7 @@ class _Transition:
             self._finish()
 
     def _does_majority_run(self, configuration: Configuration | None, slow: Iterable[MemberId] = ()) -> bool:
-        """Of the members in `slow`, those that have not answered are taken to run."""
+        """A member in `slow` that has not answered is taken to run."""
         running = {
             member_id
             for member_id, each in self.state.check.descriptions.items()
@@ -688,11 +802,7 @@ class _Transition:
             self._wait_for(member_id, home)
 
     def _create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
-        self._wait_for(
-            member_id,
-            "Ray has not started the member yet: if this lasts, check with `ray status` that a live node matches "
-            f"{pin_in_words(pin)}",
-        )
+        self._note(created={**self.state.check.created, member_id: pin})
         self._set(actors=self.state.actors.after_creating(member_id, pin))
         self.actions.append(do.CreateMember(member_id, pin))
 
@@ -704,6 +814,8 @@ class _Transition:
     def _reject(self, error: RaftActorsError) -> None:
         """The state shows the rejection only after the earlier actions, because a caller that sees it kills the
         keeper."""
+        if not self._may_reject(error):
+            raise error
         self._note(rejection=error)
         self._enter(Stage.REJECTING)
 
@@ -711,7 +823,7 @@ class _Transition:
         waiting_for = self.state.waiting_for
         if why is None:
             self._set(waiting_for={each: reason for each, reason in waiting_for.items() if each != member_id})
-        elif why not in (SILENT, plan.NOT_CREATED) or member_id not in waiting_for:
+        elif why not in (SILENT, plan.NOT_CREATED) or waiting_for.get(member_id) in (None, plan.NOT_CREATED):
             self._set(waiting_for={**waiting_for, member_id: why})  # otherwise the existing reason is more specific
 
     def _enter(self, stage: Stage, *actions: do.Action) -> None:

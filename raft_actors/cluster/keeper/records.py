@@ -1,0 +1,85 @@
+"""The two records that Ray's head stores for a keeper: its latest recovery, and its cluster (docs/internals/adr/0051).
+
+See also: when a recovery begins (recovery.py).
+
+Ray restarts a keeper with its original arguments. The records add what a restarted keeper cannot learn from the members
+if none of them is running. They are stored where Ray stores the arguments, and their keys name the keeper's start, so a
+later keeper never reads them.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, replace
+from hashlib import blake2b
+from typing import Any
+
+from ray.experimental import internal_kv
+
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.network.head import ask_head
+from raft_actors.network.names import NAMESPACE
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RecoveryRecord:
+    """How far the latest recovery has come."""
+
+    number: int
+    """1 for the first recovery since the group was started."""
+    reason: str
+    has_old_members: bool = True
+    """Whether actors from before this recovery may exist. While they may, the keeper creates no member."""
+    loss: str | None = None
+    """What the recovery continues from, and what may be lost. None if the group's own data has not been replaced."""
+    replaced_cluster: str | None = None
+    """The id of the cluster that `loss` concerns, in hexadecimal."""
+
+
+def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions:
+    """Returns the options for the archive's part of this recovery.
+
+    A recovery is a start of its own, so that lost members which are still running are superseded. The requests of the
+    original start are not repeated: its `restore_point` would undo flushed writes, and its `take_over` would stop a
+    cluster that has acquired the archive since.
+    """
+    assert options.archive is not None, "a group without an archive is never recovered by its keeper"
+    start_id = blake2b(f"{options.archive.start_id} {record.number}".encode(), digest_size=8).hexdigest()
+    archive = replace(options.archive, start_id=start_id)
+    return replace(options, archive=archive, take_over=False, restore_point=None, restore_from=None, expected={})
+
+
+def read_recovery(options: GroupOptions) -> RecoveryRecord | None:
+    fields = _read(options, "recovery")
+    return None if fields is None else RecoveryRecord(**fields)
+
+
+def write_recovery(options: GroupOptions, record: RecoveryRecord) -> None:
+    _write(options, "recovery", asdict(record))
+
+
+def read_cluster(options: GroupOptions) -> str | None:
+    """Returns the id of the cluster that this start has resumed or restored, in hexadecimal."""
+    cluster: str | None = _read(options, "cluster")
+    return cluster
+
+
+def write_cluster(options: GroupOptions, cluster: str | None) -> None:
+    _write(options, "cluster", cluster)
+
+
+def _read(options: GroupOptions, name: str) -> Any:
+    if options.archive is None:
+        return None
+    stored = ask_head(lambda: internal_kv._internal_kv_get(_key(options, name), namespace=NAMESPACE))
+    return None if stored is None else json.loads(stored)
+
+
+def _write(options: GroupOptions, name: str, value: object) -> None:
+    key, stored = _key(options, name), json.dumps(value)
+    ask_head(lambda: internal_kv._internal_kv_put(key, stored, namespace=NAMESPACE), once=True)
+
+
+def _key(options: GroupOptions, name: str) -> str:
+    assert options.archive is not None, "only a group with an archive has records"
+    return f"{name}:{options.group}:{options.archive.start_id}"
