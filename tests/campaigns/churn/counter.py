@@ -13,7 +13,8 @@ STORE: Final = "churn"
 
 @kv.durable(STORE, key="counter")
 class DurableCounter:
-    count: int = kv.persisted(0)
+    def __init__(self) -> None:
+        self.count = 0
 
     def add(self, amount: int) -> int:
         self.count += amount
