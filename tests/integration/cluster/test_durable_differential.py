@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import random
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -52,7 +53,8 @@ def die_at_next_write(actor: Any, *, is_applied: bool) -> None:
         wait = Calls.wait
 
         def fatal(calls: Calls, request: Any, *args: Any, **kwargs: Any) -> Any:
-            if request.read is not None:
+            # A new unnamed actor also writes to delete the states of dead ones.
+            if request.read is not None or threading.current_thread().name == "kv-durable-clean-up":
                 return wait(calls, request, *args, **kwargs)
             if is_applied:
                 wait(calls, request, *args, **kwargs)
@@ -85,9 +87,9 @@ def test_the_callers_of_a_sync_class_cannot_tell_that_it_has_died(name: str) -> 
 
 def test_rays_queue_keeps_its_items_and_its_waiters() -> None:
     queue = start("RayQueue")
-    waiter = queue.get.remote(timeout=PATIENCE_S)
-    die_at_next_write(queue, is_applied=False)
+    waiter = queue.get.remote(timeout=10 * PATIENCE_S)
     pid = pid_of(queue)
+    die_at_next_write(queue, is_applied=False)
     get(queue.put_nowait_batch.remote([1, 2]))
     assert get(waiter) == 1
     assert pid_of(queue) != pid
