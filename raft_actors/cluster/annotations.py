@@ -14,7 +14,7 @@ from typing import Final
 
 from raft_actors.core.events import Annotate
 
-DYNAMIC_SETTINGS: Final = ("replace_after_s", "recover_after_s")
+DYNAMIC_SETTINGS: Final[tuple[str, ...]] = ("replace_after_s", "recover_after_s")
 """The options of a start that a later start can change while the group runs."""
 
 

@@ -1,6 +1,6 @@
 """Stores with an archive lose the nodes of a majority, and are recovered.
 
-The story is lost_majority.py, told once in a process of its own; here it is judged.
+tests/support/cluster/lost_majority.py runs the scenario once, in a process of its own.
 """
 
 from __future__ import annotations
@@ -23,7 +23,10 @@ def saw(module_data_dir: str) -> dict[str, Any]:
 def test_a_start_recovers_the_store_and_says_what_may_be_lost(saw: dict[str, Any]) -> None:
     assert (saw["began"], saw["a later start"]) == ("recovered", "running")
     assert re.search(r"recovered from its archive .* log entry \d+, uploaded at 20", "\n".join(saw["warnings"]))
-    assert saw["by-a-start"] == {"keys": ["flushed"], "versions increase": True, "members": 3}
+    found = saw["by-a-start"]
+    # The unflushed write may survive: a leader that loses its node, or its successor, can still upload the write.
+    assert found["keys"] in (["flushed"], ["flushed", "unflushed"])
+    assert (found["versions increase"], found["members"]) == (True, 3)
 
 
 def test_the_keeper_recovers_by_itself_from_a_survivor_although_it_crashes(saw: dict[str, Any]) -> None:

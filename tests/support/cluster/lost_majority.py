@@ -45,7 +45,7 @@ def outcome(store: kv.Client, version: int) -> dict[str, Any]:
 
 
 def main(root: Path) -> dict[str, Any]:
-    """The story; what is returned is what the test judges."""
+    """Runs the scenario, and returns the observations that the tests check."""
     saw: dict[str, Any] = {}
     addresses = {"head": "127.0.0.2", "a": "127.0.0.3", "b": "127.0.0.4"}
     nodes = Nodes(root, tuple(addresses), forks=True, addresses=addresses)
