@@ -133,7 +133,7 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
     """
     wanted = {} if placement is None else placement[member_id]
     nodes = sorted((report.node for report in reports if _matches(wanted, report.node)), key=preference)
-    addresses = list(dict.fromkeys(node.address for node in nodes))
+    addresses = list(dict.fromkeys(node.address for node in [each for each in nodes if not each.draining] or nodes))
     if placement is not None and len(addresses) < 2:
         return pin_to_labels(wanted)
     if not addresses:

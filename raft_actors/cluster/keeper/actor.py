@@ -300,8 +300,8 @@ class Keeper:
             case do.Evacuate(going, successors):
                 LOG.warning("group=%s members %s are restarted, because Ray is draining their nodes", group, going)
                 make_leave(self._actors, going, successors)
-            case do.Reconcile(current, descriptions, gone):
-                return seen.Reconciled(self._reconciler.reconcile(current, descriptions, gone))
+            case do.Reconcile(current, descriptions, gone, spread):
+                return seen.Reconciled(self._reconciler.reconcile(current, descriptions, gone, spread))
             case do.ReviewArchive(reports):
                 return self._archive_start.review(reports)
             case do.AcquireArchive():

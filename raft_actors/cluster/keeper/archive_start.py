@@ -26,6 +26,7 @@ from ray.exceptions import RayTaskError
 from raft_actors.archive.starting import Action, LocalData, Survivor
 from raft_actors.cluster import placement
 from raft_actors.cluster.actors import ask_members
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
 from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed
 from raft_actors.cluster.keeper.plan import Undecided
@@ -578,7 +579,10 @@ def why_pending(
         errors = [f" ({row['archive_error']})" for row in rows.values() if row.get("archive_error")]
         return "the first snapshot is being uploaded to the archive" + "".join(errors[:1])
     joining = [line.member_id for line in configuration.members if not line.voter]
-    if decision.action is Action.RESTORE and joining:
+    # Once a repair has begun, an empty slot may wait for a free machine for any length of time.
+    is_repairing = Annotations.decode(configuration.annotations).target_spread > 0
+    has_majority = len(voters) >= majority(len(configuration.slots()))
+    if decision.action is Action.RESTORE and joining and not (is_repairing and has_majority):
         return f"the restored state is being sent to {placement.members_named(joining)}"
     return None
 

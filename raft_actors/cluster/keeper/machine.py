@@ -228,6 +228,10 @@ class _Transition:
         slots = self.state.slots
         if self.state.configuration is not None:  # stop waiting for members that were removed or are being replaced
             self._set(waiting_for={each: why for each, why in self.state.waiting_for.items() if each in slots})
+        else:
+            slots = plan.presumed_members(self.state.actors.members, self._options.members)
+            waits = self.state.waiting_for.items()
+            self._set(waiting_for={each: why for each, why in waits if each in slots or why != plan.NOT_CREATED})
         for member_id in slots:
             actor = described.states.get(member_id)
             state = None if actor is None else actor.state
@@ -253,6 +257,8 @@ class _Transition:
 
     def _health(self, described: seen.Described) -> Health:
         descriptions, configuration, slots = self.state.check.descriptions, self.state.configuration, self.state.slots
+        if configuration is None:
+            slots = plan.presumed_members({*descriptions, *described.peer_crashes}, self._options.members)
         members = slots if configuration is None else [line.member_id for line in configuration.members]
         states = [each["state"] for each in map(descriptions.get, members) if each]
         peers = {each: f"its peer {why}" for each, why in described.peer_crashes.items() if each in slots}
@@ -314,7 +320,8 @@ class _Transition:
     def _finish(self) -> None:
         state = self.state
         if state.has_run:
-            self._enter(Stage.RECONCILING, do.Reconcile(state.options, state.check.descriptions, self._gone()))
+            spread = 0 if state.recovery is None else state.recovery.spread
+            self._enter(Stage.RECONCILING, do.Reconcile(state.options, state.check.descriptions, self._gone(), spread))
         else:
             self._poll_generation()
 
@@ -379,7 +386,8 @@ class _Transition:
     def _begin_recovery(self, reason: str) -> None:
         """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
         before = self.state.recovery
-        self._record(RecoveryRecord(number=1 if before is None else before.number + 1, reason=reason))
+        number, spread = 1 if before is None else before.number + 1, recovery.spread_before_the_loss(self.state)
+        self._record(RecoveryRecord(number=number, reason=reason, spread=spread))
         self._set(lost=(), has_run=False)
         self._enter(Stage.FINISHING, do.Warn(f"a recovery begins, because {reason}"))
 
@@ -797,8 +805,10 @@ class _Transition:
             if each and each["state"] == PeerState.RUNNING.value and not plan.is_superseded(each)
         }
         running.update(member_id for member_id in slow if self.state.check.descriptions.get(member_id) is None)
-        voters = {line.member_id for line in configuration.voters()} if configuration else set()
-        return bool(voters) and len(running & voters) >= majority(len(voters))
+        voters = configuration.voters() if configuration else ()
+        # Ids are reused, so a member may run on a directory that an earlier member with its id has left.
+        own = (line for line in voters if not plan.is_stray(line, self.state.check.descriptions.get(line.member_id)))
+        return bool(voters) and sum(line.member_id in running for line in own) >= majority(len(voters))
 
     # -- shared by all stages -----------------------------------------------------------------------------------------
 

@@ -219,6 +219,17 @@ def why_waited_for(description: PeerDescription | None, state: str | None = None
     return f"the member is still {description['state']}"
 
 
+def presumed_members(present: Collection[MemberId], size: int) -> list[MemberId]:
+    """Returns the members of a group of this size whose configuration is not known yet. `present` have actors.
+
+    A new group has the ids 0 to `size` - 1. After moves, a group has other ids, and those of its missing members are
+    unknown. The lowest free ids stand for them.
+    """
+    first = [MemberId(number) for number in range(size)]
+    absent = [member_id for member_id in first if member_id not in present]
+    return sorted({*present, *absent[: max(0, size - len(present))]}) if absent else first
+
+
 def blocking_failures(
     descriptions: Descriptions, crashed: Collection[MemberId], configuration: Configuration | None, members: int
 ) -> list[MemberId]:
@@ -243,9 +254,10 @@ def blocking_failures(
             if line.member_id in failed and not is_stray(line, descriptions.get(line.member_id))
         ]
     else:
-        others = [descriptions.get(MemberId(number)) for number in range(members) if number not in failed]
-        needed, slots = members if all(map(is_empty, others)) else majority(members), members
-        missing = [member_id for member_id in failed if member_id < members]
+        presumed = presumed_members({*descriptions, *failed}, members)
+        others = [descriptions.get(member_id) for member_id in presumed if member_id not in failed]
+        needed, slots = members if all(map(is_empty, others)) else majority(len(presumed)), len(presumed)
+        missing = [member_id for member_id in failed if member_id in presumed]
     return sorted(missing) if slots - len(missing) < needed else []
 
 

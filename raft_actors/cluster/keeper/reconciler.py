@@ -168,7 +168,11 @@ class Reconciler:
         self._where[member_id] = node.node_id
 
     def reconcile(
-        self, options: GroupOptions, descriptions: Descriptions, gone: Collection[MemberId]
+        self,
+        options: GroupOptions,
+        descriptions: Descriptions,
+        gone: Collection[MemberId],
+        spread_before_recovery: int = 0,
     ) -> frozenset[MemberId]:
         """Takes the next steps that the log and the nodes require. Returns the voters that should leave their nodes.
 
@@ -195,7 +199,7 @@ class Reconciler:
             view = self._liveness.across_leaders(view, int(self._ports.now_s() * 1000))
             self._note_disks(view, descriptions)
             by_slot = {line.member_id: self._site_of_line(line, sites, seen, gone) for line in view.lines}
-            decision = self._decide(view, {**sites, **by_slot})
+            decision = self._decide(view, {**sites, **by_slot}, spread_before_recovery)
             steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
             if not self._change_next(decision, steps, view):
                 break
@@ -205,7 +209,9 @@ class Reconciler:
         self._pace(steps, view, is_urgent=is_urgent)
         return decision.leaving
 
-    def _decide(self, view: Membership, sites: Mapping[MemberId, repairs.Site]) -> repairs.RepairPlan:
+    def _decide(
+        self, view: Membership, sites: Mapping[MemberId, repairs.Site], spread_before_recovery: int
+    ) -> repairs.RepairPlan:
         situation = repairs.Situation(
             options=self._options,
             view=view,
@@ -214,6 +220,7 @@ class Reconciler:
             failures=self._rejected,
             requests=self._requests(),
             lost_before=self._lost,
+            spread_before_recovery=spread_before_recovery,
         )
         if repairs.needs_survey(situation):
             situation = replace(situation, reports=self._usable_nodes({site.address for site in sites.values()}))

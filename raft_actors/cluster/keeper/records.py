@@ -29,6 +29,8 @@ class RecoveryRecord:
     number: int
     """1 for the first recovery since the group was started."""
     reason: str
+    spread: int = 0
+    """The number of machines that the members were on before the loss. The keeper spreads them as widely again."""
     has_old_members: bool = True
     """Whether actors from before this recovery may exist. While they may, the keeper creates no member."""
     loss: str | None = None

@@ -11,6 +11,7 @@ from typing import Final
 
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.nodes import pin_in_words
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
@@ -32,7 +33,7 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
     if state.is_pending and state.recovery is None:  # the first start's request may not be in the archive yet
         return []
     if state.configuration is None:  # no member that holds a configuration has answered this keeper
-        voters = sorted({*state.slots, *state.actors.members})
+        voters = sorted({*plan.presumed_members(state.actors.members, options.members), *state.actors.members})
         lost = [member_id for member_id in voters if _has_no_data_running(state, member_id)]
         empty = {member_id for member_id, each in state.check.descriptions.items() if plan.is_empty(each)}
         if state.actors.cluster is not None and state.actors.peers <= empty:  # the newcomers of a lost restored member
@@ -55,6 +56,13 @@ def _has_no_data_running(state: KeeperState, member_id: MemberId) -> bool:
         return member_id not in actors.members or member_id in actors.displaced
     has_moved = actor is not None and bool(actor.ran_on - {node.node_id for node in actors.nodes})
     return has_moved and plan.is_empty(state.check.descriptions.get(member_id))
+
+
+def spread_before_the_loss(state: KeeperState) -> int:
+    """Returns the number of machines that the members were on, as far as their actors show it."""
+    running = {each["node"] for each in state.check.descriptions.values() if each is not None}
+    dead = {pin_in_words(actor.pin) for actors in state.actors.misplaced.values() for actor in actors}
+    return max(len(running) + len(dead), 0 if state.recovery is None else state.recovery.spread)
 
 
 def reason_to_begin(state: KeeperState, lost_for_s: float) -> str | None:

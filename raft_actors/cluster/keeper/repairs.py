@@ -89,6 +89,8 @@ class Situation:
     """The empty slots that a user is waiting for, each with the node that the user has chosen, if any."""
     lost_before: Collection[DirectoryId] = ()
     """`RepairPlan.lost` of the previous check. A leader that has stalled briefly sees all members as silent."""
+    spread_before_recovery: int = 0
+    """The spread of the group that this keeper has recovered. A recovery begins a new log, without a target spread."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,7 +233,12 @@ class _Planner:
                 yield from self._removal("replace", line, reason, keep_slot=True)
 
     def _restore_spread(self) -> Iterator[Repair]:
-        if len(self._staying) < len(self._view.lines) or self._view.moves or not self._annotations.target_spread:
+        if len(self._staying) < len(self._view.lines) or self._view.moves:
+            return
+        if not self._annotations.target_spread:
+            # Recorded only now, because the recovered group must first become whole, if necessary on one machine.
+            if self._spread() < (earlier := min(self._situation.spread_before_recovery, self._view.size)):
+                yield self._record(f"the members were spread over {earlier} machines before the recovery", earlier)
             return
         if self._spread() >= self._target_spread():
             yield self._record(f"all members vote, and are spread over {self._spread()} machines", 0)

@@ -189,6 +189,7 @@ class Cluster:
         return {
             "state": state,
             "node_id": actor.node_id,
+            "node": actor.machine and actor.machine.address,
             "directory_id": directory and directory.directory_id,
             "genesis": directory and directory.record,
             "configuration": None,

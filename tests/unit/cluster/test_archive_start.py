@@ -14,6 +14,7 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.starting import Action, Origin
 from raft_actors.archive.times import format_time
 from raft_actors.cluster import nodes
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import lifecycle, shutdown
 from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.archive_start import STALLED_S, Excuses, local_state, why_pending
@@ -488,6 +489,23 @@ def test_a_start_returns_once_its_generation_counts(
     )
     found = why_pending(decision, voters(3 - joining, joining=joining), dict(enumerate(rows)))
     assert found is None if why is None else why in str(found)
+
+
+@pytest.mark.parametrize(("joining", "waits"), [(1, False), (2, True)])
+def test_a_restore_waits_only_for_a_majority_once_a_repair_has_begun(joining: int, waits: bool) -> None:
+    """A learner's node has drained, and its slot waits for a free machine."""
+    decision = Decision(
+        action=Action.RESTORE,
+        cluster_id=None,
+        is_checked=True,
+        generation=None,
+        needs_flush=False,
+        warnings=(),
+        members=3,
+    )
+    annotations = Annotations(target_spread=3).as_change().annotations
+    configuration = replace(voters(3 - joining, joining=joining), annotations=annotations)
+    assert (why_pending(decision, configuration, {}) is not None) is waits
 
 
 def test_members_are_pending_unless_their_start_knows_better(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

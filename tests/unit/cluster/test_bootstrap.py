@@ -266,6 +266,20 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
     assert (looking._state.configuration == moved) is is_same_cluster, "the removed member's answer is older"
 
 
+def test_members_that_fail_block_the_start_whatever_their_ids_are() -> None:
+    failing: Any = {MemberId(number): {"state": "failed", "failure": "damaged"} for number in (3, 4, 5)}
+    assert blocking_failures(failing, (), None, 3) == [3, 4, 5]
+
+
+def test_members_on_directories_that_the_configuration_does_not_list_are_no_majority() -> None:
+    """Ids are reused after moves, so the directories that earlier members have left may have the voters' ids."""
+    left = {each: {**holding(each, ALL), "directory_id": directory_id(each, 1)} for each in MEMBERS[1:]}
+    looking = HandDriven({MEMBERS[0]: holding(0, ALL), **left})
+    looking._reconciler.learn = lambda _: None
+    looking.look()
+    assert not looking.progress()["started"]
+
+
 def test_a_keeper_that_knows_a_group_makes_no_other_one() -> None:
     looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
     looking.look()

@@ -173,6 +173,11 @@ def test_members_prefer_the_head_then_on_demand_nodes_then_nodes_without_a_gpu()
         assert for_empty_slot(TWO, None, None, best_first[::-1], best_first[:number], {}) == wanted
 
 
+def test_no_member_of_a_new_group_is_pinned_to_a_draining_node() -> None:
+    reports = [report(A), report(replace(B, draining=True)), report(C)]
+    assert first_pin(MemberId(1), None, reports) == pin_to_address(C.address)
+
+
 def test_a_new_group_whose_nodes_have_all_left_gets_an_error_that_says_so() -> None:
     with pytest.raises(RuntimeError, match="have left the Ray cluster"):
         first_pin(TWO, None, [])

@@ -16,8 +16,9 @@ from raft_actors.cluster.keeper import machine
 from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed, Failed
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
-from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin
-from raft_actors.cluster.keeper.state import KeeperState, Stage
+from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin, spread_before_the_loss
+from raft_actors.cluster.keeper.state import Check, KeeperState, Stage
+from raft_actors.cluster.nodes import ActorState, pin_to_address
 from raft_actors.cluster.restore import restorer
 from raft_actors.cluster.restore.restorer import SESSION
 from raft_actors.config import ArchiveOptions
@@ -195,6 +196,21 @@ def test_a_group_with_a_placement_waits_for_its_disks_unless_told_otherwise(
     assert bool(lost_majority(state, gone)) == is_lost
     requested = replace(state, actors=replace(state.actors, is_recovery_requested=True), lost=sorted(gone))
     assert reason_to_begin(requested, 59) is None
+
+
+@pytest.mark.parametrize("ids", [(0, 1, 2), (1, 2, 3), (3, 4, 5)])
+@pytest.mark.parametrize("dead", [1, 2])
+def test_without_a_configuration_the_voters_are_the_members_that_have_actors(ids: Any, dead: int) -> None:
+    """The members that are left have not answered yet. After moves, no member may have one of the first ids."""
+    waiting = {
+        member_id: [ActorState(state="RESTARTING", node_id="gone", pin=pin_to_address(f"10.0.0.{member_id}"))]
+        for member_id in ids[:dead]
+    }
+    actors = ActorsListed(members=frozenset(ids), peers=frozenset(ids[dead:]), misplaced=waiting)
+    state = KeeperState(options=OPTIONS, actors=actors)
+    assert lost_majority(state, ()) == ([] if dead == 1 else list(ids[:2]))
+    survivor: Any = {"node": "head"}
+    assert spread_before_the_loss(replace(state, check=Check(descriptions={ids[2]: survivor}))) == dead + 1
 
 
 def test_a_recovery_gives_up_only_if_another_cluster_owns_the_archive() -> None:

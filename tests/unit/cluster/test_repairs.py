@@ -192,6 +192,13 @@ def test_decide(name: str) -> None:
     assert in_words(decide(situation(row[0], row[1], *row[3:]))) == row[2]
 
 
+@pytest.mark.parametrize(
+    ("members", "wanted"), [("H, empty, H", "1 on H"), ("H, H, H", "record 3")], ids=["joining", "whole"]
+)
+def test_a_recovered_group_becomes_whole_on_one_machine_and_then_wants_its_spread(members: str, wanted: str) -> None:
+    assert in_words(decide(replace(situation("H", members, {"spread": 0}), spread_before_recovery=3))) == wanted
+
+
 def test_no_repair_is_made_while_a_change_is_uncommitted() -> None:
     due = situation("H, A, B stops=30, C", "H, A, B")
     assert decide(replace(due, view=replace(due.view, committed=False))).repair is None
