@@ -253,6 +253,7 @@ def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path
         assert await members.move_leader(2) == 2
         await members.replace(0)
         await members.wait_for_all()
+        assert await members.rebalance() == 1, "this cluster has one machine"
         await members.remove(1)
         assert [line.id for line in await members.list()] == [0, 2]
         assert (await admin.status(group_name)).has_quorum

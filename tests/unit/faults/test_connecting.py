@@ -39,6 +39,8 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
         fake_ray = SimpleNamespace(get_runtime_context=lambda: context)
         monkeypatch.setattr(control, "get", lambda ref, timeout_s: ref())
         monkeypatch.setattr(actors, "find_actor", lambda _: None)
+        monkeypatch.setattr(control, "find_actor", lambda _: None)
+        monkeypatch.setattr(control, "supply_nodes", lambda: None)
         monkeypatch.setattr(control, "ray", fake_ray)
         monkeypatch.setattr(control, "time", world)
         monkeypatch.setattr(control, "pin_here", dict)
