@@ -20,7 +20,7 @@ def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any
     has_setstate = hasattr(cls, "__setstate__")
     if state is None and (not has_setstate or cls.__getstate__ is object.__getstate__):
         return {}
-    if not has_setstate:
+    if not has_setstate and type(state) is not dict:
         state = _merged(state)
     if type(state) is dict and all(type(name) is str for name in state):
         return {name: value for name, value in state.items() if name not in transient}

@@ -29,6 +29,8 @@ class ClassContainers:
         }
 
     def warn_of_changes(self) -> None:
+        if not self._watched:
+            return
         for name in [name for name, (each, outline) in self._watched.items() if _outline(each) != outline]:
             del self._watched[name]
             LOG.warning(

@@ -27,6 +27,7 @@ PARTS_MAX: Final = 1000
 BACKGROUND_ENTRIES_MAX: Final = 100
 """Background work has no end at which its entries could be released. So many of its last ones are still compared, in
 case it holds a part of one."""
+_ABSENT: Final = object()
 
 
 @dataclass(slots=True)
@@ -50,13 +51,16 @@ class TableEntries:
         self._saved: dict[Any, _SavedEntry] = {}
         self._next_number = 0
         self._uses = TableUses(dict.fromkeys(table))
+        """The uses that the next snapshot saves."""
+        self._new_uses = TableUses()
+        """Where the table notes further uses."""
         self._taken: dict[Any, set[ActorCall]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
-        table._uses = self._uses
+        table._uses = self._new_uses
 
     def load(self, stored: Mapping[int, bytes]) -> None:
         """Fills the empty table with the stored entries, by number."""
@@ -91,17 +95,30 @@ class TableEntries:
             ) from failure
         return value
 
+    def collect_uses(self) -> bool:
+        """Takes over what the table has noted, so that what a thread does during a snapshot is left for the next one.
+        Returns whether any entry has to be compared or removed."""
+        if (new := self._new_uses).touched or new.removed:
+            self._new_uses = self.table._uses = TableUses()
+            for key in new.removed:
+                self._uses.touched.pop(key, None)
+            self._uses.removed |= new.removed
+            self._uses.touched |= new.touched
+        return bool(self._uses.touched or self._uses.removed or self._taken or self._shared or self._in_background)
+
     def compare(self) -> dict[Any, bytes]:
         """Returns the encoded values that are new or have changed. It notes nothing, so a snapshot may still fail
         afterwards. Raises `TypeMismatch`."""
         changed = {}
         watched = {*self._taken, *self._shared, *self._in_background}
         for key in (*self._uses.touched, *watched.difference(self._uses.touched)):
-            if key in self.table:
+            if (value := self.table._entries.get(key, _ABSENT)) is not _ABSENT:
+                if type(value) is UnreadEntry:  # the table was loaded by another snapshot
+                    value = self.table._entries[key] = value.read(key)
                 saved = None if key in self._uses.removed else self._saved.get(key)
                 old = None if saved is None else saved.data
                 try:
-                    if (data := self._codec.encode(self.table[key], unless=old)) != old:
+                    if (data := self._codec.encode(value, unless=old)) != old:
                         changed[key] = data
                 except Unsaveable as failure:
                     what = f"the entry {key!r:.80} of the table in {self.attribute}"
@@ -121,21 +138,23 @@ class TableEntries:
             saved.data = data
             self._chunks.put(self._path(saved), [saved.key_text + b"\n" + data], changes)
 
-    def watch(self, touched: Collection[Any], authors: Collection[ActorCall]) -> None:
-        """Decides which entries the next snapshot compares. `touched`: the keys that `authors` have used."""
+    def watch(self, authors: Collection[ActorCall]) -> None:
+        """Decides which entries the next snapshot compares. `authors`: the calls that have used the table."""
         calls = {call for call in authors if not call.is_background}
-        for key in touched:
+        for key in self._uses.touched:
             if type(self.table._entries.get(key)) not in IMMUTABLE:
                 self._taken.setdefault(key, set()).update(calls)
                 if len(calls) < len(authors):
                     self._in_background.pop(key, None)
                     self._in_background[key] = None
+        self._uses.touched.clear()
+        if not (self._taken or self._shared):
+            return
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
         self._shared = set(filter(self._is_shared, {*self._shared, *self._taken}))
         still_open = {key: {call for call in takers if call.is_open} for key, takers in self._taken.items()}
         self._taken = {key: takers for key, takers in still_open.items() if takers}
-        self._uses.touched.clear()
 
     def _is_shared(self, key: Any) -> bool:
         """Whether something other than the table and the entry's own parts refers to a value that can change."""
@@ -146,15 +165,11 @@ class TableEntries:
         parts = reachable([value], self._codec.actor, limit=PARTS_MAX)
         return not is_constant(value) and others > sum(each is value for each in gc.get_referents(*parts))
 
-    @property
-    def touched(self) -> list[Any]:
-        return list(self._uses.touched)
-
     def remove(self, changes: Changes) -> None:
         """Adds the changes that remove all entries. The table is no longer part of the state, but stays usable."""
         for saved in self._saved.values():
             self._chunks.remove(self._path(saved), changes)
-        if self.table._uses is self._uses:
+        if self.table._uses is self._new_uses:
             self.table._uses = None
 
     def _path(self, saved: _SavedEntry) -> str:

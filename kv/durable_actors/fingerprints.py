@@ -7,6 +7,7 @@ defined a class.
 from __future__ import annotations
 
 import hashlib
+import marshal
 from collections.abc import Iterator
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
@@ -14,6 +15,9 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors import ray_host
 
 OBJECTS_MAX: Final = 50_000
+FLAT_LENGTH_MIN: Final = 1000
+"""A longer list of scalars is hashed at once, and counts as one object."""
+_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def fingerprint(value: Any) -> str:
@@ -51,6 +55,8 @@ def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
         content = value.__name__.encode()
     elif isinstance(value, set | frozenset):
         content = b"".join(sorted([_digest(each, budget, outer) for each in value]))
+    elif kind in (list, tuple) and len(value) > FLAT_LENGTH_MIN and _SCALARS.issuperset(map(type, value)):
+        content = marshal.dumps(value, 2)  # this version of the format does not show which items are one object
     elif kind is dict:
         content = b"".join(sorted([_digest(each, budget, outer) for each in value.items()]))
     else:

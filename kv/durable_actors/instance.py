@@ -219,7 +219,8 @@ class DurableInstance:
         old, instance = self.live, weakref.ref(self)
         self.live = await self._builder.build(waiter, lambda live: _discard(live, instance), waits=waits)
         self._on_built(self.live.actor)
-        if old is not None and old.committer.has_head_changed:
+        has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
+        if old is not None and (old.committer.has_head_changed or has_gone_back):
             LOG.warning(
                 "the state %r was restored or deleted under the running %s, which has run __init__ again and continues "
                 "from what the store holds now",

@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import threading
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.attributes import saved_attributes
@@ -68,6 +69,8 @@ class LiveObject:
         """The call whose steps have run since the last snapshot."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
+        self._callers: dict[int, list[ActorCall]] = {}
+        """By thread: the calls that may have started its outermost method, if the thread does not know its call."""
         self._unscheduled: set[ActorCall] = set()
         """The calls for which code has run without the mutex since the last snapshot."""
         self._is_autosave_due = False
@@ -114,17 +117,27 @@ class LiveObject:
 
     @contextlib.contextmanager
     def unscheduled(self) -> Iterator[None]:
-        """Marks a sync method that runs without the mutex: in a thread, or as a callback of the event loop."""
-        call, is_thread = self.scheduler.call, not is_on_event_loop()
+        """Marks a sync method that runs without the mutex: in a thread, or as a callback of the event loop.
+
+        `run_in_executor` and `Thread` pass no context on. Such a method counts as part of every call that is open when
+        it begins, because the call that has started it would otherwise run again after a crash."""
+        calls, is_thread, thread = [self.scheduler.call], not is_on_event_loop(), threading.get_ident()
+        if is_guessed := is_thread and not self.scheduler.has_scope and thread not in self._callers:
+            self._callers[thread] = self.scheduler.open_calls()
+            calls += self._callers[thread]
         if is_thread:
-            self._in_threads.append(call)
-        self.note_unscheduled()
+            self._in_threads += calls
+        self._unscheduled.update(calls)
+        self._schedule_autosave()
         try:
             yield
         finally:
-            if is_thread:
+            self._unscheduled.update(calls)
+            for call in calls if is_thread else ():
                 self._in_threads.remove(call)
-            self.note_unscheduled()
+            if is_guessed:
+                del self._callers[thread]
+            self._schedule_autosave()
 
     def snapshot(self, waiting: ActorCall) -> bool:
         """Adds what has changed since the last snapshot to the next checkpoint, and returns whether anything has. If a
@@ -140,14 +153,20 @@ class LiveObject:
         """Like `snapshot`, but raises the error and discards nothing."""
         if self.is_discarded or self.constructor.is_open:
             return False
-        authors, had_threads = self._authors(), bool(self._in_threads)
-        changes = self._snapshots.take(self.attributes(), authors)
-        self._unscheduled = set(self._in_threads)
+        # A thread may change something after it was pickled, so its call is an author of the next snapshot too.
+        earlier, self._unscheduled = self._unscheduled, set()
+        self._unscheduled.update(self._in_threads)
+        authors, had_threads = self._authors(earlier), bool(self._in_threads)
+        try:
+            changes = self._snapshots.take(self.attributes(), authors)
+        except BaseException:
+            self._unscheduled |= earlier
+            raise
         self._class_containers.warn_of_changes()
         if changes:
             self.unsent.changes |= self._deferred | changes
             self._deferred = {}
-            for author in authors:
+            for author in authors | self._authors():
                 self._note_change(author)
             if self._author is None and had_threads:
                 self._warn_of_threads()
@@ -157,8 +176,8 @@ class LiveObject:
         """The start is no author: a lock that it has loaded as acquired is state."""
         return None if self.constructor.is_open else self._author
 
-    def _authors(self) -> set[ActorCall]:
-        authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.copy()}
+    def _authors(self, earlier: Iterable[ActorCall] = ()) -> set[ActorCall]:
+        authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
         return authors if self._author is None else authors | {self._author}
 
     def _note_change(self, author: ActorCall) -> None:
@@ -167,6 +186,12 @@ class LiveObject:
         if author.id is not None and not author.has_changed:
             self.unsent.endings[author.id] = RecordedEnding("partial", None, author.arguments)
         author.has_changed = True
+
+    def _note_own_change(self) -> None:
+        """Notes a change of the running code that no snapshot shows."""
+        for call in (self.scheduler.call, *self._callers.get(threading.get_ident(), ())):
+            if call.is_open:
+                self._note_change(call)
 
     def _warn_of_threads(self) -> None:
         if not self._has_warned:
@@ -187,11 +212,11 @@ class LiveObject:
 
     def record(self, call_id: str, ending: RecordedEnding) -> None:
         """Adds the ending of a nested `once` method, as a change of the running call."""
-        self._note_change(self.scheduler.call)
+        self._note_own_change()
         self.unsent.endings[call_id] = ending
 
     def enqueue(self, item: OutgoingItem) -> None:
-        self._note_change(self.scheduler.call)
+        self._note_own_change()
         self.unsent.items.append(item)
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:

@@ -95,6 +95,8 @@ class CurrentInstance:
         """What this instance has sent last."""
         self._written = Versioned("", 0)
         """The head after this instance's last write that was applied."""
+        self.has_gone_back = False
+        """Whether a load has found that the store no longer holds that write."""
         self._tried_at = 0
         """The argument of the first `note_attempt`; 0: there was none."""
         self._replaced: str | None = None
@@ -127,9 +129,15 @@ class CurrentInstance:
             found = self.store.get_versioned(self.keys.head)
             head = None if found is None else ActorHead.decode(found)
             if head is None or head.instance == self._head.instance or head.began < began:
+                if self._head.began and not self._holds_last_write(head):
+                    self.has_gone_back = True
                 return _version(found) if self._head.began else None
             self.yield_to(head)
         raise ActorReplaced(str(self._replaced))
+
+    def _holds_last_write(self, head: ActorHead | None) -> bool:
+        last = ActorHead.decode(self._written)
+        return head is not None and head.instance == last.instance and head.serial >= last.serial
 
     def note_attempt(self, version: int) -> None:
         """A start has failed in its trial, or has lost its answer. Its further tries must not supersede an actor that

@@ -13,7 +13,7 @@ import threading
 import types
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import Context, ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
 from raft_actors.kv.durable_actors.calls import ActorCall
@@ -101,24 +101,21 @@ class Scheduler:
     def coroutines(self) -> list[Coroutine[Any, Any, Any]]:
         return [task.coroutine for task in (*self._bodies.copy().values(), *self._children.copy().values())]
 
+    def open_calls(self) -> list[ActorCall]:
+        """Returns the calls whose async bodies have begun and not ended."""
+        return [task.call for task in self._bodies.copy().values()]
+
     @property
     def has_tasks(self) -> bool:
         return bool(self._children)
 
-    @contextlib.contextmanager
-    def scoped(self, scope: Scope) -> Iterator[None]:
+    def scoped(self, scope: Scope) -> _Scoped:
         """Runs the block in this scope, and makes the tasks that it starts this scheduler's."""
         if (loop := asyncio._get_running_loop()) is not None:
             self.loop = loop if self._is_async else None
             if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
                 loop.set_task_factory(_TaskFactory(factory))
-        own, starting = self._scope.set(scope), _SCHEDULER.set(self)
-        try:
-            yield
-        finally:
-            with contextlib.suppress(ValueError):  # the garbage collector closes a coroutine in another context
-                self._scope.reset(own)
-                _SCHEDULER.reset(starting)
+        return _Scoped(self, scope)
 
     # -- steps and holds ----------------------------------------------------------------------------------------------
 
@@ -144,9 +141,9 @@ class Scheduler:
         if self._hold is not None:
             yield
             return
-        self._hold = object()
+        self._hold, outer = object(), self.scope
         try:
-            with self.scoped(replace(self.scope, hold=self._hold)):
+            with self.scoped(Scope(outer.call, self._hold, outer.once_ids)):
                 yield
         finally:
             self._hold = None
@@ -261,6 +258,23 @@ def _refers_to(coroutine: Any, actor: object) -> bool:
 
 
 _SCHEDULER: Final[ContextVar[Scheduler | None]] = ContextVar("durable scheduler", default=None)
+
+
+class _Scoped:
+    """The block of `Scheduler.scoped`. Each call enters two, and a generator would cost several times as much."""
+
+    def __init__(self, scheduler: Scheduler, scope: Scope) -> None:
+        self._scheduler, self._scope = scheduler, scope
+
+    def __enter__(self) -> None:
+        self._own, self._starting = self._scheduler._scope.set(self._scope), _SCHEDULER.set(self._scheduler)
+
+    def __exit__(self, *_: object) -> None:
+        try:
+            self._scheduler._scope.reset(self._own)
+            _SCHEDULER.reset(self._starting)
+        except ValueError:  # the garbage collector closes a coroutine in another context
+            return
 
 
 class _TaskFactory:

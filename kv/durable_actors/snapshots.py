@@ -9,11 +9,13 @@ from __future__ import annotations
 
 import json
 import logging
+import operator
 import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE
 from raft_actors.kv.durable_actors.calls import ActorCall
 from raft_actors.kv.durable_actors.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.entries import TableEntries
@@ -29,6 +31,8 @@ SLOW_COUNT: Final = 5
 """The warning comes when this many snapshots in a row have each taken more than `SLOW_S` seconds of CPU time."""
 SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
+_CONSTANT: Final = IMMUTABLE | {Table}
+"""The types whose objects always have the same pickle."""
 
 
 def read_index(data: bytes) -> tuple[list[str], list[str]]:
@@ -61,6 +65,8 @@ class ObjectSnapshots:
         self._stored_tables: dict[int, TableEntries] = {}
         """The loaded tables, by number, until the first snapshot."""
         self._next_table = 0
+        self._constants: list[Any] | None = None
+        """The attributes at the last snapshot, if each was immutable or a table."""
         self._slow_count = 0
         self._load_tables(values)
 
@@ -107,31 +113,41 @@ class ObjectSnapshots:
     def take(self, attributes: Mapping[str, Any], authors: Collection[ActorCall] = ()) -> Changes:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
         `TypeMismatch`, and then the last snapshot stays as it was."""
-        began_s = time.thread_time()
+        if self._is_as_before(attributes):
+            changes: Changes = {}
+            _save_entries(_compare_entries(self._tables), authors, changes)
+            return changes
+        clock = time.thread_time if self._slow_count else time.perf_counter  # only the first needs a system call
+        began_s = clock()
         order = [name for name in self._pickles if name in attributes]
         order += [name for name in attributes if name not in self._pickles]
         pickled, tables = self._dump(attributes, order)
-        self._warn_if_slow(time.thread_time() - began_s)
+        self._warn_if_slow(clock() - began_s)
         pickles, names = dict(zip(order, pickled.values, strict=True)), list(attributes)
         has_changed = pickles != self._pickles or names != self.names or self._index is None
         if has_changed:
-            if order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
+            if len(order) > 1 and order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
                 pickled, tables = self._dump(attributes, order, tables)
                 pickles = dict(zip(order, pickled.values, strict=True))
             self._require_loadable(pickled, order)
-        compared = [(entries, entries.touched, entries.compare()) for entries in tables.values()]
+        compared = _compare_entries(tables)
 
-        changes: Changes = {}
+        changes = {}
         if has_changed:
             self._note_attributes(pickles, names, changes)
         for key in self._tables.keys() - tables.keys():
             self._tables[key].remove(changes)
         self._tables = tables
         self._stored_tables.clear()
-        for entries, touched, changed in compared:
-            entries.apply(changed, changes)
-            entries.watch(touched, authors)
+        self._constants = list(attributes.values()) if _CONSTANT.issuperset(map(type, attributes.values())) else None
+        _save_entries(compared, authors, changes)
         return changes
+
+    def _is_as_before(self, attributes: Mapping[str, Any]) -> bool:
+        """Whether the attributes are the same objects as at the last snapshot, and have pickles that cannot change."""
+        if self._constants is None or list(attributes) != self.names:
+            return False
+        return all(map(operator.is_, attributes.values(), self._constants))
 
     def _dump(
         self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
@@ -195,6 +211,18 @@ class ObjectSnapshots:
                 name,
                 f"{size_bytes:,}",
             )
+
+
+def _compare_entries(tables: Mapping[int, TableEntries]) -> list[tuple[TableEntries, dict[Any, bytes]]]:
+    return [(entries, entries.compare()) for entries in tables.values() if entries.collect_uses()]
+
+
+def _save_entries(
+    compared: list[tuple[TableEntries, dict[Any, bytes]]], authors: Collection[ActorCall], changes: Changes
+) -> None:
+    for entries, changed in compared:
+        entries.apply(changed, changes)
+        entries.watch(authors)
 
 
 def _size_class(pieces: list[bytes]) -> int:

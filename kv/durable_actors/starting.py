@@ -115,7 +115,7 @@ class ObjectBuilder:
             first = ObjectSnapshots(self._class_name, live.codec, {}).take(created.attributes)
         new_threads = [thread for thread in threading.enumerate() if thread not in threads]
         with live.scheduler.hold():
-            trial = partial(self._open, live, created)
+            trial = partial(self._try_state, live, created, new_threads)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
                 snapshots, attributes = self._open(live, created, stored.manifest, stored.attributes)
@@ -141,6 +141,21 @@ class ObjectBuilder:
             vars(live.actor).update(construction.preset)
         if inspect.iscoroutine(result := construction.init(live.actor, *construction.args, **construction.kwargs)):
             await result
+
+    def _try_state(
+        self,
+        live: LiveObject,
+        created: CreatedState,
+        threads: list[threading.Thread],
+        manifest: ActorManifest,
+        stored: dict[str, Any],
+    ) -> None:
+        """Raises what the load of this state would. `__setstate__` is not tried, because it may start work."""
+        snapshots, attributes = self._open(live, created, manifest, stored)
+        if not hasattr(self._construction.cls, "__setstate__"):
+            with _blaming_the_class():
+                self._install(live, created, snapshots, attributes, threads)
+            set_attributes(live.actor, created.attributes, attributes)  # or a thread could keep an object of the trial
 
     def _open(
         self, live: LiveObject, created: CreatedState, manifest: ActorManifest, stored: dict[str, Any]

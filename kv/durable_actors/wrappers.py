@@ -41,7 +41,9 @@ FORWARDS: Final = "_kv_durable_forwards"
 """The attribute of an inherited method's wrapper that holds that method."""
 FINALIZED: Final = "_kv_durable_finalized"
 """The attribute that a facade's `__del__` leaves in the `__dict__` that it shares."""
-SPECIAL_METHODS: Final = frozenset({"__call__", "__getitem__", "__setitem__", "__delitem__", "__next__"})
+SPECIAL_METHODS: Final = frozenset(
+    {"__call__", "__getitem__", "__setitem__", "__delitem__", "__next__", "__setstate__"}
+)
 """The special methods that can be calls. Ray itself invokes some of the others, such as `__len__` and `__repr__`."""
 
 _INSTANCES: Final[dict[int, DurableInstance]] = {}
@@ -136,6 +138,7 @@ def _is_async(cls: type) -> bool:
 
 def _wrap_methods(cls: type[Any]) -> None:
     _require_saveable(cls)
+    _replace_descriptors(cls)
     finalizer = getattr(cls, "__del__", None)
     if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
         cls.__del__ = _finalizer(finalizer)
@@ -155,6 +158,30 @@ def _wrap_methods(cls: type[Any]) -> None:
                 f"{cls.__name__}.{name} is a generator, whose items would reach the caller before the call is "
                 "committed: return a list, or begin its name with _ if only other methods use it"
             )
+
+
+def _replace_descriptors(cls: type) -> None:
+    """Ray also takes a descriptor such as `functools.partialmethod` as a method, if the class returns a function."""
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name, None)
+        if name.startswith("__") or inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
+            continue
+        is_static = isinstance(getattr(member, "func", None), staticmethod | classmethod)
+        if not is_static and hasattr(type(member), "__get__") and inspect.isfunction(shown := getattr(cls, name, None)):
+            setattr(cls, name, _as_function(member, shown, name))
+
+
+def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Callable[..., Any]:
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return descriptor.__get__(self, type(self))(*args, **kwargs)
+
+    async def async_method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        return await method(self, *args, **kwargs)
+
+    function = async_method if inspect.iscoroutinefunction(shown) else method
+    function.__name__, function.__doc__ = name, shown.__doc__
+    vars(function).update({key: value for key, value in vars(shown).items() if key.startswith(("__ray", MARKS))})
+    return function
 
 
 def _require_saveable(cls: type) -> None:

@@ -300,6 +300,76 @@ async def test_a_method_in_a_thread_is_part_of_its_call(rig: DurableRig) -> None
 
 
 @on_a_loop
+@pytest.mark.parametrize("enqueues", [False, True])
+async def test_a_method_in_an_executor_is_part_of_its_call_although_it_has_no_context(
+    rig: DurableRig, enqueues: bool
+) -> None:
+    may_add = threading.Event()
+
+    def add(self: Any) -> None:
+        may_add.wait(LONG_S)
+        if enqueues:
+            kv.enqueue(self, "jobs", 1)
+        else:
+            self.count += 1
+
+    counter = Counter()
+    adding = begin("a", counter.do, lambda self: asyncio.get_running_loop().run_in_executor(None, self.run, add))
+    await eventually(lambda: live(counter).has_background_work)
+    await counter.get()
+    may_add.set()
+    await adding
+    assert await begin("a", (await restarted(rig, counter)).add) is None
+
+
+class Pausing:
+    """Lets something happen while a snapshot pickles this object."""
+
+    action: Callable[[], object] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        action, self.action = self.action, None
+        if action is not None:
+            action()
+        return Pausing, ()
+
+
+@on_a_loop
+@pytest.mark.parametrize("place", ["attribute", "entry"])
+async def test_what_a_method_in_a_thread_changes_during_a_snapshot_is_saved_with_its_call(
+    rig: DurableRig, place: str
+) -> None:
+    may_change, has_ended, may_return = threading.Event(), threading.Event(), threading.Event()
+
+    def change(self: Any) -> None:
+        may_change.wait(LONG_S)
+        if place == "entry":
+            self.table["late"] = 1
+        else:
+            self.count += 1
+
+    def in_a_thread(self: Any) -> None:
+        self.run(change)
+        has_ended.set()
+        may_return.wait(LONG_S)
+
+    async def pause(self: Any) -> None:
+        self.table["pause"].action = lambda: (may_change.set(), has_ended.wait(LONG_S))
+
+    counter = Counter()
+    counter.run(lambda self: self.table.update(pause=Pausing()))
+    changing = begin("a", counter.do, lambda self: asyncio.to_thread(in_a_thread, self))
+    await eventually(lambda: live(counter).has_background_work)
+    await counter.do(pause)
+    await counter.get()
+    may_return.set()
+    await changing
+    counter = await restarted(rig, counter)
+    assert counter.count + counter.table.get("late", 0) == 1
+    assert await begin("a", counter.add) is None
+
+
+@on_a_loop
 async def test_a_cancelled_call_commits_what_it_has_changed() -> None:
     counter = Counter()
     cancelled = begin("a", counter.add_around)

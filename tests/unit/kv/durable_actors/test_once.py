@@ -124,6 +124,18 @@ def test_an_own_id_with_other_arguments_is_rejected() -> None:
         Counter().finish(amount({"a": {1, 9}, "b": np.zeros(2)}))
 
 
+def test_an_own_id_with_another_long_list_is_rejected() -> None:
+    class Summing(Counter):
+        @kv.once(by="task")
+        def total(self, task: str, amounts: list[int]) -> int:
+            return sum(amounts)
+
+    summing, amounts = Summing(), [1] * 60_000
+    assert summing.total("a", amounts) == summing.total("a", amounts.copy()) == 60_000
+    with pytest.raises(kv.InvalidArgument, match="other arguments"):
+        summing.total("a", [*amounts[1:], 2])
+
+
 class Failing(Counter):
     def add_and_fail(self, amount: int = 1) -> None:
         self.runs += 1
@@ -464,6 +476,25 @@ def test_a_living_actor_continues_from_a_restored_state(rig: DurableRig, store: 
     assert [call(name, counter.add) for name in "cab"] == [3, 2, 4]
     restore(rig.servers, before_its_start, pause_ms=0)
     assert (counter.get(), counter.add(), count_in(store)) == (1, 2, 2)
+
+
+@pytest.mark.parametrize("change", ["none", "restored", "deleted"])
+def test_a_state_that_goes_back_during_an_outage_is_logged(
+    rig: DurableRig, store: kv.Client, caplog: pytest.LogCaptureFixture, change: str
+) -> None:
+    counter = Counter()
+    counter.add()
+    earlier = rig.servers.group.save()
+    counter.add()
+    rig.writes.append(down)
+    with pytest.raises(kv.NoQuorum):
+        counter.add()
+    if change == "restored":
+        restore(rig.servers, earlier, pause_ms=0)
+    elif change == "deleted":
+        kv.delete_durable(store, "it")
+    assert counter.get() == {"none": 2, "restored": 1, "deleted": 0}[change]
+    assert caplog.text.count("was restored or deleted") == (change != "none")
 
 
 def test_a_constructor_that_cannot_run_twice_in_one_process_restarts_the_process(store: kv.Client) -> None:

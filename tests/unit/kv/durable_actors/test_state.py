@@ -561,6 +561,36 @@ def test_subclasses_and_mixins_are_durable_and_survive_a_pickle(kv_store: kv.Cli
     assert (Twice().finish("a"), kv.read_durable(kv_store, "it")["log"]) == (2, ["first", "a"])
 
 
+def test_whatever_ray_can_invoke_as_a_method_is_a_call() -> None:
+    @kv.durable
+    class Sum:
+        def __init__(self) -> None:
+            self.total = 0
+
+        def add(self, amount: int) -> None:
+            self.total += amount
+
+        add_one = functools.partialmethod(add, 1)
+
+        @functools.singledispatchmethod
+        def put(self, amount: int) -> None:
+            self.total += amount
+
+        @put.register
+        def _(self, amount: str) -> None:
+            self.total += len(amount)
+
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+
+    Sum().add_one()
+    Sum().put(10)
+    Sum().put("ab")
+    assert Sum().total == 13
+    Sum().__setstate__({"total": 5})
+    assert Sum().total == 5
+
+
 def test_methods_stay_functions_with_their_signatures() -> None:
     assert inspect.isfunction(Tracker.finish)
     assert (list(inspect.signature(Tracker.finish).parameters), Tracker.finish.__doc__) == (

@@ -82,6 +82,17 @@ def test_a_release_whose_constructor_fails_replaces_nothing(rig: DurableRig, sto
     assert (old.add("x"), kv.list_durable(store)[0].version) == (1, 1)
 
 
+def test_a_release_that_keeps_a_replaced_object_replaces_nothing(rig: DurableRig, store: kv.Client) -> None:
+    def init(self: Any) -> None:
+        self.names = self.view = []
+
+    old = First()
+    rig.actor = 2
+    with pytest.raises(kv.DurableActorError, match="view would keep the old object"):
+        kv.durable(version=2, transient=("view",))(type("First", (), {"__init__": init}))()
+    assert (old.add("x"), kv.list_durable(store)[0].version) == (1, 1)
+
+
 def test_a_migration_accounts_for_every_attribute_that_may_still_be_used(store: kv.Client) -> None:
     second(version=1).add("x")
     with pytest.raises(MigrationFailed, match="left out added"):
