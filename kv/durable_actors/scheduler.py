@@ -260,6 +260,12 @@ def _refers_to(coroutine: Any, actor: object) -> bool:
 _SCHEDULER: Final[ContextVar[Scheduler | None]] = ContextVar("durable scheduler", default=None)
 
 
+def running_object() -> object:
+    """Returns the durable object whose code is running, or None."""
+    scheduler = _SCHEDULER.get()
+    return None if scheduler is None else scheduler._actor
+
+
 class _Scoped:
     """The block of `Scheduler.scoped`. Each call enters two, and a generator would cost several times as much."""
 

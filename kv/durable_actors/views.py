@@ -10,8 +10,6 @@ import gc
 from typing import Any, Final
 
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
-_NUMBERS: Final = "biufc"
-"""The kinds of NumPy's data types that are plain numbers."""
 
 
 def is_array(kind: type) -> bool:
@@ -30,6 +28,6 @@ def reduce_view(view: Any) -> Any:
     base = view.base
     if not (is_array(type(base)) and view.size and view.flags.writeable and base.flags.forc):
         return NotImplemented
-    if view.dtype.kind not in _NUMBERS or base.dtype.kind not in _NUMBERS:
+    if view.dtype.hasobject or base.dtype.hasobject:  # its bytes are addresses
         return NotImplemented
     return type(view), (view.shape, view.dtype, base, view.ctypes.data - base.ctypes.data, view.strides)

@@ -24,6 +24,7 @@ from raft_actors.kv.durable_actors import libraries, nested, ray_host
 from raft_actors.kv.durable_actors.host import Host, LocalHost
 from raft_actors.kv.durable_actors.instance import DurableInstance
 from raft_actors.kv.durable_actors.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.scheduler import running_object
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.starting import Construction
 from raft_actors.kv.durable_actors.table import Table
@@ -225,14 +226,14 @@ def _no_constructor(self: object) -> None:
 def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
     @functools.wraps(init)
     def construct(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        if live_object_of(self) is None:
+        if _is_facade(self):
             run(_start(self, Blocking(), init, args, kwargs))
-        else:  # called by a subclass's constructor
+        else:
             init(self, *args, **kwargs)
 
     @functools.wraps(init)
     async def construct_async(self: Any, /, *args: Any, **kwargs: Any) -> None:
-        if live_object_of(self) is None:
+        if _is_facade(self):
             await _start(self, Suspending(), init, args, kwargs)
         else:
             await init(self, *args, **kwargs)
@@ -241,6 +242,16 @@ def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., A
     wrapper.__name__ = "__init__"
     setattr(wrapper, WRAPPED, None)
     return wrapper
+
+
+def _is_facade(new: object) -> bool:
+    """An inner object is none, and neither is what a method creates with `type(self)(...)`: like a copy, that is an
+    ordinary object, or it would take the state from its creator. Only a key from the arguments can be another one."""
+    if live_object_of(new) is not None:
+        return False
+    creator = live_object_of(running_object())
+    is_sibling = creator is not None and type(creator.actor) is type(new) and not creator.constructor.is_open
+    return not is_sibling or callable(getattr(type(new), SETTINGS).key)
 
 
 async def _start(

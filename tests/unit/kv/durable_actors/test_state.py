@@ -98,6 +98,21 @@ def test_views_still_follow_their_array_or_dict() -> None:
     assert [Tracker().do(change) for _ in range(2)] == [([0, 1], [0]), ([0, 2], [0, 1])]
 
 
+@pytest.mark.parametrize("kind", ["i4", "M8[s]", "U3"])
+def test_a_field_of_a_structured_array_stays_a_view(kind: str) -> None:
+    rows = np.zeros(500, dtype=[("other", "f8"), ("field", kind)])
+    Tracker().set(rows=rows, field=rows["field"])
+    for number in (1, 2):
+        Tracker().do(lambda self, number=number: self.field.fill(np.array(number).astype(kind)))
+        assert Tracker().do(lambda self: self.rows["field"][-1]) == np.array(number).astype(kind)
+
+
+def test_an_object_that_a_method_creates_of_its_own_class_is_an_ordinary_one() -> None:
+    tracker = Tracker()
+    assert tracker.do(lambda self: type(self)(5).finish("a")) == 1
+    assert (tracker.finish("b"), list(Tracker().tasks)) == (1, ["b"])
+
+
 def test_attributes_that_come_and_go_keep_their_order_and_nothing_of_ours_is_among_them() -> None:
     Tracker().do(lambda self: (delattr(self, "limit"), delattr(self, "finished"), self.set(late=1, finished=2)))
     assert Tracker().do(lambda self: list(vars(self))) == ["cache", "tasks", "log", "late", "finished"]
