@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import logging
-import operator
+import pickle
 import time
 from collections import defaultdict
 from collections.abc import Collection, Mapping
@@ -33,6 +33,8 @@ SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
 _CONSTANT: Final = IMMUTABLE | {Table}
 """The types whose objects always have the same pickle."""
+_NUMBERS: Final = frozenset({type(None), bool, int, float})
+"""A pickler does not count these among its objects, so a new one changes the pickle of no other attribute."""
 
 
 def read_index(data: bytes) -> tuple[list[str], list[str]]:
@@ -113,10 +115,8 @@ class ObjectSnapshots:
     def take(self, attributes: Mapping[str, Any], authors: Collection[ActorCall] = ()) -> Changes:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
         `TypeMismatch`, and then the last snapshot stays as it was."""
-        if self._is_as_before(attributes):
-            changes: Changes = {}
-            _save_entries(_compare_entries(self._tables), authors, changes)
-            return changes
+        if (numbers := self._new_numbers(attributes)) is not None:
+            return self._take_numbers(attributes, numbers, authors)
         clock = time.thread_time if self._slow_count else time.perf_counter  # only the first needs a system call
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
@@ -132,7 +132,7 @@ class ObjectSnapshots:
             self._require_loadable(pickled, order)
         compared = _compare_entries(tables)
 
-        changes = {}
+        changes: Changes = {}
         if has_changed:
             self._note_attributes(pickles, names, changes)
         for key in self._tables.keys() - tables.keys():
@@ -143,11 +143,29 @@ class ObjectSnapshots:
         _save_entries(compared, authors, changes)
         return changes
 
-    def _is_as_before(self, attributes: Mapping[str, Any]) -> bool:
-        """Whether the attributes are the same objects as at the last snapshot, and have pickles that cannot change."""
+    def _new_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
+        """Returns the attributes in which one number has replaced another. None: something else may have changed."""
         if self._constants is None or list(attributes) != self.names:
-            return False
-        return all(map(operator.is_, attributes.values(), self._constants))
+            return None
+        names = []
+        for (name, new), old in zip(attributes.items(), self._constants, strict=True):
+            if new is not old:
+                if type(new) not in _NUMBERS or type(old) not in _NUMBERS:
+                    return None
+                names.append(name)
+        return names
+
+    def _take_numbers(self, attributes: Mapping[str, Any], names: list[str], authors: Collection[ActorCall]) -> Changes:
+        """The snapshot of a state of counters and tables, for which no other attribute has to be pickled."""
+        compared = _compare_entries(self._tables)
+        changes: Changes = {}
+        for name in names:
+            if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
+                self._pickles[name] = pieces
+                self._chunks.put(ATTRIBUTES + name, pieces, changes)
+        self._constants = list(attributes.values())
+        _save_entries(compared, authors, changes)
+        return changes
 
     def _dump(
         self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None

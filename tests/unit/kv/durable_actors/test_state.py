@@ -113,6 +113,17 @@ def test_an_object_that_a_method_creates_of_its_own_class_is_an_ordinary_one() -
     assert (tracker.finish("b"), list(Tracker().tasks)) == (1, ["b"])
 
 
+def test_a_state_of_scalars_and_tables_is_saved_although_most_snapshots_skip_its_pickles() -> None:
+    values = [0, False, 0.0, -0.0, None, 2**70, "text", 1, b"bytes", 2]
+    for count in range(1, len(values) + 1):
+        tracker = Tracker()
+        tracker.set(limit=-1, log="shared", other="shared")
+        for value in values[:count]:
+            tracker.set(limit=value)
+        loaded = Tracker()
+        assert (repr(loaded.limit), loaded.log, loaded.other) == (repr(values[count - 1]), "shared", "shared")
+
+
 def test_attributes_that_come_and_go_keep_their_order_and_nothing_of_ours_is_among_them() -> None:
     Tracker().do(lambda self: (delattr(self, "limit"), delattr(self, "finished"), self.set(late=1, finished=2)))
     assert Tracker().do(lambda self: list(vars(self))) == ["cache", "tasks", "log", "late", "finished"]
