@@ -135,8 +135,7 @@ class RememberedCalls:
             free_bytes = self._move_large_results(record, free_bytes, update.changes)
             update.changes[record.name] = record.encode()
             update.added.append(record)
-        if self._large:
-            self._drop_results(update, free_bytes)
+        self._drop_results(update, free_bytes)
         return update
 
     def _move_large_results(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
