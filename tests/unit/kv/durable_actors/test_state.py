@@ -98,6 +98,32 @@ def test_views_still_follow_their_array_or_dict() -> None:
     assert [Tracker().do(change) for _ in range(2)] == [([0, 1], [0]), ([0, 2], [0, 1])]
 
 
+@pytest.mark.parametrize("kind", ["i4", "M8[s]", "U3"])
+def test_a_field_of_a_structured_array_stays_a_view(kind: str) -> None:
+    rows = np.zeros(500, dtype=[("other", "f8"), ("field", kind)])
+    Tracker().set(rows=rows, field=rows["field"])
+    for number in (1, 2):
+        Tracker().do(lambda self, number=number: self.field.fill(np.array(number).astype(kind)))
+        assert Tracker().do(lambda self: self.rows["field"][-1]) == np.array(number).astype(kind)
+
+
+def test_an_object_that_a_method_creates_of_its_own_class_is_an_ordinary_one() -> None:
+    tracker = Tracker()
+    assert tracker.do(lambda self: type(self)(5).finish("a")) == 1
+    assert (tracker.finish("b"), list(Tracker().tasks)) == (1, ["b"])
+
+
+def test_a_state_of_scalars_and_tables_is_saved_although_most_snapshots_skip_its_pickles() -> None:
+    values = [0, False, 0.0, -0.0, None, 2**70, "text", 1, b"bytes", 2]
+    for count in range(1, len(values) + 1):
+        tracker = Tracker()
+        tracker.set(limit=-1, log="shared", other="shared")
+        for value in values[:count]:
+            tracker.set(limit=value)
+        loaded = Tracker()
+        assert (repr(loaded.limit), loaded.log, loaded.other) == (repr(values[count - 1]), "shared", "shared")
+
+
 def test_attributes_that_come_and_go_keep_their_order_and_nothing_of_ours_is_among_them() -> None:
     Tracker().do(lambda self: (delattr(self, "limit"), delattr(self, "finished"), self.set(late=1, finished=2)))
     assert Tracker().do(lambda self: list(vars(self))) == ["cache", "tasks", "log", "late", "finished"]
@@ -559,6 +585,36 @@ def test_subclasses_and_mixins_are_durable_and_survive_a_pickle(kv_store: kv.Cli
 
     cloudpickle.loads(cloudpickle.dumps(Twice))().note("first")
     assert (Twice().finish("a"), kv.read_durable(kv_store, "it")["log"]) == (2, ["first", "a"])
+
+
+def test_whatever_ray_can_invoke_as_a_method_is_a_call() -> None:
+    @kv.durable
+    class Sum:
+        def __init__(self) -> None:
+            self.total = 0
+
+        def add(self, amount: int) -> None:
+            self.total += amount
+
+        add_one = functools.partialmethod(add, 1)
+
+        @functools.singledispatchmethod
+        def put(self, amount: int) -> None:
+            self.total += amount
+
+        @put.register
+        def _(self, amount: str) -> None:
+            self.total += len(amount)
+
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            vars(self).update(state)
+
+    Sum().add_one()
+    Sum().put(10)
+    Sum().put("ab")
+    assert Sum().total == 13
+    Sum().__setstate__({"total": 5})
+    assert Sum().total == 5
 
 
 def test_methods_stay_functions_with_their_signatures() -> None:
