@@ -66,6 +66,7 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "Members.list": lambda: members.list(**within),
         "Members.add": lambda: members.add(node="rack=a", **within),
         "Members.wait_for_all": lambda: members.wait_for_all(**within),
+        "Members.rebalance": lambda: members.rebalance(**within),
         "Members.remove": lambda: members.remove(0, **within),
         "Members.promote": lambda: members.promote(0, **within),
         "Members.replace": lambda: members.replace(0, **within),
