@@ -10,10 +10,12 @@ import json
 import logging
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any, Final
 
+import psutil
 import ray
 
 from raft_actors import kv
@@ -53,12 +55,20 @@ def main(root: Path) -> dict[str, Any]:
     with ThreadPoolExecutor(2) as pool:
         first = pool.submit(started, root, BY_ITSELF, recover_after_s=5)
         stores = {BY_A_START: started(root, BY_A_START), BY_ITSELF: first.result()}
+        doomed = []
+        for name in stores:
+            on = {member.node: member for member in eventually(partial(all_running, name))}
+            doomed += [psutil.Process(on[addresses[rack]].pid) for rack in ("a", "b")]
+            # A leader that outlives the other members would upload the unflushed write as it steps down.
+            kv.membership(name).move_leader(on[addresses["b"]].id, timeout_s=PATIENT_S)
         versions = {name: store.put("unflushed", 1, timeout_s=PATIENT_S) for name, store in stores.items()}
         eventually(lambda: len({member.last_applied for member in all_running(BY_ITSELF)}) == 1)
         (survivor,) = (root / "head" / BY_A_START).iterdir()
         write_stopped(str(survivor), "its state differs")  # so this store has only its archive
         for rack in ("a", "b"):
             nodes.kill(rack)
+        # A peer outlives its raylet for a moment, in which a start would still find a working group.
+        assert not psutil.wait_procs(doomed, timeout=PATIENT_S)[1]
         start = pool.submit(kv.start, BY_A_START, start_timeout_s=PATIENT_S)
 
         eventually(lambda: kv.status(BY_A_START).keeper_phase == phases.AWAITING_NODES, within_s=PATIENT_S)
