@@ -30,6 +30,7 @@ def test_a_start_recovers_the_store_and_says_what_may_be_lost(saw: dict[str, Any
 
 
 def test_the_keeper_recovers_by_itself_from_a_survivor_although_it_crashes(saw: dict[str, Any]) -> None:
+    assert "recovered from the data of member" in saw["loss"]
     assert saw["by-itself"] == {"keys": ["flushed", "unflushed"], "versions increase": True, "members": 3}
 
 

@@ -58,17 +58,21 @@ def main(root: Path) -> dict[str, Any]:
         doomed = []
         for name in stores:
             on = {member.node: member for member in eventually(partial(all_running, name))}
-            doomed += [psutil.Process(on[addresses[rack]].pid) for rack in ("a", "b")]
-            # A leader that outlives the other members would upload the unflushed write as it steps down.
+            doomed += [on[addresses[rack]].pid for rack in ("a", "b")]
+            # A surviving leader would upload the unflushed write as it steps down.
             kv.membership(name).move_leader(on[addresses["b"]].id, timeout_s=PATIENT_S)
         versions = {name: store.put("unflushed", 1, timeout_s=PATIENT_S) for name, store in stores.items()}
         eventually(lambda: len({member.last_applied for member in all_running(BY_ITSELF)}) == 1)
         (survivor,) = (root / "head" / BY_A_START).iterdir()
         write_stopped(str(survivor), "its state differs")  # so this store has only its archive
+        # A peer outlives its raylet for a moment, in which it could still upload its log, or commit the start's write.
+        for pid in doomed:
+            psutil.Process(pid).suspend()
         for rack in ("a", "b"):
             nodes.kill(rack)
-        # A peer outlives its raylet for a moment, in which a start would still find a working group.
-        assert not psutil.wait_procs(doomed, timeout=PATIENT_S)[1]
+        for pid in doomed:
+            with contextlib.suppress(psutil.NoSuchProcess):
+                psutil.Process(pid).kill()
         start = pool.submit(kv.start, BY_A_START, start_timeout_s=PATIENT_S)
 
         eventually(lambda: kv.status(BY_A_START).keeper_phase == phases.AWAITING_NODES, within_s=PATIENT_S)
@@ -77,6 +81,7 @@ def main(root: Path) -> dict[str, Any]:
         saw["began"] = start.result().began
         saw["warnings"] = [record.getMessage() for record in log.buffer if BY_A_START in record.getMessage()]
     eventually(lambda: kv.status(BY_ITSELF).keeper_phase == phases.SUPERVISING, within_s=PATIENT_S)
+    saw["loss"] = ray.get(keeper_of(BY_ITSELF).progress.remote(), timeout=PATIENT_S)["loss"]
     saw |= {name: outcome(store, versions[name]) for name, store in stores.items()}
     saw["a later start"] = kv.start(BY_A_START).began
     stores[BY_ITSELF].put("last", 1, timeout_s=PATIENT_S)
