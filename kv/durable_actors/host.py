@@ -11,6 +11,8 @@ class Host(Protocol):
 
     actor_id: str
     """32 hex digits, the same in all processes of one Ray actor."""
+    former_key: str | None
+    """The default key that format 1 gave this actor, if `default_key` has returned another one."""
 
     def default_key(self) -> str:
         """Returns the key of an actor whose class gives none. Raises `DurableActorError` and `HeadUnreachable`."""
@@ -44,6 +46,7 @@ class LocalHost:
     def __init__(self, class_name: str) -> None:
         self._class_name = class_name
         self.actor_id = os.urandom(16).hex()
+        self.former_key: str | None = None
 
     def default_key(self) -> str:
         return self._class_name

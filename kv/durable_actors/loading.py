@@ -18,6 +18,7 @@ from raft_actors.kv.durable_actors.layout import (
     NO_ACTOR,
     REPLACED_MAX,
     ActorHead,
+    ActorKeys,
     ActorManifest,
     new_generation,
 )
@@ -81,7 +82,20 @@ class Loader:
             self._check(
                 admission, lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key)
             )
+        elif self.host.former_key is not None:
+            self._require_no_former_state(self.host.former_key)
         return admission
+
+    def _require_no_former_state(self, key: str) -> None:
+        """In format 1, the actors of one name in all UUID namespaces shared a key. Only the user knows whose state that
+        is, and starting empty beside it would look like a loss."""
+        found = self.current.store.get(ActorKeys(key).manifest)
+        if found is not None and ActorManifest.decode(found).fields is not None:
+            raise DurableActorError(
+                f"an earlier release has saved a durable state as {key!r}, without the namespace, and this actor's key "
+                f"is {self.current.key!r}: pass key={key!r} to kv.durable for the actor that continues from that "
+                "state, or remove the state with kv.delete_durable"
+            )
 
     def _require_successor(self, owner: ActorHead, manifest: ActorManifest | None) -> None:
         """A start normally replaces the owner. But Ray also restarts an idle actor that was replaced long ago."""

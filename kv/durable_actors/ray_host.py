@@ -97,6 +97,7 @@ class RayHost:
     def __init__(self) -> None:
         self._context = runtime_context()
         self.actor_id: str = self._context.get_actor_id()
+        self.former_key: str | None = None
         self._omitted_namespace: str | None = None
         """The actor's namespace, if the default key leaves it out."""
 
@@ -106,9 +107,11 @@ class RayHost:
             return UNNAMED + self.actor_id
         with head_timeout():
             namespace = self._find_namespace(name)
-        if namespace == self._context.namespace and ANONYMOUS_NAMESPACE.fullmatch(namespace):
-            self._omitted_namespace = namespace
-            return name
+        if ANONYMOUS_NAMESPACE.fullmatch(namespace):
+            if namespace == self._context.namespace:
+                self._omitted_namespace = namespace
+                return name
+            self.former_key = name
         return f"{namespace}/{name}"
 
     def _find_namespace(self, name: str) -> str:

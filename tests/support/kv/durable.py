@@ -37,6 +37,8 @@ class Exited(BaseException):
 class PlayedHost:
     """What Ray would say."""
 
+    former_key: str | None = None
+
     def __init__(self, actor: int, *, is_restarted: bool) -> None:
         self.actor_id = f"{actor:032x}"
         self._is_restarted = is_restarted

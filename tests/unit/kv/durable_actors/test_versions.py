@@ -15,7 +15,7 @@ from raft_actors import IncompatibleVersion, kv
 from raft_actors.kv.durable_actors import inspection, staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from tests.support import error_cases
-from tests.support.kv.durable import DurableRig, Exited, after, call, die, passes
+from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, call, die, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -135,6 +135,27 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
     assert second(lambda old, _: old | {"names": {}, "large": kv.MISSING}).share == Fraction(1, 2)
 
 
+def put_a_state_of_format_1(store: kv.Client) -> None:
+    stored = json.loads(Path(__file__).with_name("format_1.json").read_text())
+    store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+
+
+def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside_its_old_state(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put_a_state_of_format_1(store)
+    monkeypatch.setattr(PlayedHost, "former_key", "it")
+    monkeypatch.setattr(PlayedHost, "default_key", lambda _: "tenant/it")
+    tenant = First()
+    with pytest.raises(kv.DurableActorError, match="pass key='it'"):
+        tenant.add("x")
+    kv.delete_durable(store, "it")
+    with monkeypatch.context() as neighbour:  # a state of the present format is another actor's
+        neighbour.setattr(PlayedHost, "default_key", lambda _: "it")
+        First().add("y")
+    assert tenant.add("x") == 1
+
+
 def test_a_state_of_format_1_loads_with_its_records(store: kv.Client) -> None:
     @kv.durable(version=2)
     class Tracker:
@@ -150,8 +171,7 @@ def test_a_state_of_format_1_loads_with_its_records(store: kv.Client) -> None:
         def publish(self, task: str) -> None:
             raise AssertionError("it has run before")
 
-    stored = json.loads(Path(__file__).with_name("format_1.json").read_text())
-    store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+    put_a_state_of_format_1(store)
     half, owner = {"share": Fraction(1, 2)}, ("ann", 1)
     expected = {
         "tasks": {"a": half, "b/1": half},
