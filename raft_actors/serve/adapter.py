@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from ray.serve import get_replica_context
@@ -75,6 +75,51 @@ class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
     ) -> TaskResult:
         """Like `enqueue_task_sync`."""
         return self._result(*await self._tasks.enqueue(task_name, args, kwargs, **options))
+
+    def enqueue_many(
+        self,
+        task_name: str,
+        args: Iterable[Sequence[Any]],
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        task_ids: Sequence[str] | None = None,
+        countdown: float = 0,
+        time_limit: float | None = None,
+    ) -> list[TaskResult]:
+        """Enqueues up to 3,000 tasks of one handler in one commit: either all of them, or none.
+
+        Args:
+            task_name: The name of the handler that runs the tasks.
+            args: For each task, the handler's positional arguments as a list or a tuple.
+            kwargs: Keyword arguments that every task gets.
+            task_ids: For each task, a str that identifies it in this queue. The default is random ids.
+            countdown: Seconds before the tasks may run.
+            time_limit: Seconds that one run may take. Overrides the adapter's setting.
+
+        Returns:
+            The tasks, in the order of `args`, which is also their order in the queue.
+
+        Raises:
+            AlreadyExists: The queue has a task with one of the `task_ids`. Nothing was enqueued.
+            SizeLimitExceeded: One task's arguments, or all of them together, exceed the store's size limits.
+            Timeout: The tasks may have been enqueued. Repeat the call with the error's `task_ids`, and treat
+                `AlreadyExists` as success.
+
+        Example:
+            tasks = adapter.enqueue_many("embed", [[text] for text in texts])
+        """
+        return run_blocking(
+            self.enqueue_many_async(
+                task_name, args, kwargs, task_ids=task_ids, countdown=countdown, time_limit=time_limit
+            )
+        )
+
+    async def enqueue_many_async(
+        self, task_name: str, args: Iterable[Sequence[Any]], kwargs: Mapping[str, Any] | None = None, **options: Any
+    ) -> list[TaskResult]:
+        """Like `enqueue_many`."""
+        ids, record = await self._tasks.enqueue_many(task_name, args, kwargs, **options)
+        return [self._result(task_id, record) for task_id in ids]
 
     def get_task_status_sync(self, task_id: str) -> TaskResult:
         """Returns the task's `TaskResult`.

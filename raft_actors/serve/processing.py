@@ -30,7 +30,7 @@ from raft_actors.serve.errors import TaskFailed, TaskUnprocessable
 from raft_actors.serve.handlers import HandlerCall, HandlerEnd, Handlers
 from raft_actors.serve.records import TaskRecord, describe, task_keys, text_of
 from raft_actors.serve.shortage import Shortage
-from raft_actors.serve.tasks import add_task, new_record, new_task_id
+from raft_actors.serve.tasks import add_tasks, new_record, new_task_id
 
 T = TypeVar("T")
 
@@ -288,8 +288,8 @@ class ClaimedTask:
                     t.ack(self._claim)
                     t.put(self._key, ended.stored(), if_version=self._version, ttl_s=ttl_s)
                     if letter is not None and letter.queue_name:
-                        record = new_record(ended.name)
-                        add_task(t, self._store, letter.queue_name, new_task_id(), record, [letter.args, {}])
+                        arguments = {new_task_id(): [letter.args, {}]}
+                        add_tasks(t, self._store, letter.queue_name, new_record(ended.name), arguments)
                 return ended
             await self._read()
 

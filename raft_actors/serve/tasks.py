@@ -8,8 +8,9 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from raft_actors import kv
@@ -26,6 +27,8 @@ from raft_actors.serve.records import (
 
 CLAIMS_MAX: Final = 255
 """The `tries` of every task queue, the most that a store allows. The consumer counts runs itself, and stops sooner."""
+TASKS_AT_ONCE_MAX: Final = 3_000
+"""A commit names at most 10,000 keys and items, and a task with an id of the caller's takes three."""
 NAME_CHARACTERS_MAX: Final = 1_000
 """Limits a task's name. The record must also have space for an error, or the task could never finish."""
 
@@ -69,19 +72,10 @@ class Tasks:
     ) -> tuple[str, TaskRecord]:
         """Returns the task's id and its record. Raises `AlreadyExists`."""
         _require_call(name, args, kwargs, unknown)
-        time_limit_s = None if time_limit is None else _checked_time_limit(time_limit)
-        store, chosen_id = await self.connect(), new_task_id() if task_id is None else task_id
-        arguments = [list(args or ()), dict(kwargs or {})]
-
-        async def add(t: kv.AsyncTransaction) -> TaskRecord:
-            if task_id is not None and (found := await self._find(t, task_id)) is not None:
-                raise self._duplicate(task_id, found.record)
-            record = new_record(name, time_limit_s)
-            add_task(t, store, self.config.queue_name, chosen_id, record, arguments, delay_s=countdown)
-            return record
-
+        chosen_id = new_task_id() if task_id is None else _checked_id(task_id)
+        arguments = {chosen_id: [list(args or ()), dict(kwargs or {})]}
         try:
-            return chosen_id, await store.transact(add)
+            return chosen_id, await self._add(name, arguments, countdown, time_limit, has_own_ids=task_id is not None)
         except kv.OperationError as failure:
             if failure.outcome == "unknown":
                 failure.details["task_id"] = chosen_id
@@ -90,6 +84,56 @@ class Tasks:
                     "AlreadyExists as success"
                 )
             raise
+
+    async def enqueue_many(
+        self,
+        name: str,
+        args: Iterable[Sequence[Any]],
+        kwargs: Mapping[str, Any] | None = None,
+        *,
+        task_ids: Sequence[str] | None = None,
+        countdown: float = 0,
+        time_limit: float | None = None,
+    ) -> tuple[list[str], TaskRecord]:
+        """Returns the tasks' ids, and the record that each of them has. Raises `AlreadyExists`."""
+        _require_call(name, None, kwargs, {})
+        calls = _checked_calls(args)
+        ids = [new_task_id() for _ in calls] if task_ids is None else _checked_ids(task_ids, len(calls))
+        arguments = {task_id: [list(each), dict(kwargs or {})] for task_id, each in zip(ids, calls, strict=True)}
+        try:
+            return ids, await self._add(name, arguments, countdown, time_limit, has_own_ids=task_ids is not None)
+        except kv.OperationError as failure:
+            if failure.outcome == "unknown":
+                failure.details["task_ids"] = ids
+                failure.add_note(
+                    "either all of the tasks were enqueued, or none: enqueue them again with this error's task_ids, "
+                    "and treat AlreadyExists as success"
+                )
+            raise
+
+    async def _add(
+        self,
+        name: str,
+        arguments: Mapping[str, list[Any]],
+        countdown: float,
+        time_limit: float | None,
+        *,
+        has_own_ids: bool,
+    ) -> TaskRecord:
+        """Enqueues tasks in one commit. `arguments` has `[args, kwargs]` by task id. Only own ids can be taken."""
+        time_limit_s = None if time_limit is None else _checked_time_limit(time_limit)
+        store, queue_name = await self.connect(), self.config.queue_name
+
+        async def add(t: kv.AsyncTransaction) -> TaskRecord:
+            if has_own_ids:
+                id_by_key = {key: task_id for task_id in arguments for key in task_keys(queue_name, task_id)}
+                for key, stored in (await t.get_many(id_by_key)).items():
+                    raise self._duplicate(id_by_key[key], TaskRecord.from_stored(stored))
+            record = new_record(name, time_limit_s)
+            add_tasks(t, store, queue_name, record, arguments, delay_s=countdown)
+            return record
+
+        return await store.transact(add)
 
     def _duplicate(self, task_id: str, existing: TaskRecord) -> AlreadyExists:
         return AlreadyExists(
@@ -127,9 +171,7 @@ class Tasks:
         return await store.transact(revoke)
 
     async def _find(self, reader: kv.AsyncClient | kv.AsyncTransaction, task_id: str) -> _Found | None:
-        if not isinstance(task_id, str):
-            raise kv.InvalidArgument(f"a task's id is a str, not a {type(task_id).__name__}: pass `task.id`")
-        stored = await reader.get_many(task_keys(self.config.queue_name, task_id))
+        stored = await reader.get_many(task_keys(self.config.queue_name, _checked_id(task_id)))
         return next((_Found(key, TaskRecord.from_stored(each)) for key, each in stored.items()), None)
 
     async def consumers(self) -> dict[str, Any]:
@@ -156,19 +198,45 @@ def new_record(name: str, time_limit_s: float | None = None) -> TaskRecord:
     return TaskRecord(name=plain_name, created_at=time.time(), time_limit_s=time_limit_s)
 
 
-def add_task(
+def add_tasks(
     t: kv.AsyncTransaction,
     store: kv.AsyncClient,
     queue_name: str,
-    task_id: str,
     record: TaskRecord,
-    arguments: list[Any],
+    arguments: Mapping[str, list[Any]],
     *,
     delay_s: float = 0,
 ) -> None:
-    """Writes a task's item and its record in one commit. `arguments` is `[args, kwargs]`."""
-    t.enqueue(queue_of(store, queue_name), arguments, key=task_id, delay_s=delay_s)
-    t.put(task_key(queue_name, task_id), record.stored())
+    """Writes each task's item and its record in one commit. `arguments` has `[args, kwargs]` by task id."""
+    queue, encoded = queue_of(store, queue_name), store.encode(record.stored())
+    for task_id, each in arguments.items():
+        t.enqueue(queue, each, key=task_id, delay_s=delay_s)
+        t.put(task_key(queue_name, task_id), encoded)
+
+
+def _checked_id(task_id: object) -> str:
+    if not isinstance(task_id, str):
+        raise kv.InvalidArgument(f"a task's id is a str, not a {type(task_id).__name__}: pass `task.id`")
+    return task_id
+
+
+def _checked_ids(task_ids: object, count: int) -> list[str]:
+    ids = [*map(_checked_id, task_ids)] if isinstance(task_ids, list | tuple) else None
+    if ids is None or len(ids) != count or len(set(ids)) != count:
+        raise kv.InvalidArgument(f"task_ids must be a list of {count:,} different ids: give one for each item of args")
+    return ids
+
+
+def _checked_calls(args: object) -> list[Sequence[Any]]:
+    calls = [*islice(args, TASKS_AT_ONCE_MAX + 1)] if isinstance(args, Iterable) else None
+    if calls is None or not all(isinstance(each, list | tuple) for each in calls):
+        raise kv.InvalidArgument("args must have a list or a tuple for each task: pass args=[[x] for x in values]")
+    if len(calls) > TASKS_AT_ONCE_MAX:
+        raise kv.InvalidArgument(
+            f"one call enqueues at most {TASKS_AT_ONCE_MAX:,} tasks, and nothing was enqueued: split the tasks among "
+            "several calls"
+        )
+    return calls
 
 
 def _checked_time_limit(time_limit: object) -> float:

@@ -68,6 +68,11 @@ class Side:
         rates["done from a backlog"] = self._rate(count, lambda: (self._replica.set_open.remote(True), self._wait(ids)))
         for number, task_id in enumerate(ids):
             assert self._result(task_id) == number, "a task has another's result"
+        ids.clear()
+        self._replica.set_open.remote(False).result()
+        rates["enqueued by one thread, many at once"] = self._rate(count, lambda: ids.extend(self._enqueue_many(count)))
+        self._replica.set_open.remote(True).result()
+        self._wait(ids)
         return rates
 
     def _rate(self, count: int, work: Callable[[], object]) -> float:
@@ -77,6 +82,11 @@ class Side:
 
     def _enqueue(self, count: int) -> list[str]:
         return [self._tasks.enqueue_task_sync("echo", args=[number]).id for number in range(count)]
+
+    def _enqueue_many(self, count: int) -> list[str]:
+        if not hasattr(self._tasks, "enqueue_many"):  # Celery's adapter has only single calls
+            return self._enqueue(count)
+        return [task.id for task in self._tasks.enqueue_many("echo", [[number] for number in range(count)])]
 
     def _wait(self, ids: list[str]) -> None:
         """Tasks begin in order, so the last ones end last."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import itertools
 import pickle
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -15,6 +16,7 @@ from raft_actors import ConfigError, IncompatibleVersion, kv
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve.blocking import run_blocking
 from raft_actors.serve.config import QueueConfig
+from raft_actors.serve.tasks import TASKS_AT_ONCE_MAX
 from tests.support import error_cases
 from tests.support.kv.tasks import App
 from tests.support.kv.waiters import LONG_S
@@ -76,6 +78,15 @@ def test_a_full_store_takes_neither_item_nor_record(app: App, kv_store: kv.Clien
         (lambda tasks: tasks.enqueue("add", task_id=7), kv.InvalidArgument),
         (lambda tasks: tasks.enqueue("add", [bytes(2**20)]), error_cases.VALUE_TOO_LARGE),
         (lambda tasks: tasks.enqueue("add", [(each for each in ())]), error_cases.VALUE_NOT_NATIVE),
+        (lambda tasks: tasks.enqueue_many(print, [[1]]), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", None), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", ["two", "texts"]), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", itertools.repeat([1])), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", [[1], [2]], task_ids=["a"]), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", [[1], [2]], task_ids=["a", "a"]), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", [[1], [2]], task_ids="ab"), kv.InvalidArgument),
+        (lambda tasks: tasks.enqueue_many("add", [[1], [bytes(2**20)]]), error_cases.VALUE_TOO_LARGE),
+        (lambda tasks: tasks.enqueue_many("add", [[bytes(2**19)]] * 20), kv.SizeLimitExceeded),
         (lambda tasks: tasks.status("other"), error_cases.UNKNOWN_TASK),
         (lambda tasks: tasks.cancel(None), kv.InvalidArgument),
     ],
@@ -151,19 +162,64 @@ class TestLegacyRecords:
         assert (app.status("a"), app.letters("bad")) == (("REVOKED", None), [])
 
 
-def test_an_unknown_outcome_names_the_id_to_repeat_with(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+def lose_the_answers(patch: pytest.MonkeyPatch) -> None:
     async def answer_is_lost(*arguments: Any) -> None:
         await transact(*arguments)
         raise kv.Timeout("no answer", outcome="unknown")
 
     transact = kv.AsyncClient.transact
+    patch.setattr(kv.AsyncClient, "transact", answer_is_lost)
+
+
+def test_an_unknown_outcome_names_the_id_to_repeat_with(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
-        patch.setattr(kv.AsyncClient, "transact", answer_is_lost)
+        lose_the_answers(patch)
         with pytest.raises(kv.Timeout) as caught:
             app.enqueue("add")
     with error_cases.DUPLICATE_TASK.raises():
         app.enqueue("add", task_id=caught.value.task_id)
     assert app.queue.qsize() == 1
+
+
+class TestEnqueueMany:
+    def test_the_tasks_run_in_order_with_the_shared_keywords(self, app: App) -> None:
+        ids, _ = run_blocking(app.tasks.enqueue_many("note", ([x] for x in range(5)), {"suffix": "!"}))
+        notes = []
+
+        def note(number: int, suffix: str) -> str:
+            notes.append(number)
+            return f"{number}{suffix}"
+
+        app.start(note=note)
+        assert ([app.ended(each) for each in ids], notes) == ([("SUCCESS", f"{x}!") for x in range(5)], [*range(5)])
+
+    @pytest.mark.parametrize("count", [0, TASKS_AT_ONCE_MAX])
+    def test_the_least_and_the_most_tasks_fit_with_own_ids(self, app: App, count: int) -> None:
+        ids = [str(number) for number in range(count)]
+        assert run_blocking(app.tasks.enqueue_many("id", [[1]] * count, task_ids=ids))[0] == ids
+        assert app.queue.qsize() == count
+
+    def test_one_known_id_rejects_all(self, app: App) -> None:
+        app.enqueue("id", 1, task_id="b")
+        with error_cases.DUPLICATE_TASK.raises() as caught:
+            run_blocking(app.tasks.enqueue_many("id", [[1], [2]], task_ids=["a", "b"]))
+        assert (caught.value.task_id, app.queue.qsize()) == ("b", 1)
+
+    def test_a_store_with_space_for_some_takes_none(self, app: App) -> None:
+        app.store.set_quota(app.store.quota().state_bytes + 5_000)
+        with pytest.raises(kv.StoreFull):
+            run_blocking(app.tasks.enqueue_many("id", [[1]] * 100))
+        assert (app.store.scan(), app.queue.qsize()) == ({}, 0)
+
+    def test_an_unknown_outcome_names_the_ids_to_repeat_with(self, app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+        with monkeypatch.context() as patch:
+            lose_the_answers(patch)
+            with pytest.raises(kv.Timeout) as caught:
+                run_blocking(app.tasks.enqueue_many("id", [[1], [2]]))
+        ids = pickle.loads(pickle.dumps(caught.value)).task_ids
+        with error_cases.DUPLICATE_TASK.raises():
+            run_blocking(app.tasks.enqueue_many("id", [[1], [2]], task_ids=ids))
+        assert app.queue.qsize() == 2
 
 
 def test_a_task_waits_for_its_countdown(app: App, kv_clock: ManualClock) -> None:
