@@ -224,7 +224,7 @@ class Committer:
             if any(checkpoint.writes for checkpoint in checkpoints):
                 update = self._write(checkpoints)
             else:
-                self.current.compare()
+                self.current.compare(is_for_a_call=True)
         except OUTAGES as outage:
             outage.outcome = "not_done"  # a comparison does nothing, and `write` raises only what is definite
             self.current.require_store()

@@ -16,7 +16,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.instance import DurableInstance
 from raft_actors.kv.durable_actors.live import LiveObject
 from raft_actors.kv.durable_actors.owner import OutgoingItem
-from raft_actors.kv.durable_actors.settings import DurableSettings, Migration, checked_names
+from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
 from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.wrappers import MARKS, make_durable, target_of
 from raft_actors.kv.errors import Conflict, UseAio
@@ -43,6 +43,7 @@ def durable(
     migrate: Migration | None = ...,
     timeout_s: float | None = ...,
     allow_pickle: bool = ...,
+    consistency: ActorConsistency = ...,
     keep_calls: int = ...,
     keep_bytes: int = ...,
     keep_after_start_s: float = ...,
@@ -56,6 +57,7 @@ def durable(
     migrate: Migration | None = None,
     timeout_s: float | None = 30.0,
     allow_pickle: bool = True,
+    consistency: ActorConsistency = "linearizable",
     keep_calls: int = 10_000,
     keep_bytes: int = 16 * 1024 * 1024,
     keep_after_start_s: float = 3600.0,
@@ -86,6 +88,9 @@ def durable(
             commit may already have been sent waits until its outcome is known.
         allow_pickle: Whether the state, results and queue items may hold objects of any class. If False, the state may
             hold only built-in data and tables, and loading it imports and runs no code.
+        consistency: How a call that changes nothing confirms that no later actor has taken the state. "linearizable"
+            takes a round of the store's members. "lease" asks only the leader, and is as correct while the clocks of
+            the members run at nearly the same rate; see `kv.connect`. Calls that change something are not affected.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
             calls that changed something, and calls of `once` methods.
         keep_bytes: The most bytes of stored results, not counting those of up to 256 bytes. A retry of a call whose
@@ -119,6 +124,7 @@ def durable(
         migrate=migrate,
         timeout_s=limit_s(timeout_s),
         allow_pickle=allow_pickle,
+        consistency=consistency,
         keep_calls=keep_calls,
         keep_bytes=keep_bytes,
         keep_after_start_s=keep_after_start_s,

@@ -33,6 +33,9 @@ class Host(Protocol):
     def call_id(self, method: str) -> str | None:
         """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
 
+    def takes_one_call_at_a_time(self) -> bool:
+        """Whether the next call cannot begin before the present one has returned. Asked during a call."""
+
     def restart(self) -> None:
         """Ends the process at once, without any answer, so that the open calls are repeated in the next one."""
 
@@ -65,6 +68,9 @@ class LocalHost:
 
     def call_id(self, method: str) -> str | None:
         return None
+
+    def takes_one_call_at_a_time(self) -> bool:
+        return False
 
     def restart(self) -> None:
         """Nothing would restart this process, so it continues."""

@@ -20,6 +20,7 @@ from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.durable_actors.arguments import Arguments, copy_arguments, identify
 from raft_actors.kv.durable_actors.calls import ENDINGS, ActorCall, BodyEnding, interrupted, replay, undone
 from raft_actors.kv.durable_actors.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.hints import ConcurrencyHint
 from raft_actors.kv.durable_actors.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.live import LiveObject
@@ -49,6 +50,7 @@ class DurableInstance:
         self._class_name = construction.cls.__name__
         self._host = host
         self._on_built = on_built
+        self._hint = ConcurrencyHint(self._class_name)
         self._builder = ObjectBuilder(construction, settings, host)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         self._outage: tuple[float, Exception] | None = None
@@ -87,7 +89,7 @@ class DurableInstance:
             live = await self.ready(waiter, call)
             given, spare = spare, spare and copy_arguments(spare)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
-            if await live.committer.wait(waiter, checkpoint):
+            if await self._wait_for_commit(waiter, live, checkpoint):
                 _note_raised(live, call, ending)
                 return ending
             await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
@@ -99,6 +101,13 @@ class DurableInstance:
                 raise interrupted(call.name, call.failure) if call.is_committed else _own_copy(call.failure)
             spare = spare if call.has_run else given
             call = call.next_run()
+
+    async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
+        began_s = time.monotonic()
+        is_committed = await live.committer.wait(waiter, checkpoint)
+        if self._host.takes_one_call_at_a_time():
+            self._hint.note_wait(began_s, time.monotonic())
+        return is_committed
 
     async def _attempt(
         self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments | None

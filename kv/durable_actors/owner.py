@@ -194,9 +194,12 @@ class CurrentInstance:
 
     # -- holding it ---------------------------------------------------------------------------------------------------
 
-    def compare(self) -> None:
-        """Raises `HeadChanged` unless the state is still this instance's, and the errors of a read."""
-        if self.store.get_versioned(self.keys.head) != self._written:
+    def compare(self, *, is_for_a_call: bool = False) -> None:
+        """Raises `HeadChanged` unless the state is still this instance's, and the errors of a read.
+
+        Only a call's answer may rest on the leader's lease. What is loaded or written never depends on clocks."""
+        consistency = self._settings.consistency if is_for_a_call else "linearizable"
+        if self.store.get_versioned(self.keys.head, consistency=consistency) != self._written:
             raise HeadChanged
 
     def write(self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = ()) -> None:

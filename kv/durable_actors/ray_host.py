@@ -149,6 +149,10 @@ class RayHost:
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
         return self._context.get_task_id() if is_invoked else None  # `__ray_call__` may call several under one id
 
+    def takes_one_call_at_a_time(self) -> bool:
+        # Ray does not tell an actor its `max_concurrency`, but runs the calls of any other actor in further threads.
+        return threading.current_thread() is threading.main_thread()
+
     def restart(self) -> None:
         os._exit(1)
 

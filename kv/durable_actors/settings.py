@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any, Literal, TypeAlias
 
 from raft_actors.client.sender import check_timeout
 from raft_actors.errors import ConfigError
 from raft_actors.network.names import check_group
 
 Migration: TypeAlias = Callable[[dict[str, Any], int], dict[str, Any]]
+ActorConsistency: TypeAlias = Literal["linearizable", "lease"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +26,7 @@ class DurableSettings:
     migrate: Migration | None
     timeout_s: float
     allow_pickle: bool
+    consistency: ActorConsistency
     keep_calls: int
     keep_bytes: int
     keep_after_start_s: float
@@ -41,6 +43,11 @@ class DurableSettings:
         if not (self.migrate is None or callable(self.migrate)):
             raise ConfigError(
                 f"kv.durable: migrate={self.migrate!r:.80} must be a function of the attributes and their version"
+            )
+        if self.consistency not in ("linearizable", "lease"):
+            raise ConfigError(
+                f'kv.durable: consistency={self.consistency!r:.80} must be "linearizable" or "lease"; mark a method '
+                "with @kv.stale if it may answer from old state"
             )
         for name in ("version", "keep_calls", "keep_bytes"):
             if type(value := getattr(self, name)) is not int or not 1 <= value < 2**63:

@@ -6,6 +6,8 @@ import asyncio
 import itertools
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from statistics import median
 from typing import Any, Final
 
@@ -20,6 +22,8 @@ CALLS: Final = 40
 """Of one turn."""
 CALLERS: Final = 64
 LOAD_S: Final = 0.7
+SENT_AT_ONCE: Final = 200
+BLOCKING_CALLERS: Final = 16
 ENTRIES: Final = 100_000
 FILLED_AT_ONCE: Final = 5_000
 
@@ -105,12 +109,64 @@ async def calls_per_s(actor: Any) -> float:
     return count / (time.monotonic() - began_s)
 
 
+def sent_at_once_per_s(method: Any) -> float:
+    began_s = time.monotonic()
+    ray.get([method.remote() for _ in range(SENT_AT_ONCE)])
+    return SENT_AT_ONCE / (time.monotonic() - began_s)
+
+
+def blocking_calls_per_s(method: Any, callers: int) -> float:
+    """Each caller is a thread of this process, which waits for one call before it sends the next."""
+
+    def caller(_: int) -> int:
+        count = 0
+        while time.monotonic() < began_s + LOAD_S / 2:
+            ray.get(method.remote())
+            count += 1
+        return count
+
+    began_s = time.monotonic()
+    with ThreadPoolExecutor(callers) as threads:
+        return sum(threads.map(caller, range(callers))) / (time.monotonic() - began_s)
+
+
+def throughput(durable: Callable[..., Any], plain: Any, turns: int) -> list[Figure]:
+    """The calls a second of a durable counter, as a share of those of the same class without the decorator."""
+    default = durable(Counter, "default")
+    overlapping = durable(Counter, "overlapping", max_concurrency=64)
+    leased = durable(Counter, "leased", consistency="lease")
+    both = durable(Counter, "both", max_concurrency=64, consistency="lease")
+    at_once = f"{SENT_AT_ONCE} sent at once", sent_at_once_per_s
+    many = f"{BLOCKING_CALLERS} blocking callers", partial(blocking_calls_per_s, callers=BLOCKING_CALLERS)
+    one = "one blocking caller", partial(blocking_calls_per_s, callers=1)
+    shapes = [
+        (at_once, "add", "default", default, None),
+        (at_once, "add", "max_concurrency", overlapping, 0.45),
+        (many, "add", "default", default, None),
+        (many, "add", "max_concurrency", overlapping, 0.5),
+        (at_once, "get", "default", default, None),
+        (at_once, "get", "lease", leased, 0.45),
+        (at_once, "get", "lease and max_concurrency", both, None),
+        (one, "get", "default", default, None),
+        (one, "get", "lease", leased, 0.45),
+        (one, "add", "default", default, None),
+    ]
+    figures = []
+    for (callers, rate), method, settings, actor, at_least in shapes:
+        pairs = [(rate(getattr(actor, method)), rate(getattr(plain, method))) for _ in range(turns + 1)]
+        ours, theirs = zip(*pairs[1:], strict=True)  # the first turn warms up
+        name = f"durable / plain, {'changing' if method == 'add' else 'reading'} calls, {callers}, {settings}"
+        figures.append(Figure(name=name, value=median_ratio(ours, theirs), at_least=at_least))
+    return figures
+
+
 def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None]) -> list[Figure]:
     """The ratios, and the times that they are made of."""
     remote: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, **IN_NO_GROUP)
 
-    def durable(cls: type, key: str) -> Any:
-        return remote(kv.durable(store.group, key=key)(type(cls.__name__, (cls,), {}))).remote()
+    def durable(cls: type, key: str, max_concurrency: int | None = None, **settings: Any) -> Any:
+        actor_class = remote(kv.durable(store.group, key=key, **settings)(type(cls.__name__, (cls,), {})))
+        return actor_class.options(max_concurrency=max_concurrency).remote()
 
     plain, plain_async = remote(Plain).remote(store.group), remote(PlainAsync).remote()
     counter, shared = durable(Counter, "counter"), durable(PlainAsync, "async")
@@ -170,4 +226,5 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
             value=ratio("call that returns 2,000 dataclasses", "plain call that returns 2,000 dataclasses"),
             at_most=4,
         ),
+        *throughput(durable, remote(Counter).remote(), max(1, turns // 2)),
     ]

@@ -35,6 +35,7 @@ PAUSE_S: Final = (0.5, 4.0)
 CASES: Final[dict[str, dict[str, Any] | None]] = {
     "durable": {},
     "100-records": {"keep_calls": 100},
+    "leases": {"consistency": "lease"},
     "undecorated": None,
     "each-line": {},
     "large": {},

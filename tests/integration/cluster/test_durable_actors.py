@@ -214,6 +214,13 @@ def test_tenants_with_uuids_as_namespaces_do_not_share_a_state(store: kv.Client)
     assert get(own.__ray_call__.remote(check, carts[0]._actor_id.hex())) == ("cart", True, False, False)
 
 
+def test_the_host_knows_whether_calls_can_overlap(store: kv.Client) -> None:
+    actor_class = ray.remote(**RESTARTING)(counter_class())
+    actors = actor_class.remote(), actor_class.options(max_concurrency=2).remote()
+    asked = [each.__ray_call__.remote(lambda _: ray_host.RayHost().takes_one_call_at_a_time()) for each in actors]
+    assert get(asked) == [True, False]
+
+
 def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:

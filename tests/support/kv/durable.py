@@ -62,6 +62,9 @@ class PlayedHost:
     def call_id(self, method: str) -> str | None:
         return _call_id.get()
 
+    def takes_one_call_at_a_time(self) -> bool:
+        return False
+
     def restart(self) -> None:
         raise Exited
 

@@ -1,0 +1,77 @@
+"""The choices that make an actor faster: reads by the leader's lease, and the hint to let calls overlap."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raft_actors import ConfigError, kv
+from raft_actors.kv.durable_actors import hints
+from tests.support.kv.durable import DurableRig, PlayedHost
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+
+def counter(**settings: Any) -> Any:
+    @kv.durable(**settings)
+    class Counter:
+        def __init__(self) -> None:
+            self.count = 0
+
+        def add(self) -> int:
+            self.count += 1
+            return self.count
+
+        def get(self) -> int:
+            return self.count
+
+    return Counter()
+
+
+@pytest.mark.parametrize(("settings", "read"), [({}, "linearizable"), ({"consistency": "lease"}, "lease")])
+def test_only_a_reading_call_uses_the_chosen_consistency(rig: DurableRig, settings: dict[str, Any], read: str) -> None:
+    counter(**settings).add()
+    actor = counter(**settings)
+    assert {request.read for request in rig.sent} == {None, "linearizable"}
+    rig.sent.clear()
+    assert (actor.get(), [request.read for request in rig.sent]) == (1, [read])
+
+
+def test_a_replaced_actor_answers_no_lease_read(rig: DurableRig) -> None:
+    old = counter(consistency="lease")
+    assert old.get() == 0
+    rig.actor = 2
+    counter(consistency="lease").add()
+    with pytest.raises(kv.ActorReplaced):
+        old.get()
+
+
+def test_stale_reads_are_a_mark_of_a_method_and_no_setting() -> None:
+    with pytest.raises(ConfigError, match=r"@kv\.stale"):
+        counter(consistency="stale")
+
+
+@pytest.mark.parametrize(
+    ("wait_s", "period_s", "warnings"),
+    [(0.006, 0.01, 1), (0.004, 0.01, 0), (20.0, 20.0, 0)],
+    ids=["busy", "idle", "outage"],
+)
+def test_the_hint_comes_once_and_only_for_many_short_waits(
+    caplog: pytest.LogCaptureFixture, wait_s: float, period_s: float, warnings: int
+) -> None:
+    hint = hints.ConcurrencyHint("Counter")
+    for number in range(5_000):
+        hint.note_wait(number * period_s, number * period_s + wait_s)
+    assert caplog.text.count("max_concurrency=64") == warnings
+
+
+@pytest.mark.parametrize("is_serial", [True, False])
+def test_only_an_actor_that_takes_one_call_at_a_time_counts_its_waits(
+    monkeypatch: pytest.MonkeyPatch, is_serial: bool
+) -> None:
+    waits = []
+    monkeypatch.setattr(PlayedHost, "takes_one_call_at_a_time", lambda _: is_serial)
+    monkeypatch.setattr(hints.ConcurrencyHint, "note_wait", lambda _, *times_s: waits.append(times_s))
+    counter().add()
+    assert len(waits) == is_serial
