@@ -8,6 +8,7 @@ What a user writes
 
 The path of a call
 - wrappers.py: how a method becomes a call. instance.py: the path of one call, and what follows if it is undone.
+  hints.py: the advice to let calls overlap.
 - live.py: the object on which methods run, and the changes that it has not committed yet.
 - nested.py: methods and blocks that run inside a call, or as background work.
 - scheduler.py: whose code runs when. mutex.py and waiting.py: how a call waits, in a thread or on an event loop.

@@ -64,6 +64,17 @@ class _Batch(BaseClaim):
         return self._held.values()
 
     @property
+    def encoded(self) -> list[Encoded]:
+        """The items' values in their encoded form, so that one unreadable value does not hide the others."""
+        return self._held.encoded()
+
+    @property
+    def keys(self) -> list[str | None]:
+        """The `key=` that each item was put with, or None."""
+        self._held.was_read = True
+        return [text_of(item.key) or None for item in self._held.items]
+
+    @property
     def tries(self) -> list[int]:
         """How many times each item has been claimed, including this claim."""
         return [item.tries for item in self._held.items]
@@ -98,7 +109,7 @@ class BlockingClaimCalls(BaseClaim, Lease):
                 up a try, and to 0 otherwise.
             error: A description of why the try failed. A dead letter keeps the first 1,024 bytes.
             count_try: Whether this release uses up one of the item's tries. After its last try, an item becomes a dead
-                letter. Defaults to True if `error` is given, or if `value`, `values` or `key` was read.
+                letter. Defaults to True if `error` is given, or if a value or a key was read.
         """
         self._held.plan_release(delay_s, error, count_try)
         self.end()
@@ -213,10 +224,13 @@ class HeldClaim(HeldLease):
 
     # -- working ------------------------------------------------------------------------------------------------------
 
-    def values(self) -> list[Any]:
+    def encoded(self) -> list[Encoded]:
         self.was_read = True
         self._mark_begun()
-        return [self.leases.requests.decode(Encoded(item.value)) for item in self.items]
+        return [Encoded(item.value) for item in self.items]
+
+    def values(self) -> list[Any]:
+        return [self.leases.requests.decode(value) for value in self.encoded()]
 
     def values_to_take(self) -> list[Any]:
         """Decodes the values for `get`, whose caller has not seen them yet. Only an unreadable item uses up a try."""

@@ -18,7 +18,7 @@ from raft_actors.serve.consumer import Consumer
 from raft_actors.serve.handlers import Handler, Handlers
 from raft_actors.serve.processing import LOG
 from raft_actors.serve.records import TaskRecord
-from raft_actors.serve.tasks import Tasks
+from raft_actors.serve.tasks import Tasks, checked_calls
 
 
 class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
@@ -108,9 +108,10 @@ class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
         Example:
             tasks = adapter.enqueue_many("embed", [[text] for text in texts])
         """
+        calls = checked_calls(args)  # in this thread: a generator may itself call the adapter, or belong to the thread
         return run_blocking(
             self.enqueue_many_async(
-                task_name, args, kwargs, task_ids=task_ids, countdown=countdown, time_limit=time_limit
+                task_name, calls, kwargs, task_ids=task_ids, countdown=countdown, time_limit=time_limit
             )
         )
 

@@ -16,6 +16,7 @@ from typing import Final, NoReturn
 from raft_actors import kv
 from raft_actors.errors import DaemonFailed, RaftActorsError
 from raft_actors.failures import Failures
+from raft_actors.serve.batches import ClaimedItem, TaskBatch, may_be_shared
 from raft_actors.serve.errors import TaskFailed
 from raft_actors.serve.handlers import Handlers
 from raft_actors.serve.processing import LOG, ClaimedTask, ConsumerContext, with_retries
@@ -25,6 +26,8 @@ from raft_actors.serve.tasks import Tasks, queue_of
 
 WAIT_S: Final = 30.0
 """Seconds that one claim waits for a task."""
+CLAIMED_AT_ONCE_MAX: Final = 32
+"""A claim keeps the arguments of all its tasks in memory until the last has ended, and larger claims gain little."""
 REPORT_S: Final = 1.0
 """Seconds between two reports."""
 FAREWELL_S: Final = 1.0
@@ -121,38 +124,47 @@ class Consumer:
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._report(context))
-                for _ in range(self._handlers.concurrency):
-                    group.create_task(self._work(context, queue))
-        except ExceptionGroup as failures:  # all workers fail with the same error
+                group.create_task(self._claim(context, queue, group))
+        except ExceptionGroup as failures:
             raise failures.exceptions[0] from None
         finally:
             with contextlib.suppress(RaftActorsError):
                 await store.delete(self._report_key, timeout_s=FAREWELL_S)
 
-    async def _work(self, context: ConsumerContext, queue: kv.AsyncQueue) -> NoReturn:
-        """Processes one task at a time. Cancelling this coroutine interrupts the wait for a task, but not a running
-        task.
-
-        Raises `TaskFailed` if a handler is still running `GRACE_S` after its time limit. Until then, the handler keeps
-        this worker busy.
-        """
-        ttl_s = self._config.adapter_config.ttl_s
+    async def _claim(self, context: ConsumerContext, queue: kv.AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
+        """Claims as many tasks as there are free slots, and starts them. Cancelling this coroutine interrupts the wait
+        for tasks, but not a running task."""
+        allow_pickle, occupied = self._config.adapter_config.allow_pickle, set[asyncio.Task[None]]()
+        singles = 0  # the number of items that are claimed one by one
         while True:
-            claim = await with_retries(
-                self._failures, "the consumer cannot claim a task", lambda: queue.claim(ttl_s=ttl_s, timeout_s=WAIT_S)
-            )
-            if claim is not None:
-                task = ClaimedTask(context, claim)
-                processing = asyncio.create_task(task.process())
-                self._running.add(processing)
-                processing.add_done_callback(self._running.discard)
-                await asyncio.shield(processing)
-                if task.call is not None and await task.call.wait(GRACE_S) is None:
-                    raise TaskFailed(
-                        f"the handler {task.call.name!r} still runs {GRACE_S:g} s after its time_limit, and can only "
-                        "be stopped by replacing the replica's process: add timeouts to the handler's blocking calls"
-                    )
-                del task  # an idle worker must not keep a result alive
+            while len(occupied := {slot for slot in occupied if not slot.done()}) == self._handlers.concurrency:
+                await asyncio.wait(occupied, return_when=asyncio.FIRST_COMPLETED)
+            count = 1 if singles else min(self._handlers.concurrency - len(occupied), CLAIMED_AT_ONCE_MAX)
+            if (claim := await self._claim_up_to(count, queue)) is None:
+                continue
+            if not may_be_shared(claim):
+                singles = len(claim)
+                await claim.release(count_try=False)
+                continue
+            singles = max(0, singles - 1)
+            for item in TaskBatch(context.store, queue, claim, allow_pickle=allow_pickle).items:
+                occupied.add(group.create_task(_occupy_slot(*self._start(context, item))))
+            del claim, item  # an idle consumer must not keep arguments alive
+
+    async def _claim_up_to(self, count: int, queue: kv.AsyncQueue) -> kv.AsyncBatchClaim | None:
+        ttl_s = self._config.adapter_config.ttl_s
+        return await with_retries(
+            self._failures,
+            "the consumer cannot claim a task",
+            lambda: queue.claim_many(count, ttl_s=ttl_s, timeout_s=WAIT_S),
+        )
+
+    def _start(self, context: ConsumerContext, item: ClaimedItem) -> tuple[ClaimedTask, asyncio.Task[None]]:
+        task = ClaimedTask(context, item)
+        processing = asyncio.create_task(task.process())
+        self._running.add(processing)
+        processing.add_done_callback(self._running.discard)
+        return task, processing
 
     async def _report(self, context: ConsumerContext) -> NoReturn:
         """Publishes the report in a key with a TTL. Rewrites the key when the report changes, and before it expires."""
@@ -165,3 +177,16 @@ class Consumer:
                     await context.store.put(self._report_key, report, ttl_s=ttl_s)
                     written, due_s = report, loop.time() + ttl_s / 3
             await asyncio.sleep(REPORT_S)
+
+
+async def _occupy_slot(task: ClaimedTask, processing: asyncio.Task[None]) -> None:
+    """Returns when the task's slot is free. Cancelling this coroutine leaves the task running.
+
+    Raises `TaskFailed` if the handler is still running `GRACE_S` after its time limit.
+    """
+    await asyncio.shield(processing)
+    if task.call is not None and await task.call.wait(GRACE_S) is None:
+        raise TaskFailed(
+            f"the handler {task.call.name!r} still runs {GRACE_S:g} s after its time_limit, and can only be stopped by "
+            "replacing the replica's process: add timeouts to the handler's blocking calls"
+        )

@@ -1,6 +1,6 @@
 """Processes one claimed task: runs it, and then finishes it or schedules a retry (docs/internals/adr/0042).
 
-A single commit finishes a task: it stores the result, acknowledges the queue item, and enqueues the dead letter if
+A single commit finishes a task: it stores the result, removes the queue item, and enqueues the dead letter if
 there is one. Until that commit the item stays in the queue, so a consumer may crash at any line without losing the task
 (hazards.md#task-that-kills).
 
@@ -19,12 +19,14 @@ import traceback
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raft_actors import kv
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import RaftActorsError, ServiceUnavailable
 from raft_actors.failures import Failures
 from raft_actors.retry import Backoff
+from raft_actors.serve.batches import COMMIT_S, ClaimedItem
 from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.errors import TaskFailed, TaskUnprocessable
 from raft_actors.serve.handlers import HandlerCall, HandlerEnd, Handlers
@@ -38,8 +40,6 @@ LOG: Final = logging.getLogger("raft_actors.serve")
 
 POLL_S: Final = 1.0
 """Seconds between two checks of whether a running task was cancelled."""
-COMMIT_S: Final = 3600.0
-"""Seconds that a commit waits during an outage. If the commit times out, the claim is lost and the task runs again."""
 PAUSE_S: Final = (0.05, 5.0)
 """The first and the longest pause before a rejected call is made again."""
 
@@ -80,20 +80,22 @@ class _DeadLetter(NamedTuple):
 
 
 class ClaimedTask:
-    """A task from its claim until its item is acknowledged or released."""
+    """A task from its claim until its item is removed or released."""
 
-    def __init__(self, context: ConsumerContext, claim: kv.AsyncClaim) -> None:
+    def __init__(self, context: ConsumerContext, item: ClaimedItem) -> None:
         self._context = context
         self._config = context.config
         self._store = context.store
-        self._claim = claim
-        self._id = claim.key or new_task_id()
+        self._item = item
+        self._id = item.key or new_task_id()
         self._keys = task_keys(self._config.queue_name, self._id)
         self._key = self._keys[0]
         self._record = TaskRecord(name="", created_at=time.time())
         """The task's latest record. An item that the adapter did not enqueue has no record, and is unprocessable."""
         self._version = 0
         """The version of `_record`. Each write of the record is conditional on it. 0 if the store has no record."""
+        self._creation_times: set[float | None] = set()
+        """The `created_at` of each record that was read under this id; None stands for a read that found no record."""
         self.call: HandlerCall | None = None
         """The handler's call, once it has started. If it exceeds its time limit, it may outlast `process`."""
 
@@ -108,7 +110,9 @@ class ClaimedTask:
             LOG.exception(
                 "task %s could not be processed because of the error below, and goes back to its queue", self._id
             )
-            await self._claim.release(error=describe(failure))
+            await self._item.release(error=describe(failure))
+        finally:
+            await self._item.release()  # the last task of a batch returns the items that the others have released
 
     async def _report_loss(self, loss: Exception) -> None:
         """Logs that the claim was lost. Revoking a task also ends its claim, which needs no warning."""
@@ -123,10 +127,15 @@ class ClaimedTask:
         """Waits for a slot, then runs, rejects or fails the task. Returns False if the task has to run alone."""
         async with self._context.handlers.slot(is_alone=is_alone):
             record = await self._retrying(self._read)
-            runs = record.runs if self._claim.tries == 1 else max(record.runs, 1)
+            runs = record.runs if self._item.tries == 1 else max(record.runs, 1)
             # If the record is newer than the claim, it may belong to a new task that reuses the id of a revoked task.
-            if record.status != "PENDING" or self._version > self._claim.id or self._context.is_stopping():
+            if record.status != "PENDING" or self._version > self._item.fence.id:
                 await self._abandon()
+            elif not self._version and self._item.is_shared:
+                # The task may have been revoked and have expired. Only in a claim of its own does the store tell.
+                await self._item.release(error="the item has no task record")
+            elif self._context.is_stopping():
+                await self._requeue(0)
             elif record.name not in self._context.handlers.by_name:
                 await self._reject(f"this consumer has no handler named {record.name!r}: add one with @task_handler")
             elif runs >= self._config.runs_max:
@@ -149,7 +158,7 @@ class ClaimedTask:
         if run > 1 and not await self._update(runs=run, has_raised=False):
             return await self._abandon()
         try:
-            args, kwargs = self._claim.value
+            args, kwargs = self._item.value
         except kv.ValueUnreadable as failure:
             return await self._reject(f"the task's arguments cannot be read by this consumer: {failure}")
         self.call = self._context.handlers.call(self._record.name, args, kwargs)
@@ -193,8 +202,24 @@ class ClaimedTask:
             return await self._abandon()
         pause_s, error = self._config.pause_s(run), describe(failure)
         LOG.warning("task %s (%s) failed, and runs again in %g s: %s", self._id, self._record.name, pause_s, error)
-        await self._claim.release(delay_s=pause_s, error=error)
+        await self._requeue(pause_s, error)
         self._context.counts["RETRY"] += 1
+
+    async def _requeue(self, pause_s: float, error: str | None = None) -> None:
+        """Returns the task to its queue. A full store takes no delayed item, so there the pause passes in this slot."""
+        began_s, backoff, delay_s = time.monotonic(), Backoff(*PAUSE_S), pause_s
+        while True:
+            try:
+                return await self._item.requeue(self._keep_record, delay_s=delay_s, error=error)
+            except kv.OperationError as failure:  # the item is still in the claim, or has left it by a revocation
+                if not isinstance(failure, kv.StoreFull | ServiceUnavailable) or self._context.is_stopping():
+                    return await self._item.release(delay_s=delay_s, error=error)
+            await asyncio.sleep(backoff.next_pause())
+            delay_s = max(0.0, began_s + pause_s - time.monotonic())
+
+    def _keep_record(self, t: kv.AsyncTransaction) -> None:
+        """Makes the commit depend on the record, so that it does not bring back the item of a revoked task."""
+        t.put(self._key, self._record.stored(), if_version=self._version)
 
     async def _update(self, **changes: Any) -> bool:
         """If the task is still pending, changes its record and returns True. This works even in a full store, because
@@ -202,10 +227,11 @@ class ClaimedTask:
 
         async def update() -> bool:
             while self._record.status == "PENDING":
+                self._require_own_record()
                 with contextlib.suppress(kv.VersionMismatch):
                     record = replace(self._record, **changes)
                     self._version = await self._store.put(
-                        self._key, record.stored(), if_version=self._version, fence=self._claim, timeout_s=COMMIT_S
+                        self._key, record.stored(), if_version=self._version, fence=self._item.fence, timeout_s=COMMIT_S
                     )
                     self._record = record
                     return True
@@ -219,7 +245,7 @@ class ClaimedTask:
     async def _abandon(self) -> None:
         """Leaves a pending task to other consumers, or removes the item of a revoked task. Only a revoked task with a
         legacy key still has an item."""
-        await (self._claim.end() if self._record.status == "PENDING" else self._finish(self._record))
+        await (self._item.release() if self._record.status == "PENDING" else self._finish(self._record))
 
     async def _succeed(self, result: Any) -> None:
         try:
@@ -245,9 +271,9 @@ class ClaimedTask:
     def _argument_texts(self) -> tuple[str, str]:
         """Returns the arguments as text for a dead letter. If the item was claimed far more often than a task may run,
         the arguments are not unpickled, because unpickling them may be what crashes the replicas."""
-        if self._claim.tries <= 2 * self._config.runs_max:
+        if self._item.tries <= 2 * self._config.runs_max:
             with contextlib.suppress(kv.ValueUnreadable):
-                match self._claim.value:
+                match self._item.value:
                     case [args, kwargs]:
                         return text_of(args), text_of(kwargs)
                     case other:
@@ -271,7 +297,7 @@ class ClaimedTask:
                     rejection,
                 )
             if not self._version:  # an item that has no record frees too little space to store one
-                await self._claim.ack(timeout_s=COMMIT_S)
+                await self._item.remove()
                 return ended
             return await self._commit_end(ended.shortened())
 
@@ -279,19 +305,27 @@ class ClaimedTask:
 
     async def _commit_end(self, ended: TaskRecord, letter: _DeadLetter | None = None) -> TaskRecord:
         """Ends the task in one commit, and returns its record. A task that was revoked meanwhile stays revoked."""
-        ttl_s = self._config.adapter_config.result_ttl_s
         while True:
+            self._require_own_record()
             if self._record.status != "PENDING":
                 ended, letter = self._record, None
             with contextlib.suppress(kv.VersionMismatch):
-                async with self._store.transaction(timeout_s=COMMIT_S) as t:
-                    t.ack(self._claim)
-                    t.put(self._key, ended.stored(), if_version=self._version, ttl_s=ttl_s)
-                    if letter is not None and letter.queue_name:
-                        arguments = {new_task_id(): [letter.args, {}]}
-                        add_tasks(t, self._store, letter.queue_name, new_record(ended.name), arguments)
+                await self._item.remove(partial(self._write_end, ended, letter))
                 return ended
             await self._read()
+
+    def _write_end(self, ended: TaskRecord, letter: _DeadLetter | None, t: kv.AsyncTransaction) -> None:
+        t.put(self._key, ended.stored(), if_version=self._version, ttl_s=self._config.adapter_config.result_ttl_s)
+        if letter is not None and letter.queue_name:
+            add_tasks(t, self._store, letter.queue_name, new_record(ended.name), {new_task_id(): [letter.args, {}]})
+
+    def _require_own_record(self) -> None:
+        """The claim outlives the item of a revoked task, so the fence does not protect a new task of the same id."""
+        if len(self._creation_times) > 1:
+            raise kv.ClaimLost(
+                "the task was revoked and has expired, so the result of this run is dropped: nothing needs to be done",
+                outcome="not_done",
+            )
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
@@ -299,7 +333,9 @@ class ClaimedTask:
         for key in self._keys:
             if (found := await self._store.get_versioned(key)) is not None:
                 self._key, self._record, self._version = key, TaskRecord.from_stored(found.value), found.version
+                self._creation_times.add(self._record.created_at)
                 return self._record
+        self._creation_times.add(None)
         self._version = 0
         return self._record
 

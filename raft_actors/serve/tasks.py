@@ -97,7 +97,7 @@ class Tasks:
     ) -> tuple[list[str], TaskRecord]:
         """Returns the tasks' ids, and the record that each of them has. Raises `AlreadyExists`."""
         _require_call(name, None, kwargs, {})
-        calls = _checked_calls(args)
+        calls = checked_calls(args)
         ids = [new_task_id() for _ in calls] if task_ids is None else _checked_ids(task_ids, len(calls))
         arguments = {task_id: [list(each), dict(kwargs or {})] for task_id, each in zip(ids, calls, strict=True)}
         try:
@@ -227,7 +227,8 @@ def _checked_ids(task_ids: object, count: int) -> list[str]:
     return ids
 
 
-def _checked_calls(args: object) -> list[Sequence[Any]]:
+def checked_calls(args: object) -> list[Sequence[Any]]:
+    """Returns the `args` of `enqueue_many` as a list. Raises `InvalidArgument`."""
     calls = [*islice(args, TASKS_AT_ONCE_MAX + 1)] if isinstance(args, Iterable) else None
     if calls is None or not all(isinstance(each, list | tuple) for each in calls):
         raise kv.InvalidArgument("args must have a list or a tuple for each task: pass args=[[x] for x in values]")

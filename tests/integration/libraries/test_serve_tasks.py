@@ -220,6 +220,12 @@ def test_an_id_belongs_to_its_queue_and_a_cancelled_task_frees_its_arguments(nam
     assert before_bytes - store.quota().state_bytes > 1_900_000
 
 
+def test_the_arguments_of_many_tasks_may_come_from_the_adapter_itself(name: str) -> None:
+    tasks = instantiate_adapter_from_config(config_of(name))
+    enqueued = tasks.enqueue_many("id", ([tasks.get_metrics_sync()["waiting"]] for _ in range(2)))
+    assert [task.status for task in enqueued] == ["PENDING", "PENDING"]
+
+
 def test_async_methods_work_behind_a_plain_decorator(name: str) -> None:
     def plain(method: Any) -> Any:
         @functools.wraps(method)
