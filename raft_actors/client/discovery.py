@@ -111,8 +111,8 @@ def check_version(group: str, version: str) -> None:
     if version != __version__:
         raise IncompatibleVersion(
             f"group {group!r} runs raft-actors {version}, this process has {__version__}: use the same "
-            "version everywhere; to upgrade the store, run `raft-kv dump FILE` and `raft-kv shutdown` with the old "
-            "version, then `raft-kv start` (under another name or data_dir) and `raft-kv load FILE` with the new one"
+            "version everywhere; to upgrade the store, run `raft-kv shutdown` with the old version, then `raft-kv "
+            "start --must-exist` with the new one, which resumes the same data"
         )
 
 

@@ -29,6 +29,7 @@ MEASURES: Final = {
     "total_ms": "a task in a new worker: import, `connect` and one `put`, ms",
     "core_percent": "three idle members, % of a core",
     "gap_ms": "from the SIGKILL of the leading peer to the end of the next `put`, ms",
+    "start_s": "`start` of a new store, s",
     "restart_s": "a large store: from `start` after a shutdown to the first `get`, s",
     "member_mb": "a large store: memory of a member, MB",
 }

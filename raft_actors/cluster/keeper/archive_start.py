@@ -188,7 +188,8 @@ class ArchiveStart:
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
         self._is_recovery = is_recovery
-        self._uri = location.uri(options.group)
+        # `restore_from` may name another group's archive, so only the restorer knows that archive's full path.
+        self._uri = location.storage_path if options.archive is None else location.uri(options.group)
         self._earlier_starts: Mapping[str, EntryId] = {}
         """The earlier starts that ran on the local data being resumed, each with its last log entry."""
         self._restorer: Any = None
@@ -345,7 +346,7 @@ class ArchiveStart:
         """Applies the decision. Writes the generation's record before any rename (hazards.md#archive-ahead)."""
         cluster_id = decision.cluster_id
         if decision.action is Action.RESTORE:
-            self.progress = f"downloading {self._uri}"
+            self.progress = "downloading"
             cluster_id = self._call("stage")
             self._require_no_more_data(held)
             self._call("begin", cluster_id)

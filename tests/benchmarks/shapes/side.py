@@ -89,6 +89,8 @@ class Side:
                 return self._idle(seconds)
             case "failover":
                 return self._failover()
+            case "start":
+                return self._new_store()
             case "restart":
                 return self._restart()
         if self._work.operation in ("get", "lease get") and candidate not in self._filled:
@@ -182,6 +184,14 @@ class Side:
         self._whole()
         wait_until_calm()
         return {"gap_ms": gap_s * 1000}
+
+    def _new_store(self) -> Turn:
+        began_s = time.monotonic()
+        with kv.start("new", data_dir=str(self._directory), start_timeout_s=START_TIMEOUT_S):
+            start_s = time.monotonic() - began_s
+        kv.shutdown("new", delete_data=True)
+        wait_until_calm()
+        return {"start_s": start_s}
 
     def _restart(self) -> Turn:
         own_bytes = [

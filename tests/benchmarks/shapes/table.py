@@ -7,7 +7,7 @@ from typing import Final, Literal, TypeAlias
 
 Operation: TypeAlias = Literal["put", "get", "lease get", "lock", "count", "entry", "report"]
 """The last three are calls of a durable actor (durable.py)."""
-Event: TypeAlias = Literal["first contact", "idle", "failover", "restart"]
+Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart"]
 StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
 take 5 ms. `quiet` gets no lease reads, and `large` is filled first."""
@@ -88,6 +88,7 @@ SHAPES: Final = {
     "slow-link": Shape("slow", Load("put"), (Target("p50_ms", NO_WORSE),)),
     "idle": Shape("quiet", "idle", (Target("core_percent", NO_WORSE),)),
     "failover": Shape("quiet", "failover", (Target("gap_ms", NO_WORSE),)),
+    "start": Shape("quiet", "start", (Target("start_s"),)),
     "restart": Shape(
         "large", "restart", (Target("restart_s", 2, 4), Target("member_mb", 1.2, 1.6), Target("shutdown_s"))
     ),

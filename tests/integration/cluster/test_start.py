@@ -99,7 +99,7 @@ class TestStartingWhatRuns:
             monkeypatch.setattr(f"raft_actors.{module}.__version__", "99.0")
         monkeypatch.setattr("raft_actors.client.discovery._answers", {})  # this process has had another version
         for call in (kv.start, kv.connect, kv.status):
-            with pytest.raises(raft_actors.IncompatibleVersion, match=r"this process has 99\.0.*raft-kv dump"):
+            with pytest.raises(raft_actors.IncompatibleVersion, match=r"this process has 99\.0.*raft-kv shutdown"):
                 call(running)
         monkeypatch.undo()
 

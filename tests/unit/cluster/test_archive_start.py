@@ -239,6 +239,21 @@ class TestRestoreFrom:
         return start
 
     @pytest.mark.parametrize("archive", [{}, {"archive": None}], ids=["own path", "no path"])
+    def test_names_no_download_from_an_archive_that_is_not_the_source(
+        self, site: Site, production: rig.Leader, archive: Any, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        shown, call = {}, InProcess._call
+
+        def showing(start: InProcess, step: str, *arguments: Any) -> Any:
+            shown[step] = start.progress
+            return call(start, step, *arguments)
+
+        monkeypatch.setattr(InProcess, "_call", showing)
+        self.start(site, **archive)
+        assert shown["stage"] == "downloading"
+        assert not any("/production/g" in (line or "") for line in shown.values())
+
+    @pytest.mark.parametrize("archive", [{}, {"archive": None}], ids=["own path", "no path"])
     def test_reads_a_running_store_and_a_retry_keeps_its_own_data(
         self, site: Site, production: rig.Leader, archive: Any
     ) -> None:
