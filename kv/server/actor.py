@@ -234,7 +234,7 @@ class KVServer(ApplicationActor):
                 return OperationError(f"{me} rejected the operation, and nothing happened: {why}; try again later")
             case Unknown(why=why):
                 return OperationError(
-                    f"{me} does not know the outcome of the operation ({why}): read before you repeat a write",
+                    f"{me} does not know the outcome of the operation ({why}): repeat it only with a condition",
                     outcome="unknown",
                 )
             case _:

@@ -117,7 +117,7 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool, pe
         return batch.final(operation)
     if is_still_retried or outcome_of(operation) == "unknown":
         advice = (
-            ", so the write may have happened or not: read the data back before you repeat the write"
+            ", so the write may have happened or not, and may still happen: repeat it only with a condition"
             if operation.kind.is_command
             else ": try the call again, or check with `raft-kv status` that a majority runs"
         )
@@ -243,5 +243,5 @@ def closed(operation: Operation | None) -> OperationError:
         ClientClosed,
         operation,
         "the client was closed or its group was shut down before the answer arrived ({tried}), so the operation may "
-        "have happened or not: connect again, and read the data back before you repeat a write",
+        "have happened or not: connect again, and repeat a write only with a condition",
     )

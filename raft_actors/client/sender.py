@@ -116,8 +116,8 @@ CLOSE_S: Final = 2.0
 TIMEOUT_S_MAX: Final = 86_400.0
 NOT_SENT: Final = "the operation was cancelled before it was sent: it was withdrawn, and nothing happened"
 SENT: Final = (
-    "the operation had been sent when it was cancelled, so it may have taken effect or may still do so: read the data "
-    "back before you repeat a write"
+    "the operation had been sent when it was cancelled, so it may have taken effect or may still do so: repeat a write "
+    "only with a condition"
 )
 """`NOT_SENT` and `SENT` are added as notes to a `CancelledError`."""
 NO_REPORT: Final = OperationReport(attempts=0, server=None, leader=None, term=None)
@@ -462,7 +462,7 @@ class GroupClient:
             if operation.outcome is None:
                 failed = ClientClosed(
                     "the client's sender thread failed, so the operation may have happened or not: see this process's "
-                    "log for the cause, and read the data back before you repeat a write",
+                    "log for the cause, and repeat a write only with a condition",
                     outcome="unknown",
                 )
                 self._deliver({operation: failed})
