@@ -19,7 +19,7 @@ GENERATED = ROOT / "build" / "generated"
 LINK = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)#\s]+)(?=[^)\s]*\))")
 CODE = re.compile(r"`[^`\n]*`")
 """Code in a table: the usual hosts need its bars escaped, and MkDocs would show the backslash."""
-SERVED = {".md", ".png", ".csv", ".json", ".ipynb"}
+SERVED = {".md", ".png", ".svg", ".csv", ".json", ".ipynb"}
 """Files of these kinds in docs/ are linked as they are."""
 
 sources: dict[str, Path] = {}
