@@ -82,6 +82,13 @@ nav:
   - Reference:
       - reference/calls.md
       - reference/guarantees.md
+      - reference/keys-and-values.md
+      - reference/transactions.md
+      - reference/locks.md
+      - reference/queues.md
+      - reference/durable-actors.md
+      - reference/archive.md
+      - reference/serve-tasks.md
       - reference/errors.md
       - reference/command-line.md
       - reference/configuration.md

@@ -59,7 +59,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
     for name, text in {"b": blocks(DOCS / "guide" / "testing.md", "python"), "c": AFTERWARDS}.items():
         (tmp_path / f"test_{name}.py").write_text(text)
-    assert "5 passed, 1 deselected" in run_pytest(tmp_path, "-k", "not on_ray")
+    assert "8 passed, 1 deselected" in run_pytest(tmp_path, "-k", "not on_ray")
 
 
 @pytest.mark.slow
