@@ -48,6 +48,7 @@ nav:
   - Start:
       - index.md
       - quickstart.md
+      - concepts.md
       - performance.md
   - Guide:
       - guide/index.md

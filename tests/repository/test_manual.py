@@ -19,7 +19,13 @@ def test_the_readme_is_short_and_opens_with_a_durable_actor() -> None:
 
 
 def test_documents_lie_in_folders_by_reader() -> None:
-    assert {page.name for page in DOCS.glob("*.md")} == {"index.md", "quickstart.md", "performance.md"}
+    assert {page.name for page in DOCS.glob("*.md")} == {
+        "index.md",
+        "quickstart.md",
+        "concepts.md",
+        "tutorial.md",
+        "performance.md",
+    }
     assert not list((DOCS / "results").glob("*.jsonl"))
 
 

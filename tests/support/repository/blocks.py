@@ -10,7 +10,11 @@ GUIDE = sorted((DOCS / "guide").glob("*.md"))
 SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
 RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md", SERVE_PAGE.name)
 """By tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and `make test-libraries`."""
-PAGES_ON_RAY = [DOCS / "quickstart.md", *(page for page in GUIDE if page.name not in RUN_ELSEWHERE)]
+PAGES_ON_RAY = [
+    DOCS / "quickstart.md",
+    DOCS / "concepts.md",
+    *(page for page in GUIDE if page.name not in RUN_ELSEWHERE),
+]
 
 
 def blocks(page: Path, language: str) -> str:
