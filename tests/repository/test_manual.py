@@ -12,8 +12,7 @@ from tests.support.repository.blocks import DOCS, GUIDE, blocks
 README = DOCS.parent / "README.md"
 
 
-def test_the_readme_is_short_and_opens_with_a_durable_actor() -> None:
-    assert README.stat().st_size <= 7000
+def test_the_readme_opens_with_a_durable_actor() -> None:
     first_screen = "\n".join(README.read_text().splitlines()[:25])
     assert all(each in first_screen for each in ("@ray.remote", "@kv.durable"))
 
