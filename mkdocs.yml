@@ -69,16 +69,23 @@ nav:
       - guide/fault-injection.md
       - guide/analysing-a-run.md
   - Operations:
+      - operations/index.md
       - operations/deploying.md
       - operations/autoscaling.md
       - operations/kubernetes.md
-      - operations/membership.md
-      - operations/backup.md
       - operations/buckets.md
-      - operations/full-disks.md
-      - operations/shell.md
-      - operations/monitoring.md
       - operations/security.md
+      - operations/monitoring.md
+      - operations/backup.md
+      - operations/restore-drill.md
+      - operations/upgrade.md
+      - operations/membership.md
+      - operations/shell.md
+      - operations/replace-a-member.md
+      - operations/recover-from-a-lost-majority.md
+      - operations/restore-to-a-point-in-time.md
+      - operations/replace-the-head.md
+      - operations/full-disks.md
       - operations/troubleshooting.md
   - Reference:
       - reference/calls.md
@@ -94,6 +101,16 @@ nav:
       - reference/command-line.md
       - reference/configuration.md
       - reference/runs.md
+      - Operations in detail:
+          - reference/deployment.md
+          - reference/membership.md
+          - reference/member-states.md
+          - reference/backup-and-recovery.md
+          - reference/buckets.md
+          - reference/lost-head.md
+          - reference/metrics.md
+          - reference/load-formats.md
+          - reference/security.md
       - Python API:
           - reference/api/store.md
           - reference/api/client.md

@@ -3,7 +3,7 @@
 See also: calls that have a fallback (they stay with their caller), the disk (storage/inspection.py).
 
 A build of Python has only the calls that its build machine had, a seccomp profile or a sandbox's kernel rejects others,
-and a FIPS build lacks hashes. docs/operations/deploying.md lists every such call, with its check or its fallback.
+and a FIPS build lacks hashes. docs/reference/deployment.md lists every such call, with its check or its fallback.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from raft_actors.cluster.keeper.metrics import METRICS
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
-PAGE = MONITORING.parent / "operations" / "monitoring.md"
+PAGE = MONITORING.parent / "reference" / "metrics.md"
 OF_PROMETHEUS = {"le", "group", "member", "kind", "what"}
 
 

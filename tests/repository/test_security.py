@@ -1,4 +1,4 @@
-"""What docs/operations/security.md promises about the store, where no other directory has the test: names, pickles,
+"""What docs/reference/security.md promises about the store, where no other directory has the test: names, pickles,
 texts.
 
 Here:   promises of that page that concern several packages at once.

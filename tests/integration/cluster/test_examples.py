@@ -43,7 +43,7 @@ def environment(ray_cluster: None, a_real_disk: None) -> dict[str, str]:
     joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     return (
         dict(os.environ) | joins | {"RAY_AUTH_MODE": "token"}
-    )  # what naming an address asks for: docs/operations/deploying.md
+    )  # what naming an address asks for: docs/reference/security.md
 
 
 def printed_by(program: Path, environment: dict[str, str]) -> str:
