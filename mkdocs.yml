@@ -48,6 +48,7 @@ nav:
   - Start:
       - index.md
       - quickstart.md
+      - tutorial.md
       - concepts.md
       - performance.md
   - Guide:
@@ -90,17 +91,18 @@ nav:
   - Reference:
       - reference/calls.md
       - reference/guarantees.md
-      - reference/keys-and-values.md
-      - reference/transactions.md
-      - reference/locks.md
-      - reference/queues.md
-      - reference/durable-actors.md
-      - reference/archive.md
-      - reference/serve-tasks.md
       - reference/errors.md
       - reference/command-line.md
       - reference/configuration.md
       - reference/runs.md
+      - The guide in detail:
+          - reference/durable-actors.md
+          - reference/archive.md
+          - reference/keys-and-values.md
+          - reference/transactions.md
+          - reference/locks.md
+          - reference/queues.md
+          - reference/serve-tasks.md
       - Operations in detail:
           - reference/deployment.md
           - reference/membership.md
