@@ -7,6 +7,7 @@ Never:  what the functions compute (tests/unit/analysis).
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -73,6 +74,7 @@ def test_its_code_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
             writer.record("ops", asked | {"t_invoke": number * 9 * MS, "t_return": (number * 9 + 2) * MS})
         writer.record("samples", {"member": "0", "time": 0, "log_bytes": 100})
         writer.record("faults", {"fault_id": "f1", "kind": "kill", "target": "0", "t_start": 900 * MS})
+    shutil.copytree(tmp_path / "runs" / "one", tmp_path / "runs" / "two")
     names: dict[str, object] = {}
     for block in re.findall(r"```python\n(.*?)```", GUIDE.read_text() + DOCUMENT.read_text(), re.DOTALL):
         exec(block.replace("<the run's directory>", "one"), names)
