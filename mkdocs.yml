@@ -48,6 +48,8 @@ nav:
   - Start:
       - index.md
       - quickstart.md
+      - tutorial.md
+      - concepts.md
       - performance.md
   - Guide:
       - guide/index.md
@@ -68,16 +70,23 @@ nav:
       - guide/fault-injection.md
       - guide/analysing-a-run.md
   - Operations:
+      - operations/index.md
       - operations/deploying.md
       - operations/autoscaling.md
       - operations/kubernetes.md
-      - operations/membership.md
-      - operations/backup.md
       - operations/buckets.md
-      - operations/full-disks.md
-      - operations/shell.md
-      - operations/monitoring.md
       - operations/security.md
+      - operations/monitoring.md
+      - operations/backup.md
+      - operations/restore-drill.md
+      - operations/upgrade.md
+      - operations/membership.md
+      - operations/shell.md
+      - operations/replace-a-member.md
+      - operations/recover-from-a-lost-majority.md
+      - operations/restore-to-a-point-in-time.md
+      - operations/replace-the-head.md
+      - operations/full-disks.md
       - operations/troubleshooting.md
   - Reference:
       - reference/calls.md
@@ -86,6 +95,24 @@ nav:
       - reference/command-line.md
       - reference/configuration.md
       - reference/runs.md
+      - The guide in detail:
+          - reference/durable-actors.md
+          - reference/archive.md
+          - reference/keys-and-values.md
+          - reference/transactions.md
+          - reference/locks.md
+          - reference/queues.md
+          - reference/serve-tasks.md
+      - Operations in detail:
+          - reference/deployment.md
+          - reference/membership.md
+          - reference/member-states.md
+          - reference/backup-and-recovery.md
+          - reference/buckets.md
+          - reference/lost-head.md
+          - reference/metrics.md
+          - reference/load-formats.md
+          - reference/security.md
       - Python API:
           - reference/api/store.md
           - reference/api/client.md
