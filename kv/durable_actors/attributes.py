@@ -11,6 +11,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError
 
 WHOLE: Final = "__state__"
 """Stands for the attribute names if `__getstate__` returns something other than a dict of attributes."""
+_ONLY_STR: Final = frozenset({str})
 
 
 def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any]:
@@ -22,8 +23,8 @@ def saved_attributes(actor: object, transient: Collection[str]) -> dict[str, Any
         return {}
     if not has_setstate and type(state) is not dict:
         state = _merged(state)
-    if type(state) is dict and all(type(name) is str for name in state):
-        return {name: value for name, value in state.items() if name not in transient}
+    if type(state) is dict and _ONLY_STR.issuperset(map(type, state)):
+        return {name: value for name, value in state.items() if name not in transient} if transient else dict(state)
     if not has_setstate:
         raise DurableActorError(
             f"{cls.__name__}.__getstate__ has returned a {type(state).__name__}, and the class has no __setstate__ to "

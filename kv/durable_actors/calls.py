@@ -47,6 +47,10 @@ class ActorCall:
     """Why the call's changes could not be committed."""
     is_duplicate: bool = False
     """Whether it arrived while a call with its id was open."""
+    may_share: bool = False
+    """Whether the call may share a snapshot with other calls. Such a call can run again, and then does not share."""
+    has_shared: bool = False
+    """Whether no snapshot divides the call's changes from those of another call."""
     is_rerun: bool = False
     had_committed_part: bool = False
     """Whether a commit has held a part of an earlier run."""

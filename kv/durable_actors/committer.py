@@ -13,7 +13,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
@@ -23,18 +22,20 @@ from raft_actors.kv.durable_actors.calls import ActorCall
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
 from raft_actors.kv.durable_actors.records import RecordsUpdate, RememberedCalls
+from raft_actors.kv.durable_actors.sharing import SharedSnapshot
 from raft_actors.kv.durable_actors.staging import StagingArea, write_atomically
-from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, new_future
+from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, Latch, open_all
 from raft_actors.kv.errors import StoreFull
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 CALLS_AT_ONCE: Final = 1000
 """The most checkpoints that share a commit."""
-GATHER_STEPS: Final = 6
-GATHER_STEP_S_MAX: Final = 0.005
-"""With concurrent callers, a commit waits at most `GATHER_STEPS` steps. Each step lasts half as long as the last
-commit took, and at most this many seconds."""
+GATHER_GAP_S_MAX: Final = 0.01
+"""With concurrent callers, a commit waits for the next call for as long as the last commit took, and at most this many
+seconds."""
+GATHER_GAPS: Final = 6
+"""The whole wait lasts at most so many of those gaps."""
 
 
 @dataclass(slots=True, eq=False)
@@ -49,29 +50,33 @@ class StateCheckpoint:
     authors: set[ActorCall] = field(default_factory=set)
     call: ActorCall | None = None
     """The call that waits for this checkpoint. Set when the checkpoint joins the queue."""
+    shared: SharedSnapshot | None = None
+    sharers: list[ActorCall] = field(default_factory=list)
+    """The calls that have left their snapshot to `shared`. They wait for this checkpoint too."""
     is_committed: bool | None = None
     """None: it is in the queue."""
-    decided: Future[None] | None = None
-    """Ends when it has left the queue; None: no call has had to wait for that."""
+    decided: Latch = field(default_factory=Latch)
+    """Opens when the checkpoint has left the queue."""
 
     @property
     def writes(self) -> bool:
         return bool(self.changes or self.items or self.endings)
 
     def blame(self, failure: Exception) -> None:
-        """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it."""
+        """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
+
+        Calls that have shared a snapshot get no error. Each runs again alone, which shows the cause."""
         calls = [author for author in self.authors if not author.is_background]
         if len(calls) < len(self.authors):
             LOG.error("the changes of a durable actor's background work were undone: %s", failure)
         for call in calls or filter(None, [self.call]):
-            call.failure = failure
+            if not call.has_shared:
+                call.failure = failure
 
 
 def _wake(checkpoints: Collection[StateCheckpoint]) -> None:
     """For checkpoints that have left the queue. The lock is not held: a woken thread would only wait for it."""
-    for checkpoint in checkpoints:
-        if checkpoint.decided is not None:
-            checkpoint.decided.set_result(None)
+    open_all(checkpoint.decided for checkpoint in checkpoints)
 
 
 class Committer:
@@ -102,8 +107,16 @@ class Committer:
         self._queued: dict[str, RecordedEnding] = {}
         """The latest ending in the queue, by id."""
         self._is_committing = False
-        self._gather_s = 0.0
-        """One step of `_gather`; 0 if the last commit had only one call, so that a single caller never waits."""
+        self._gathered = threading.Condition(self._lock)
+        self._callers = 1
+        """How many checkpoints were in the queue when the last commit ended. So a single caller never waits."""
+        self._gap_s = 0.0
+        self._added_s = 0.0
+        """When the last checkpoint was added."""
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._queue)
 
     # -- for the holder of the mutex ----------------------------------------------------------------------------------
 
@@ -126,6 +139,9 @@ class Committer:
             else:
                 self._queue.append(checkpoint)
                 self._queued.update(checkpoint.endings)
+                self._added_s = time.monotonic()
+                if len(self._queue) == self._callers:
+                    self._gathered.notify()
 
     def close(self) -> None:
         """Accepts no further checkpoint. Those in the queue are still committed."""
@@ -143,12 +159,17 @@ class Committer:
         if last is not None:
             await self.wait(waiter, last)
 
+    def drained(self) -> Latch | None:
+        """Returns a latch that opens when the present checkpoints have left the queue; None if there are none."""
+        with self._lock:
+            return self._queue[-1].decided if self._queue else None
+
     async def wait(self, waiter: CallWaiter, checkpoint: StateCheckpoint) -> bool:
-        """Returns whether the checkpoint is committed. A thread that finds no commit in flight makes the next one."""
+        """Returns whether the checkpoint is committed. A lone caller's thread makes the commit itself."""
         with self._lock:
             is_first = bool(self._queue) and not self._is_committing
             self._is_committing |= is_first
-        if is_first and waiter.may_call_store:
+        if is_first and waiter.may_call_store and self._callers == 1:
             try:
                 self._commit_next()
             finally:
@@ -158,8 +179,7 @@ class Committer:
         with self._lock:
             if checkpoint.is_committed is not None:
                 return checkpoint.is_committed
-            decided = checkpoint.decided = checkpoint.decided or new_future()
-        await waiter.wait(decided)
+        await waiter.wait(checkpoint.decided)
         return bool(checkpoint.is_committed)
 
     # -- committing ---------------------------------------------------------------------------------------------------
@@ -179,13 +199,21 @@ class Committer:
             self._commit_next()
 
     def _gather(self) -> None:
-        """After a shared commit, waits while further calls keep ending. A commit costs several times what Ray spends on
-        a call, so commits without a pause would take the processor from the calls that could share them."""
-        count = 0
-        for _ in range(GATHER_STEPS if self._gather_s else 0):
-            if count == (count := len(self._queue)):
-                return
-            time.sleep(self._gather_s)
+        """Waits until as many calls have ended as were waiting at the end of the last commit, or no further call comes.
+
+        A commit costs ten times what Ray spends on a call. Without this wait, 16 callers would fall into a commit for
+        the quickest caller and one for the other 15."""
+        deadline_s = time.monotonic() + GATHER_GAPS * self._gap_s
+        with self._gathered:
+            self._added_s = time.monotonic()
+            while not self._has_gathered():
+                if (wait_s := min(self._added_s + self._gap_s, deadline_s) - time.monotonic()) <= 0:
+                    return
+                self._gathered.wait(wait_s)
+
+    def _has_gathered(self) -> bool:
+        """Calls that share a snapshot have gathered before their checkpoint was queued."""
+        return len(self._queue) >= self._callers or any(each.sharers for each in islice(self._queue, 1))
 
     def _has_more(self) -> bool:
         with self._lock:
@@ -203,8 +231,7 @@ class Committer:
             if rejection is not None:
                 checkpoints[0].blame(rejection)
                 self._undo_all()
-            is_shared = len(checkpoints) > 1
-            self._gather_s = min((time.monotonic() - began_s) / 2, GATHER_STEP_S_MAX) if is_shared else 0.0
+            self._gap_s = min(time.monotonic() - began_s, GATHER_GAP_S_MAX)
         except HeadChanged as changed:
             self.has_head_changed = True
             self._undo_all(in_doubt=checkpoints if changed.is_in_doubt else ())
@@ -233,6 +260,7 @@ class Committer:
             return rejection
         with self._lock:
             self._remembered.apply(update)
+            self._callers = min(len(self._queue), CALLS_AT_ONCE)
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
                 for author in checkpoint.authors:
@@ -267,7 +295,8 @@ class Committer:
             only_reads = not any(checkpoint.writes for checkpoint in checkpoints)
             for checkpoint in checkpoints:
                 assert checkpoint.call is not None
-                checkpoint.call.failure = failure
+                for call in (checkpoint.call, *checkpoint.sharers):
+                    call.failure = failure
             for _ in checkpoints if only_reads else ():  # then memory still matches the store
                 self._queue.popleft().is_committed = False
         if only_reads:

@@ -12,7 +12,6 @@ import logging
 import time
 import weakref
 from collections.abc import Callable
-from concurrent.futures import Future
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError, Superseded, UnknownGroup
@@ -28,8 +27,9 @@ from raft_actors.kv.durable_actors.mutex import BodyMutex
 from raft_actors.kv.durable_actors.owner import OUTAGES
 from raft_actors.kv.durable_actors.scheduler import Scope
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.sharing import SharingPolicy
 from raft_actors.kv.durable_actors.starting import ClassFailed, Construction, ObjectBuilder
-from raft_actors.kv.durable_actors.waiting import CallWaiter, new_future, run_later
+from raft_actors.kv.durable_actors.waiting import CallWaiter, Latch, run_later
 from raft_actors.kv.errors import InvalidArgument
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -51,11 +51,12 @@ class DurableInstance:
         self._host = host
         self._on_built = on_built
         self._hint = ConcurrencyHint(self._class_name)
+        self._sharing = SharingPolicy()
         self._builder = ObjectBuilder(construction, settings, host)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         self._outage: tuple[float, Exception] | None = None
         """When a build last failed because the store was down, and how."""
-        self._open: dict[str, Future[None] | None] = {}
+        self._open: dict[str, Latch | None] = {}
         """The ids of the open async calls, each with what its repeats wait for."""
 
     # -- calls --------------------------------------------------------------------------------------------------------
@@ -72,14 +73,14 @@ class DurableInstance:
             return await self._call(waiter, method, call, (args, kwargs))
         while call.id in self._open:
             call.is_duplicate = True
-            ended = self._open[call.id] = self._open[call.id] or new_future()
+            ended = self._open[call.id] = self._open[call.id] or Latch()
             await waiter.wait(ended)
         self._open[call.id] = None
         try:
             return await self._call(waiter, method, call, (args, kwargs))
         finally:
             if (waited_for := self._open.pop(call.id)) is not None:
-                waited_for.set_result(None)
+                waited_for.open()
 
     async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
         """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
@@ -88,6 +89,8 @@ class DurableInstance:
         while True:
             live = await self.ready(waiter, call)
             given, spare = spare, spare and copy_arguments(spare)
+            if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
+                call.may_share = self._sharing.allows(method)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
             if await self._wait_for_commit(waiter, live, checkpoint):
                 _note_raised(live, call, ending)
@@ -104,6 +107,12 @@ class DurableInstance:
 
     async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
         began_s = time.monotonic()
+        try:
+            if checkpoint.shared is not None:
+                await live.queue_shared(waiter, checkpoint.shared)
+        except asyncio.CancelledError:  # the call's changes are committed all the same
+            run_later(live.scheduler.loop, 0, lambda other: self._wait_for_commit(other, live, checkpoint))
+            raise
         is_committed = await live.committer.wait(waiter, checkpoint)
         if self._host.takes_one_call_at_a_time():
             self._hint.note_wait(began_s, time.monotonic())
@@ -133,7 +142,10 @@ class DurableInstance:
                     return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
                 _require_runnable(call, arguments)
                 assert arguments is not None
+                began_s = time.monotonic()
                 ending = await self._run_body(live, method, call, arguments)
+                if live.is_costly_to_pickle:
+                    self._sharing.note_body(method, time.monotonic() - began_s, ending)
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
                 return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
             finally:

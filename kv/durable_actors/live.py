@@ -10,9 +10,10 @@ import contextlib
 import logging
 import threading
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors import sharing
 from raft_actors.kv.durable_actors.attributes import saved_attributes
 from raft_actors.kv.durable_actors.calls import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.class_attributes import ClassContainers
@@ -67,6 +68,8 @@ class LiveObject:
         self._deferred: Changes = {}
         self._author: ActorCall | None = None
         """The call whose steps have run since the last snapshot."""
+        self._shared: sharing.SharedSnapshot | None = None
+        """The snapshot that calls have left for later, until `unsent` becomes a checkpoint."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
         self._callers: dict[int, list[ActorCall]] = {}
@@ -104,6 +107,8 @@ class LiveObject:
 
     def before_step(self, call: ActorCall) -> None:
         """Takes a snapshot if other code has run since the last one, so that each change has its author."""
+        if self._shared is not None:
+            self._join_or_take(self._shared, call)
         if call is not self._author:
             if self._author is not None or self._unscheduled:
                 self.snapshot(call)
@@ -170,14 +175,20 @@ class LiveObject:
                 self._note_change(author)
             if self._author is None and had_threads:
                 self._warn_of_threads()
+        if self._shared is not None:
+            self._record_sharers(self._shared)
         return bool(changes)
 
     def _call_that_ran(self) -> ActorCall | None:
         """The start is no author: a lock that it has loaded as acquired is state."""
         return None if self.constructor.is_open else self._author
 
-    def _authors(self, earlier: Iterable[ActorCall] = ()) -> set[ActorCall]:
+    def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
+        if not (earlier or self._unscheduled or self._shared):
+            return set() if self._author is None else {self._author}
         authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
+        if self._shared is not None:
+            authors.update(self._shared.endings)
         return authors if self._author is None else authors | {self._author}
 
     def _note_change(self, author: ActorCall) -> None:
@@ -222,6 +233,8 @@ class LiveObject:
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
         """Returns the checkpoint after which the ending may leave. `is_recorded`: even if the call changed nothing."""
         call.is_open = False
+        if not is_recorded and self._should_share(call, ending):
+            return self._leave_snapshot(call, ending)
         self.snapshot(call)
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
@@ -238,8 +251,69 @@ class LiveObject:
         """Puts all changes up to the last snapshot into the committer's queue."""
         checkpoint, self.unsent = self.unsent, StateCheckpoint()
         checkpoint.call = waiting
+        shared, self._shared = self._shared, None
         self.committer.add(checkpoint, is_stale=is_stale)
+        if shared is not None:
+            shared.queued.open()
         return checkpoint
+
+    # -- calls that share a snapshot (docs/internals/adr/0054) --------------------------------------------------------
+
+    @property
+    def is_costly_to_pickle(self) -> bool:
+        return self._snapshots.pickled_bytes >= sharing.STATE_BYTES_MIN
+
+    def _should_share(self, call: ActorCall, ending: BodyEnding) -> bool:
+        is_worth_waiting = self.committer.is_busy if self._shared is None else not self._shared.is_due
+        return call.may_share and is_worth_waiting and not self._unscheduled and sharing.is_cheap_to_record(ending)
+
+    def _leave_snapshot(self, call: ActorCall, ending: BodyEnding) -> StateCheckpoint:
+        """Ends the call without a snapshot. Returns its checkpoint, which `queue_shared` has yet to queue."""
+        shared = self._shared = self._shared or sharing.SharedSnapshot()
+        shared.endings[call] = ending.record(self.codec, call.arguments)
+        if call.id is not None:
+            shared.ids.add(call.id)
+        self.unsent.sharers.append(call)
+        self.unsent.shared = shared
+        return self.unsent
+
+    def _join_or_take(self, shared: sharing.SharedSnapshot, call: ActorCall) -> None:
+        """Lets the call run before the shared snapshot, or else takes that snapshot now. A repeat never joins: it has
+        to find the record of its first run, and must not become an author."""
+        is_repeat = call.id is not None and (call.id in shared.ids or self.find(call.id)[0] is not None)
+        if call.may_share and not is_repeat and not self._unscheduled:
+            call.has_shared = self.unsent.sharers[-1].has_shared = True
+        else:
+            self._take_shared()
+
+    def _take_shared(self) -> None:
+        first = self.unsent.sharers[0]
+        self.snapshot(first)
+        self.checkpoint(first)
+
+    def _record_sharers(self, shared: sharing.SharedSnapshot) -> None:
+        """After a snapshot, gives final records to those of its authors that had ended before it."""
+        for call, recorded in shared.endings.items():
+            if call.id is not None and call.has_changed:
+                self.unsent.authors.add(call)
+                self.unsent.endings[call.id] = recorded
+        shared.endings.clear()
+
+    async def queue_shared(self, waiter: CallWaiter, shared: sharing.SharedSnapshot) -> None:
+        """Waits for the commit in flight, and returns when the shared snapshot is in the committer's queue."""
+        if not shared.queued.is_open and (drained := self.committer.drained()) is not None:
+            await waiter.wait(drained, sharing.DELAY_S_MAX)
+        shared.is_due = True
+        while not shared.queued.is_open:
+            # A place in the mutex's queue could be behind a long body. Whoever has the mutex takes a due snapshot too.
+            if not self.scheduler.mutex.try_acquire("a shared snapshot"):
+                await waiter.wait(shared.queued, sharing.DELAY_S_MAX)
+                continue
+            try:
+                if self._shared is shared:
+                    self._take_shared()
+            finally:
+                self.scheduler.mutex.release()
 
     # -- background work ----------------------------------------------------------------------------------------------
 
@@ -252,6 +326,8 @@ class LiveObject:
         timer = ActorCall("the timer that saves background work")
         await self.scheduler.mutex.acquire(waiter, timer.name)
         try:
+            if self._shared is not None:
+                self._take_shared()
             self.snapshot(timer)
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors

@@ -6,11 +6,10 @@ import logging
 import threading
 import time
 from collections import deque
-from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, new_future
+from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.errors import UseAio
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -22,7 +21,7 @@ SLOW_S: Final = 10.0
 @dataclass(slots=True, eq=False)
 class _Ticket:
     name: str
-    granted: Future[None] | None = None
+    granted: Latch | None = None
     """None: the mutex was free."""
     blocks_since_s: float | None = None
     """Since when this ticket has held the mutex while others wait."""
@@ -53,14 +52,14 @@ class BodyMutex:
                 f"{name} would block the event loop on which another call of this object runs, and nothing was done: "
                 "await that call first, or make this method `async def`"
             )
-        granted = new_future()
+        granted = Latch()
         ticket = _Ticket(name, granted)
         try:
             with self._lock:
                 self._tickets.append(ticket)
                 if len(self._tickets) == 1:
                     return
-            while not granted.done():
+            while not granted.is_open:
                 await waiter.wait(granted, self._check_holder())
         except BaseException:
             self._leave(ticket)
@@ -78,7 +77,7 @@ class BodyMutex:
             successor = self._tickets[0]
             successor.blocks_since_s = time.monotonic()
         assert successor.granted is not None, "it arrived while the mutex was held"
-        successor.granted.set_result(None)
+        successor.granted.open()
 
     def _check_holder(self) -> float:
         """Logs a holder that is slow, once. Returns the seconds until the next check."""

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import threading
 import types
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
@@ -33,7 +33,7 @@ class StepObserver(Protocol):
         """Code runs without the mutex, and may change the state."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # never changed; a frozen class would take three times as long to create
 class Scope:
     """What the running code is part of. The tasks that it starts inherit this."""
 
@@ -111,11 +111,14 @@ class Scheduler:
 
     def scoped(self, scope: Scope) -> _Scoped:
         """Runs the block in this scope, and makes the tasks that it starts this scheduler's."""
+        self._watch_tasks()
+        return _Scoped(self, scope)
+
+    def _watch_tasks(self) -> None:
         if (loop := asyncio._get_running_loop()) is not None:
             self.loop = loop if self._is_async else None
             if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
                 loop.set_task_factory(_TaskFactory(factory))
-        return _Scoped(self, scope)
 
     # -- steps and holds ----------------------------------------------------------------------------------------------
 
@@ -135,18 +138,13 @@ class Scheduler:
             self._thread_id = None
             self.mutex.release()
 
-    @contextlib.contextmanager
-    def hold(self) -> Iterator[None]:
+    def hold(self) -> contextlib.AbstractContextManager[None]:
         """Keeps the mutex, which the running step has, until the block ends."""
         if self._hold is not None:
-            yield
-            return
-        self._hold, outer = object(), self.scope
-        try:
-            with self.scoped(Scope(outer.call, self._hold, outer.once_ids)):
-                yield
-        finally:
-            self._hold = None
+            return contextlib.nullcontext()
+        self._watch_tasks()
+        outer = self.scope
+        return _Hold(self, Scope(outer.call, object(), outer.once_ids))
 
     # -- coroutines ---------------------------------------------------------------------------------------------------
 
@@ -281,6 +279,18 @@ class _Scoped:
             _SCHEDULER.reset(self._starting)
         except ValueError:  # the garbage collector closes a coroutine in another context
             return
+
+
+class _Hold(_Scoped):
+    """The block of `Scheduler.hold`."""
+
+    def __enter__(self) -> None:
+        self._scheduler._hold = self._scope.hold
+        super().__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        self._scheduler._hold = None
+        super().__exit__()
 
 
 class _TaskFactory:

@@ -72,6 +72,8 @@ class Method:
     name: str
     function: Callable[..., Any]
     is_async: bool
+    may_suspend: bool = False
+    """False for a sync method, and for an async method without an `await`."""
     is_stale: bool = False
     is_exclusive: bool = False
     once_by: str | None = None

@@ -69,6 +69,8 @@ class ObjectSnapshots:
         self._next_table = 0
         self._constants: list[Any] | None = None
         """The attributes at the last snapshot, if each was immutable or a table."""
+        self.pickled_bytes = 0
+        """How much the last snapshot had to pickle outside tables."""
         self._slow_count = 0
         self._load_tables(values)
 
@@ -116,6 +118,7 @@ class ObjectSnapshots:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
         `TypeMismatch`, and then the last snapshot stays as it was."""
         if (numbers := self._new_numbers(attributes)) is not None:
+            self.pickled_bytes = 0
             return self._take_numbers(attributes, numbers, authors)
         clock = time.thread_time if self._slow_count else time.perf_counter  # only the first needs a system call
         began_s = clock()
@@ -123,6 +126,7 @@ class ObjectSnapshots:
         order += [name for name in attributes if name not in self._pickles]
         pickled, tables = self._dump(attributes, order)
         self._warn_if_slow(clock() - began_s)
+        self.pickled_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
         pickles, names = dict(zip(order, pickled.values, strict=True)), list(attributes)
         has_changed = pickles != self._pickles or names != self.names or self._index is None
         if has_changed:

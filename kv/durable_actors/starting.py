@@ -36,7 +36,7 @@ from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.unpickling import readable_attributes, readable_fields
 from raft_actors.kv.durable_actors.versions import CreatedState, fit, has_to_migrate
-from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter
+from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.values import decode
@@ -228,7 +228,9 @@ class ObjectBuilder:
         """Runs a job that blocks: in this thread, or beside its event loop."""
         if waiter.may_call_store:
             return self._retrying(job, waits=waits)
-        await waiter.wait(future := self._thread.submit(partial(self._retrying, job, waits=waits)))
+        future, ended = self._thread.submit(partial(self._retrying, job, waits=waits)), Latch()
+        future.add_done_callback(lambda _: ended.open())
+        await waiter.wait(ended)
         result: T = future.result()
         return result
 

@@ -10,9 +10,8 @@ import asyncio
 import contextlib
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
-from concurrent.futures import wait as wait_for_futures
 from contextvars import Context
 from typing import Any, Final, Protocol
 
@@ -22,11 +21,44 @@ IDLE_S: Final = 2.0
 """Seconds without a job after which the background thread ends."""
 
 
-def new_future() -> Future[Any]:
-    """Returns a future that the cancellation of one of its waiters does not cancel."""
-    future: Future[Any] = Future()
-    future.set_running_or_notify_cancel()
-    return future
+class Latch:
+    """Opens once, for threads and coroutines alike. Thread-safe.
+
+    Every overlapping call waits for one. A `Future` costs several times as much, and wakes an event loop once for each
+    call instead of once for each commit.
+
+    No wake-up is lost: a waiter adds itself before it checks `is_open`, and `open_all` sets `is_open` before it takes
+    the waiters."""
+
+    __slots__ = ("is_open", "waiters")
+
+    def __init__(self) -> None:
+        self.is_open = False
+        self.waiters: list[threading.Lock | asyncio.Future[None]] = []
+
+    def open(self) -> None:
+        open_all((self,))
+
+
+def open_all(latches: Iterable[Latch]) -> None:
+    """Opens latches that are still closed."""
+    by_loop: dict[asyncio.AbstractEventLoop, list[asyncio.Future[None]]] = {}
+    for latch in latches:
+        latch.is_open = True
+        for waiter in latch.waiters.copy():
+            if isinstance(waiter, asyncio.Future):
+                by_loop.setdefault(waiter.get_loop(), []).append(waiter)
+            else:
+                waiter.release()
+    for loop, futures in by_loop.items():
+        with contextlib.suppress(RuntimeError):  # the loop is closed, and its waiters are gone with it
+            loop.call_soon_threadsafe(_resume, *futures)
+
+
+def _resume(*futures: asyncio.Future[None]) -> None:
+    for future in futures:
+        if not future.done():
+            future.set_result(None)
 
 
 def is_on_event_loop() -> bool:
@@ -43,7 +75,7 @@ class BackgroundThread:
         self._is_running = False
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
-        future = new_future()
+        future: Future[Any] = Future()
         with self._changed:
             if not self._is_running:
                 threading.Thread(target=self._run, name="kv-durable", daemon=True).start()
@@ -72,8 +104,8 @@ class CallWaiter(Protocol):
     may_call_store: bool
     """Whether the call's own thread may make the store's blocking calls."""
 
-    async def wait(self, future: Future[Any], timeout_s: float | None = None) -> None:
-        """Returns when the future is done, or the time is up."""
+    async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
+        """Returns when the latch is open, or the time is up."""
 
 
 class Blocking:
@@ -82,9 +114,14 @@ class Blocking:
     def __init__(self) -> None:
         self.may_call_store = not is_on_event_loop()
 
-    async def wait(self, future: Future[Any], timeout_s: float | None = None) -> None:
-        if not future.done():
-            wait_for_futures((future,), timeout_s)
+    async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
+        (woken := threading.Lock()).acquire()
+        latch.waiters.append(woken)
+        try:
+            if not latch.is_open:
+                woken.acquire(timeout=-1 if timeout_s is None else timeout_s)
+        finally:
+            latch.waiters.remove(woken)
 
 
 class Suspending:
@@ -92,25 +129,15 @@ class Suspending:
 
     may_call_store = False
 
-    async def wait(self, future: Future[Any], timeout_s: float | None = None) -> None:
-        if future.done():
-            return
+    async def wait(self, latch: Latch, timeout_s: float | None = None) -> None:
         loop = asyncio.get_running_loop()
-        woken = loop.create_future()
-
-        def wake() -> None:
-            if not woken.done():
-                woken.set_result(None)
-
-        def wake_from_any_thread(_: object) -> None:
-            with contextlib.suppress(RuntimeError):  # the loop is closed, and the waiter is gone with it
-                loop.call_soon_threadsafe(wake)
-
-        future.add_done_callback(wake_from_any_thread)
-        timer = None if timeout_s is None else loop.call_later(timeout_s, wake)
+        latch.waiters.append(woken := loop.create_future())
+        timer = None if timeout_s is None else loop.call_later(timeout_s, _resume, woken)
         try:
-            await woken
+            if not latch.is_open:
+                await woken
         finally:
+            latch.waiters.remove(woken)
             if timer is not None:
                 timer.cancel()
 
@@ -120,7 +147,7 @@ _TIMER_TASKS: Final[set[asyncio.Task[None]]] = set()
 
 
 def run_later(
-    loop: asyncio.AbstractEventLoop | None, delay_s: float, job: Callable[[CallWaiter], Coroutine[Any, Any, None]]
+    loop: asyncio.AbstractEventLoop | None, delay_s: float, job: Callable[[CallWaiter], Coroutine[Any, Any, Any]]
 ) -> None:
     """Runs the job after a delay, outside any call: on the actor's event loop, or in a thread if the actor has none."""
     if loop is None:

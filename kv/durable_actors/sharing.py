@@ -1,0 +1,80 @@
+"""Which overlapping calls share one snapshot (docs/internals/adr/0054).
+
+A snapshot of 2,000 dataclasses takes longer than all the rest of a call. But a call that ends while a commit is in
+flight has to wait for the next commit anyway. So such a call leaves its snapshot for later, and one snapshot serves all
+calls that have ended by then.
+
+The rules here only decide where sharing pays. Safety does not depend on them (live.py).
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.calls import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.waiting import Latch
+
+STATE_BYTES_MIN: Final = 16 * 1024
+"""A smaller state is pickled about as fast as a thread is woken, so each call takes its own snapshot."""
+BODY_S_MAX: Final = 0.02
+"""No snapshot is taken inside a body, so a longer body would delay the answers of the calls before it."""
+RESULT_BYTES_MAX: Final = 1024
+"""Bytes of memory. A shared snapshot does not show which calls have only read, so their results are stored too."""
+DELAY_S_MAX: Final = 0.05
+"""Seconds for which a snapshot waits for the commit in flight. In an outage, its calls then fail with that commit."""
+
+
+@dataclass(slots=True, eq=False)
+class SharedSnapshot:
+    """A snapshot that calls have left for later. Only the holder of the mutex uses `endings`."""
+
+    endings: dict[ActorCall, RecordedEnding] = field(default_factory=dict)
+    """The calls that have ended since the last snapshot."""
+    ids: set[str] = field(default_factory=set)
+    """The ids of those calls, which have no record yet."""
+    is_due: bool = False
+    """Whether the next call that ends has to take the snapshot."""
+    queued: Latch = field(default_factory=Latch)
+    """Opens when a checkpoint with this snapshot has gone to the committer."""
+
+
+class SharingPolicy:
+    """Predicts from the last call of each method whether its next call should share a snapshot."""
+
+    def __init__(self) -> None:
+        self._suitable: set[str] = set()
+
+    def allows(self, method: Method) -> bool:
+        # A call that waits, and a `once` call that raises, may run again only if they are known to have changed
+        # nothing. A stale call that has changed nothing needs no commit.
+        needs_own_snapshot = method.may_suspend or method.once_by is not None or method.is_stale
+        return not needs_own_snapshot and self._is_suitable(method)
+
+    def _is_suitable(self, method: Method) -> bool:
+        return method.name in self._suitable
+
+    def note_body(self, method: Method, took_s: float, ending: BodyEnding) -> None:
+        if took_s <= BODY_S_MAX and is_cheap_to_record(ending):
+            self._suitable.add(method.name)
+        else:
+            self._suitable.discard(method.name)
+
+
+def is_cheap_to_record(ending: BodyEnding) -> bool:
+    """Whether the body has returned a small value of built-in types."""
+    pending: list[Any] = [ending.result]
+    size_bytes = 0
+    while pending:
+        kind = type(value := pending.pop())
+        if kind not in IMMUTABLE and kind not in (tuple, list, dict):
+            return False
+        if (size_bytes := size_bytes + sys.getsizeof(value)) > RESULT_BYTES_MAX:
+            return False
+        if kind not in IMMUTABLE:
+            pending += (*value, *value.values()) if kind is dict else value
+    return ending.failure is None
