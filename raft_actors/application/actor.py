@@ -79,6 +79,8 @@ PEER_TIMEOUT_S: Final = 2.0
 """How long the co-located peer may take to answer an attach."""
 ATTACH_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between attempts to attach."""
+PEER_STARTING_S: Final = 10.0
+"""Seconds for which the pauses do not grow while the peer is only starting, because a `start` is waiting for both."""
 BEGIN_AGAIN_S: Final = 1.0
 BEGIN_TIMES: Final = 600
 """Interval and limit for retrying `run` on an application that has not started."""
@@ -275,7 +277,7 @@ class ApplicationActor:
 
     async def _attach(self, link: PeerLink) -> bool:
         """Retry attaching until the peer is ready. Returns False if the peer is gone or silent."""
-        backoff = Backoff(*ATTACH_RETRY_S)
+        backoff, hurries_until_s = Backoff(*ATTACH_RETRY_S), time.monotonic() + PEER_STARTING_S
         while not link.gone.is_set():
             self._epoch = Epoch(os.urandom(16))
             self._link = link
@@ -303,6 +305,8 @@ class ApplicationActor:
             else:
                 self._error = answer.why
                 self._peer_has_failed = self._peer_has_failed or answer.has_failed
+                if not answer.has_failed and time.monotonic() < hurries_until_s:
+                    backoff.reset()
             await asyncio.sleep(backoff.next_pause())
         link.close()
         return False

@@ -66,11 +66,14 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
 from raft_actors.process import end_process, log_to_stderr
+from raft_actors.retry import Backoff
 
 LOG: Final = logging.getLogger("raft_actors.keeper")
 
 START_INTERVAL_S: Final = 0.2
 """Seconds between two checks while the group starts; afterwards the reconciler adds its own pause."""
+ADVANCING_INTERVAL_S: Final = 0.02
+"""The same after a check in which a start has advanced. The next step is then often only a moment away."""
 AWAY_INTERVAL_S: Final = 1.0
 """Longest extra pause between two checks while a member does not answer, because its node may return at any time."""
 DRAIN_INTERVAL_S: Final = 1.0
@@ -113,12 +116,12 @@ class Keeper:
         self._process_id = os.urandom(8).hex()
         self._wakeup = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
-        self._thread.start()
         self._metrics = MetricsExport(
             options.group, self._failures, lambda: keeper_samples(self._state, self._reconciler.repair_counts)
         )
         if self._metrics.is_read():
             self._metrics.start()
+        self._thread.start()
 
     def _begin_start(self, archive: keeper.ArchiveStart | None) -> None:
         """Creates the parts whose knowledge concerns only one start. A recovery is a new start."""
@@ -218,9 +221,13 @@ class Keeper:
     # -- the supervision loop -----------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        while not self._stop.wait(START_INTERVAL_S):
+        intervals = Backoff(ADVANCING_INTERVAL_S, START_INTERVAL_S)
+        while not self._stop.wait(START_INTERVAL_S if self._state.has_started else intervals.next_pause()):
             self._wakeup.clear()
+            waited_for = self._state.waiting_for
             self._check()
+            if self._state.waiting_for != waited_for and self._state.problem is None:
+                intervals.reset()
             if self._state.has_started:
                 away_s = AWAY_INTERVAL_S if self._state.health.is_away or self._state.lost else float("inf")
                 self._pause(min(self._reconciler.pause_s, away_s))
