@@ -313,8 +313,9 @@ class EffectRunner:
             self._queues.tick_at_s = at_s
             self._queues.inbox.wake()
 
-    def timers_changed(self) -> None:
-        self._queues.wake_timers()
+    def timers_changed(self, *, is_redrawn: bool = False) -> None:
+        if not is_redrawn:  # every second append redraws; the daemon looks again within the shortest election timeout
+            self._queues.wake_timers()
 
 
 def _describe(message: Message) -> str:

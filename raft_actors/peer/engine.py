@@ -239,6 +239,14 @@ class PeerEngine:
         if timer_id is not None:
             self.handle(events.ElectionTimedOut(now_ms=now_ms, timer_id=timer_id))
 
+    def hasten_first_election(self) -> None:
+        """Let the first voter of a new group campaign without an election timeout: there is no leader to wait for.
+
+        If there is a leader after all, the others reject the pre-vote, and no term changes (dissertation §9.6)."""
+        state = self.state
+        if state.current_term == 0 and state.configurations.in_force.voters()[0].member_id == state.member_id:
+            self._restart_election_timer(state.timer_id, rank=1)  # the others get their genesis meanwhile
+
     def standbys_due(self) -> None:
         """Feed the standbys, unless an earlier event has done so."""
         self.handle(events.StandbysDue(now_ms=self._clock.now_ms()))
@@ -472,7 +480,7 @@ class PeerEngine:
         self.election_timer.restart(timer_id, self._clock.now_ms(), rank=rank)
         after = self.election_timer.deadline
         if before is None or after is None or after.at_ms < before.at_ms:
-            self._ports.timers_changed()
+            self._ports.timers_changed(is_redrawn=before is not None and rank is None)
 
     def _leave(self, messages: list[Outgoing]) -> None:
         """Send messages whose write is durable. A request that finds no free slot fails at once."""

@@ -204,5 +204,7 @@ class Ports(HashPorts, SnapshotPorts, InvitationPorts, ArchivePorts, Protocol):
     def tick_soon(self) -> None:
         """Request an early `tick`: within `TICK_S` (effect_runner.py), instead of after the usual interval."""
 
-    def timers_changed(self) -> None:
-        """Wake the timer daemons: the election deadline moved earlier, the role changed, or a standby's delay began."""
+    def timers_changed(self, *, is_redrawn: bool = False) -> None:
+        """Wake the timer daemons: the election deadline moved earlier, the role changed, or a standby's delay began.
+
+        `is_redrawn`: a running timer has drawn a shorter timeout, so the deadline is a whole election timeout away."""

@@ -239,7 +239,10 @@ class Peer:
             genesis = decode_genesis(data)
         except CodecError as malformed:
             return f"no genesis record: {malformed}"
-        return self._found(genesis, lambda: self._status.why_not_restored(genesis))
+        rejection = self._found(genesis, lambda: self._status.why_not_restored(genesis))
+        if rejection is None and (runtime := self.runtime) is not None:
+            runtime.run(lambda engine: engine.hasten_first_election())
+        return rejection
 
     def join(self, data: bytes) -> None:
         """Accept a leader's invitation if this directory is empty; otherwise ignore it (hazards.md#message-never-sent,

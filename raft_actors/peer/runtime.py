@@ -397,11 +397,11 @@ class Runtime:
 
     def _check(self, engine: PeerEngine) -> None:
         self._stalls.check(self._queues.tick_at_s)
-        freeze_what_lasts()
         now_s = time.monotonic()
         if now_s >= self._queues.tick_at_s:
             self._queues.ticked_s, self._queues.tick_at_s = now_s, now_s + 2 * self._heartbeat_interval_s
             engine.tick()
+            freeze_what_lasts()
 
     def _watch_deadlines(self, stop: threading.Event) -> None:
         """Wake the engine daemon at each deadline. The daemon rechecks it, as earlier jobs may have moved it."""
@@ -418,7 +418,7 @@ class Runtime:
                     if deadline != reported:
                         self._queues.inbox.put(job)
                     reported, wait_s = deadline, TICK_S
-                self._queues.timers.wait(wait_s)
+                self._queues.timers.wait(min(wait_s, self._config.election_timeout_ms_min / 1000))
 
     def _beat(self, stop: threading.Event) -> None:
         """Emit one event per heartbeat interval, except on a follower: leaders broadcast, candidates retry."""

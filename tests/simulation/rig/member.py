@@ -351,7 +351,7 @@ class Member:
     def tick_soon(self) -> None:
         """A story says when the owner looks."""
 
-    def timers_changed(self) -> None:
+    def timers_changed(self, *, is_redrawn: bool = False) -> None:
         """The rig looks at the timers itself."""
 
     def invite(self, to: MemberId, directory_id: DirectoryId) -> None:

@@ -180,7 +180,7 @@ class PeerProcess(Administration, Process):
         if self._timers is not None:
             self._timers.tick_soon()
 
-    def timers_changed(self) -> None:
+    def timers_changed(self, *, is_redrawn: bool = False) -> None:
         if self._timers is not None:
             self._timers.changed()
 

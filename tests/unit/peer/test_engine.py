@@ -102,7 +102,7 @@ class Ports(snapshot_bench.Ports):
     def tick_soon(self) -> None:
         self.ticks_wanted += 1
 
-    def timers_changed(self) -> None: ...
+    def timers_changed(self, *, is_redrawn: bool = False) -> None: ...
 
 
 class Bench:
