@@ -240,12 +240,13 @@ class PeerEngine:
             self.handle(events.ElectionTimedOut(now_ms=now_ms, timer_id=timer_id))
 
     def hasten_first_election(self) -> None:
-        """Let the first voter of a new group campaign without an election timeout: there is no leader to wait for.
+        """Let the first voter of a new group campaign early: there is no leader to wait for.
 
         If there is a leader after all, the others reject the pre-vote, and no term changes (dissertation §9.6)."""
         state = self.state
         if state.current_term == 0 and state.configurations.in_force.voters()[0].member_id == state.member_id:
-            self._restart_election_timer(state.timer_id, rank=1)  # the others get their genesis meanwhile
+            self.election_timer.hasten(state.timer_id, self._clock.now_ms())
+            self._ports.timers_changed()
 
     def standbys_due(self) -> None:
         """Feed the standbys, unless an earlier event has done so."""

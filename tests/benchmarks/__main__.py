@@ -33,6 +33,7 @@ from tests.benchmarks.durable_actors import run_durable_actors
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
+from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.publish import PUBLISHED, write_documents
 from tests.benchmarks.replace import run_replace
 from tests.benchmarks.rivals.comparison import COMPARED, rival_rows, run_rivals
@@ -92,11 +93,19 @@ def coordination(record: Path | None) -> None:
         _report("coordination", run_coordination(store, _say), record)
 
 
+@main.command("lone-round", cls=Question)
+@_record_option
+def lone_round(record: Path | None) -> None:
+    """The CPU time and the thread wake-ups of one put, by kind of process; about 20 seconds."""
+    with _store() as store:
+        _report("lone round", run_lone_round(store), record)
+
+
 @main.command("durable-actors", cls=Question)
 @click.option("--turns", default=15, show_default=True, type=click.IntRange(1))
 @_record_option
 def durable_actors(turns: int, record: Path | None) -> None:
-    """A durable actor's calls beside those of a plain one; about a minute and a half."""
+    """A durable actor's calls beside those of a plain one; about 4 minutes."""
     with _store() as store:
         _report("durable actors", run_durable_actors(store, turns, _say), record)
 

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import queue
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from statistics import median
 from typing import Any, Final
@@ -14,6 +17,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.committer import GATHER_GAP_S_MAX
 from raft_actors.network.actors import IN_NO_GROUP
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
 from tests.benchmarks.shapes.durable import actor_call
@@ -81,6 +85,40 @@ class Counter:
         return self.count
 
 
+class LargeCounter(Counter):
+    """Has about 100 kB of attributes outside any table."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tasks = {str(number): [number, "waiting"] for number in range(5_000)}
+
+
+class SharedPuts:
+    """The least that overlapping durable calls cost: one put for all that wait, with no fence, pickle or record."""
+
+    def __init__(self, name: str) -> None:
+        self._store = kv.connect(name, timeout_s=30)
+        self._waiting: queue.SimpleQueue[threading.Lock] = queue.SimpleQueue()
+        threading.Thread(target=self._commit, daemon=True).start()
+
+    def add(self) -> None:
+        (committed := threading.Lock()).acquire()
+        self._waiting.put(committed)
+        committed.acquire()
+
+    def _commit(self) -> None:
+        callers = 1
+        while True:
+            calls = [self._waiting.get()]
+            with suppress(queue.Empty):
+                while len(calls) < callers:
+                    calls.append(self._waiting.get(timeout=GATHER_GAP_S_MAX))
+            self._store.put("count", len(calls))
+            callers = len(calls) + self._waiting.qsize()
+            for committed in calls:
+                committed.release()
+
+
 class Entries:
     def __init__(self) -> None:
         self.entries = kv.Table()
@@ -130,20 +168,24 @@ def blocking_calls_per_s(method: Any, callers: int) -> float:
         return sum(threads.map(caller, range(callers))) / (time.monotonic() - began_s)
 
 
-def throughput(durable: Callable[..., Any], plain: Any, turns: int) -> list[Figure]:
+def throughput(durable: Callable[..., Any], plain: Any, least: Any, turns: int) -> list[Figure]:
     """The calls a second of a durable counter, as a share of those of the same class without the decorator."""
     default = durable(Counter, "default")
     overlapping = durable(Counter, "overlapping", max_concurrency=64)
     leased = durable(Counter, "leased", consistency="lease")
     both = durable(Counter, "both", max_concurrency=64, consistency="lease")
+    large = durable(LargeCounter, "large counter", max_concurrency=64)
     at_once = f"{SENT_AT_ONCE} sent at once", sent_at_once_per_s
     many = f"{BLOCKING_CALLERS} blocking callers", partial(blocking_calls_per_s, callers=BLOCKING_CALLERS)
     one = "one blocking caller", partial(blocking_calls_per_s, callers=1)
     shapes = [
         (at_once, "add", "default", default, None),
         (at_once, "add", "max_concurrency", overlapping, 0.45),
+        (at_once, "add", "max_concurrency and 100 kB of attributes", large, None),
+        (at_once, "add", "only shared puts", least, None),
         (many, "add", "default", default, None),
         (many, "add", "max_concurrency", overlapping, 0.5),
+        (many, "add", "only shared puts", least, None),
         (at_once, "get", "default", default, None),
         (at_once, "get", "lease", leased, 0.45),
         (at_once, "get", "lease and max_concurrency", both, None),
@@ -156,7 +198,8 @@ def throughput(durable: Callable[..., Any], plain: Any, turns: int) -> list[Figu
         pairs = [(rate(getattr(actor, method)), rate(getattr(plain, method))) for _ in range(turns + 1)]
         ours, theirs = zip(*pairs[1:], strict=True)  # the first turn warms up
         name = f"durable / plain, {'changing' if method == 'add' else 'reading'} calls, {callers}, {settings}"
-        figures.append(Figure(name=name, value=median_ratio(ours, theirs), at_least=at_least))
+        rates = f"({median(ours):,.0f} and {median(theirs):,.0f} calls/s)"
+        figures.append(Figure(name=name, value=median_ratio(ours, theirs), unit=rates, at_least=at_least))
     return figures
 
 
@@ -196,8 +239,12 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
             "durable async": asyncio.run(calls_per_s(shared)),
         }
 
-    turn()  # warms up
-    rows = [turn() for _ in range(turns)]
+    say("timing single calls")
+    rows = [turn() for _ in range(1 + max(1, turns // 2))][1:]  # the first turn warms up
+    for actor in (plain, plain_async, counter, shared, small, large):  # idle actors take CPU time too
+        ray.kill(actor)
+    say("counting calls a second")
+    least = remote(SharedPuts).options(max_concurrency=64).remote(store.group)
 
     def ratio(ours: str, *theirs: str) -> float:
         return median_ratio((row[ours] for row in rows), (sum(row[name] for name in theirs) for row in rows))
@@ -226,5 +273,5 @@ def run_durable_actors(store: kv.Client, turns: int, say: Callable[[str], None])
             value=ratio("call that returns 2,000 dataclasses", "plain call that returns 2,000 dataclasses"),
             at_most=4,
         ),
-        *throughput(durable, remote(Counter).remote(), max(1, turns // 2)),
+        *throughput(durable, remote(Counter).remote(), least, max(1, turns // 2)),
     ]

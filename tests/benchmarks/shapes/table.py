@@ -12,7 +12,7 @@ StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
 take 5 ms. `quiet` gets no lease reads, and `large` is filled first."""
 
-TARGETS_BASE: Final = "be293369"
+TARGETS_BASE: Final = "9ea29ded"
 """The commit that the targets refer to."""
 NO_WORSE: Final = 0.9
 
@@ -70,32 +70,32 @@ SHAPES: Final = {
     # Neighbours share their store and their callers, which take long to start.
     "far-put": Shape("far", Load("put"), (Target("p50_ms"),)),
     "far-get": Shape("far", Load("get"), (Target("p50_ms"),)),
-    "far-lease-get": Shape("far", Load("lease get"), (Target("p50_ms", 2.2, 4),)),
+    "far-lease-get": Shape("far", Load("lease get"), (Target("p50_ms", NO_WORSE),)),
     "first-contact": Shape(
-        "far", "first contact", (Target("total_ms", 1.5, 2.5), *map(Target, ("import_ms", "connect_ms", "put_ms")))
+        "far", "first contact", (Target("total_ms", NO_WORSE), *map(Target, ("import_ms", "connect_ms", "put_ms")))
     ),
-    "far-16-put": Shape("far", Load("put", 16), (Target("per_s", 1.7, 4),)),
-    "far-16-lock": Shape("far", Load("lock", 16), (Target("per_s", 1.5, 4),)),
+    "far-16-put": Shape("far", Load("put", 16), (Target("per_s", NO_WORSE),)),
+    "far-16-lock": Shape("far", Load("lock", 16), (Target("per_s", NO_WORSE),)),
     "far-16-get": Shape("far", Load("get", 16), (Target("per_s"),)),
-    "far-16-lease-get": Shape("far", Load("lease get", 16), (Target("per_s", 2, 10),)),
-    "near-16-put": Shape("near", Load("put", 16), (Target("per_s", 2.5, 4.5),)),
-    "near-put": Shape("near", Load("put"), (Target("p50_ms", 1.25, 2),)),
+    "far-16-lease-get": Shape("far", Load("lease get", 16), (Target("per_s", NO_WORSE),)),
+    "near-16-put": Shape("near", Load("put", 16), (Target("per_s", NO_WORSE),)),
+    "near-put": Shape("near", Load("put"), (Target("p50_ms", NO_WORSE),)),
     "near-get": Shape("near", Load("get"), (Target("p50_ms"),)),
-    "near-lease-get": Shape("near", Load("lease get"), (Target("p50_ms", 8, 20),)),
-    "aio-256": Shape("near", Load("put", coroutines=256), (Target("per_s", 1.25, 2),)),
-    "aio-1024": Shape("near", Load("put", coroutines=1024), (Target("per_s", 1.4, 2.2),)),
-    "100-kb": Shape("near", Load("put", coroutines=64, value_bytes=100_000), (Target("per_s", 1.3, 2.2),)),
+    "near-lease-get": Shape("near", Load("lease get"), (Target("p50_ms", NO_WORSE),)),
+    "aio-256": Shape("near", Load("put", coroutines=256), (Target("per_s", NO_WORSE),)),
+    "aio-1024": Shape("near", Load("put", coroutines=1024), (Target("per_s", NO_WORSE),)),
+    "100-kb": Shape("near", Load("put", coroutines=64, value_bytes=100_000), (Target("per_s", NO_WORSE),)),
     "slow-link": Shape("slow", Load("put"), (Target("p50_ms", NO_WORSE),)),
     "idle": Shape("quiet", "idle", (Target("core_percent", NO_WORSE),)),
     "failover": Shape("quiet", "failover", (Target("gap_ms", NO_WORSE),)),
-    "start": Shape("quiet", "start", (Target("start_s"),)),
+    "start": Shape("quiet", "start", (Target("start_s", 1.4, 2.5),)),
     "restart": Shape(
-        "large", "restart", (Target("restart_s", 2, 4), Target("member_mb", 1.2, 1.6), Target("shutdown_s"))
+        "large", "restart", (Target("restart_s", NO_WORSE), Target("member_mb", NO_WORSE), Target("shutdown_s"))
     ),
-    # These come last, because `TARGETS_BASE` has no durable actors.
+    # These come last, because older commits have no durable actors.
     **{
-        f"durable-{operation}": Shape("near", Load(operation), (Target("p50_ms"), Target("cpu_us")))
-        for operation in ("count", "entry", "report")
+        f"durable-{operation}": Shape("near", Load(operation), (Target("p50_ms", must), Target("cpu_us")))
+        for operation, must in (("count", 0.95), ("entry", 0.91), ("report", None))
     },
 }
 

@@ -30,6 +30,8 @@ from tests.support.kv.differential.subjects import Subject
 
 OPEN_CALLS_MAX: Final = 4
 """The oracle tries all orders of the open calls."""
+STRAY: Final = -1
+"""The number of a call that reaches a replaced process."""
 PATIENCE_S: Final = 60.0
 CRASHES: Final = ("crash before", "crash after", "crash, and it arrives late")
 FAULTS: Final = (*CRASHES, "answer lost", "request lost", "rejected")
@@ -59,7 +61,14 @@ class Fault:
     skip: int = 0
 
 
-Step: TypeAlias = Send | Tick | Crash | Fault | Literal["hold", "release"]
+@dataclass(frozen=True)
+class Resume:
+    """The process before the last crash was only paused. It continues, and gets one more call."""
+
+    call: Send
+
+
+Step: TypeAlias = Send | Resume | Tick | Crash | Fault | Literal["hold", "release"]
 """Between "hold" and "release" the store answers no request of an async actor's calls, so they share commits."""
 
 
@@ -73,10 +82,12 @@ def scripts(subject: Subject, steps_max: int) -> st.SearchStrategy[list[Step]]:
         "fault": st.builds(
             Fault, st.sampled_from((*FAULTS, "rejected", "rejected")), st.sampled_from((0, 0, 1, 2, 3, 5))
         ),
+        "resume": st.builds(Resume, sends),
         "tick": st.just(Tick()),
         "store": st.sampled_from(("hold", "release")),
     }
-    weighted = ["send"] * 6 + ["crash", "fault", "fault"] + (["tick", "tick", "store"] if subject.is_async else [])
+    weighted = ["send"] * 6 + ["crash", "resume", "fault", "fault"]
+    weighted += ["tick", "tick", "store"] if subject.is_async else []
     steps = st.sampled_from(weighted).flatmap(kinds.__getitem__)
     return st.lists(steps, min_size=steps_max // 3, max_size=steps_max)
 
@@ -88,6 +99,7 @@ class Process:
         self.loop = SteppedLoop(wake)
         self.actor: Any = None
         self.is_dead = False
+        self.is_resumed = False
 
 
 class Driver:
@@ -99,6 +111,7 @@ class Driver:
         self._calls: list[Call] = []
         self._open: list[Call] = []
         self._answered: list[Call] = []
+        self._stray_answers: list[oracle.Answer] = []
         self._fault: Fault | None = None
         self._late: list[Callable[[], Any]] = []
         self._is_held = self._is_starting = False
@@ -137,6 +150,8 @@ class Driver:
             case Send() | Tick():
                 self.history[-1].events.append(Tick())
                 self._processes[-1].loop.tick()
+            case Resume() if len(self._processes) > 1 and not self._jobs:
+                self._resume(self._processes[-2], step.call)
             case Fault():
                 self._fault = step
             case "hold" | "release":
@@ -181,6 +196,18 @@ class Driver:
             if not process.is_dead:
                 return
 
+    def _resume(self, old: Process, step: Send) -> None:
+        """The old process must not answer its new call. If it commits anything, the later results show that."""
+        if old.actor is None or old.is_resumed:
+            return
+        self._seen["calls of a paused process"] += 1
+        old.is_dead, old.is_resumed = False, True
+        with mock.patch.multiple(self, _processes=[old], history=[Epoch()], _fault=None, _is_held=False):
+            self._send(Call(STRAY, step.method, step.arguments))
+            self._settle()
+            self._kill()
+        assert not self._stray_answers, f"a replaced process has answered {step} with {self._stray_answers}"
+
     def _as_ray(self, process: Process) -> contextlib.AbstractContextManager[None]:
         return process.loop.running() if self._subject.is_async else contextlib.nullcontext()
 
@@ -220,7 +247,9 @@ class Driver:
         return oracle.raised(error)
 
     def _deliver(self, process: Process, call: Call, answer: oracle.Answer) -> None:
-        if process.is_dead:
+        if call.number == STRAY and not process.is_dead:
+            self._stray_answers.append(answer)
+        if process.is_dead or process.is_resumed:
             return
         self._open.remove(call)
         self._seen[answer[0]] += 1

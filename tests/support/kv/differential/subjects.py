@@ -66,8 +66,8 @@ class Subject:
     def plain(self) -> type:
         return self._copy()
 
-    def durable(self, store: str = "default") -> type:
-        return kv.durable(store=store, transient=self.transient)(self._copy())
+    def durable(self, store: str = "default", **settings: Any) -> type:
+        return kv.durable(store=store, transient=self.transient, **settings)(self._copy())
 
     def _copy(self) -> type:
         """The class with one more method, `describe`. It is a subclass only where a copy would not work."""

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import random
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -16,7 +15,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import committer, instance, mutex
+from raft_actors.kv.durable_actors import instance, mutex
 from raft_actors.kv.durable_actors import live as live_module
 from raft_actors.kv.durable_actors.waiting import BackgroundThread
 from tests.support.kv.durable import (
@@ -526,18 +525,22 @@ async def test_a_body_that_keeps_others_waiting_is_logged_by_name_once(
 
 
 @on_a_loop
-async def test_only_a_burst_of_callers_waits_for_more_calls(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    pauses = list[float]()
-    monkeypatch.setattr(committer, "time", SimpleNamespace(monotonic=time.monotonic, sleep=pauses.append))
+async def test_only_a_burst_of_callers_waits_for_more_calls(rig: DurableRig) -> None:
     counter, gate = Counter(), Gate()
-    assert [await counter.add(), await counter.add()] == [1, 2]
+    commits = live(counter).committer
+    commits._gap_s = 100 * LONG_S
+    assert await counter.add() == 1  # a lone caller waits for no gap
     calls = [await hold(rig, counter, gate), begin("a", counter.add), begin("b", counter.add)]
     await settle()
     gate.open()
     await asyncio.gather(*calls)
-    assert not pauses
-    assert [await counter.add(), await counter.add()] == [6, 7]
-    assert len(pauses) == 1
+    await asyncio.to_thread(until, lambda: not commits._is_committing)
+    commits._gap_s = 100 * LONG_S
+    rig.sent.clear()
+    quicker = begin("c", counter.add)
+    assert not (await asyncio.wait([quicker], timeout=0.05))[0]
+    assert (await counter.add(), await quicker, rig.write_count) == (6, 5, 1)
+    assert await counter.add() == 7  # the other caller does not come again
 
 
 # -- background work --------------------------------------------------------------------------------------------------

@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings
+from hypothesis import strategies as st
 
+from raft_actors.kv.durable_actors import sharing
 from tests.support.kv.differential.driver import Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
@@ -35,9 +37,13 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
         database=None,
         suppress_health_check=[HealthCheck.too_slow],
     )
-    @given(scripts(subject, 6 if subject.is_large else 20))
-    def explained(script: list[Step]) -> None:
-        check(subject, history_of(subject, script, seen))
+    @given(scripts(subject, 6 if subject.is_large else 20), st.sampled_from(("linearizable", "lease")), st.booleans())
+    def explained(script: list[Step], consistency: str, shares_snapshots: bool) -> None:
+        # These states are too small to share snapshots by themselves, and a prediction would depend on real time.
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(sharing, "STATE_BYTES_MIN", 0)
+            patch.setattr(sharing.SharingPolicy, "_is_suitable", lambda *_: shares_snapshots)
+            check(subject, history_of(subject, script, seen, subject.durable(consistency=consistency)))
 
     explained()
     print(subject, dict(+seen))

@@ -1,0 +1,217 @@
+"""Calls that end during a commit share one snapshot, and still take effect once each (ADR 54)."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors import sharing
+from raft_actors.kv.durable_actors.calls import BodyEnding
+from tests.support.kv.durable import DurableRig, Gate, begin, call, down, live, on_a_loop, passes, queued, settle
+from tests.support.kv.waiters import LONG_S, until
+
+EVENTS: list[str] = []
+
+
+@pytest.fixture(autouse=True)
+def _independent_of_time(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(sharing, "BODY_S_MAX", math.inf)
+    monkeypatch.setattr(sharing, "DELAY_S_MAX", 10 * LONG_S)
+    yield
+    EVENTS.clear()
+
+
+class Large:
+    def __init__(self, size_bytes: int = sharing.STATE_BYTES_MIN) -> None:
+        self.ballast, self.count = bytearray(size_bytes), 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        EVENTS.append("snapshot")
+        return vars(self)
+
+    def _add(self, fault: str = "") -> int:
+        EVENTS.append("body")
+        self.count += 1
+        if fault == "unsaveable":
+            self.generator = (each for each in ())
+        elif fault:
+            kv.enqueue(self, fault, self.count)
+        return self.count
+
+
+@kv.durable
+class Counter(Large):
+    async def add(self, fault: str = "", _: object = None) -> int:
+        return self._add(fault)
+
+    async def get(self) -> int:
+        return self.count
+
+    async def wait_for(self, count: int) -> int:
+        if self.count < count:
+            await asyncio.Event().wait()
+        return self.count
+
+
+async def busy(rig: DurableRig, fault: Any = passes, *arguments: int) -> tuple[Counter, Gate, asyncio.Task[int]]:
+    """Returns a counter at 2 whose methods have each run before, the gate that holds its commit, and that call."""
+    counter, gate = Counter(*arguments), Gate(fault)
+    assert [await counter.add(), await counter.get(), await counter.wait_for(1)] == [1, 1, 1]
+    rig.writes.append(gate)
+    first = begin("first", counter.add)
+    await gate.reached()
+    EVENTS.clear()
+    rig.sent.clear()
+    return counter, gate, first
+
+
+@pytest.mark.parametrize(("size_bytes", "snapshots"), [(sharing.STATE_BYTES_MIN, 1), (10, 20)], ids=["large", "small"])
+@on_a_loop
+async def test_twenty_calls_share_a_snapshot_and_each_is_remembered(
+    rig: DurableRig, size_bytes: int, snapshots: int
+) -> None:
+    counter, gate, first = await busy(rig, passes, size_bytes)
+    calls = [begin(str(number), counter.add) for number in range(20)]
+    await settle()
+    assert not any(each.done() for each in calls)
+    gate.open()
+    assert await asyncio.gather(first, *calls) == list(range(2, 23))
+    assert (EVENTS.count("snapshot"), rig.write_count) == (snapshots, 1)
+    restarted = Counter()
+    assert [await begin(str(number), restarted.add) for number in range(20)] == list(range(3, 23))
+    assert await restarted.get() == 22
+
+
+@on_a_loop
+async def test_calls_that_only_read_share_a_snapshot_and_write_nothing(rig: DurableRig) -> None:
+    counter, gate, first = await busy(rig)
+    calls = [begin(str(number), counter.get) for number in range(5)]
+    await settle()
+    gate.open()
+    assert await asyncio.gather(first, *calls) == [2] * 6
+    assert (EVENTS, rig.write_count) == (["snapshot"], 0)
+
+
+@pytest.mark.parametrize(("fault", "error"), [("unsaveable", kv.TypeMismatch), ("full", kv.Full)])
+@pytest.mark.parametrize("position", range(3))
+@on_a_loop
+async def test_only_the_call_that_causes_a_failure_gets_it(
+    rig: DurableRig, store: kv.Client, fault: str, error: type[Exception], position: int
+) -> None:
+    await store.aio.queue("full", maxsize=1).put("there")
+    counter, gate, first = await busy(rig)
+    calls = [begin(str(number), counter.add, fault if number == position else "q") for number in range(3)]
+    await settle()
+    gate.open()
+    results = await asyncio.gather(*calls, first, return_exceptions=True)
+    assert isinstance(results.pop(position), error)
+    assert set(results) == {2, 3, 4}
+    assert (await store.aio.queue("q").get_nowait_batch(2), await Counter().get()) == ([3, 4], 4)
+
+
+@on_a_loop
+async def test_a_call_that_cannot_run_again_is_not_undone_by_a_later_one(rig: DurableRig) -> None:
+    counter, gate, first = await busy(rig)
+    calls = [begin("uncopied", counter.add, "", bytearray()), begin("bad", counter.add, "unsaveable")]
+    await settle()
+    gate.open()
+    assert (await asyncio.gather(first, *calls, return_exceptions=True))[:2] == [2, 3]
+
+
+@on_a_loop
+async def test_a_call_that_only_waits_is_not_taken_for_an_author(rig: DurableRig) -> None:
+    counter, gate, first = await busy(rig)
+    added, waiting = begin("add", counter.add), begin("wait", counter.wait_for, 4)
+    await settle()
+    gate.open()
+    assert await asyncio.gather(first, added) == [2, 3]
+    restarted = Counter()
+    await restarted.add()
+    assert await asyncio.gather(begin("wait", restarted.wait_for, 4), return_exceptions=True) == [4]
+    rig.crash(counter)
+    await asyncio.gather(waiting, return_exceptions=True)
+
+
+@on_a_loop
+async def test_a_repeat_of_an_old_call_commits_no_item_without_its_change(rig: DurableRig) -> None:
+    counter, gate, first = await busy(rig)
+    gate.open()
+    await first
+    rig.writes.append(gate := Gate())
+    calls = [begin("held", counter.add)]
+    await gate.reached()
+    calls += [begin("shared", counter.add, "q"), begin("first", counter.add)]
+    await settle()
+    gate.open()
+    assert await asyncio.gather(*calls) == [3, 4, 2]
+    assert await Counter().get() == 4
+
+
+@on_a_loop
+async def test_the_change_of_a_cancelled_call_is_committed_without_another_call(
+    rig: DurableRig, store: kv.Client
+) -> None:
+    counter, gate, first = await busy(rig)
+    cancelled = begin("cancelled", counter.add, "q")
+    await settle()
+    cancelled.cancel()
+    await settle()
+    gate.open()
+    assert (await first, await store.aio.queue("q").get(timeout=LONG_S)) == (2, 3)
+
+
+@on_a_loop
+async def test_in_an_outage_the_calls_fail_with_the_commit_in_flight(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counter, gate, first = await busy(rig, down)
+    monkeypatch.setattr(sharing, "DELAY_S_MAX", 0.01)
+    calls = [begin(str(number), counter.add) for number in range(3)]
+    await asyncio.to_thread(until, lambda: queued(counter) == 2)
+    gate.open()
+    assert {type(each) for each in await asyncio.gather(first, *calls, return_exceptions=True)} == {kv.NoQuorum}
+    assert await counter.get() == 1
+
+
+@pytest.mark.parametrize("later", ["duplicate", "long body"])
+def test_threads_get_their_answers_whatever_comes_next(rig: DurableRig, later: str) -> None:
+    release = threading.Event()
+
+    @kv.durable
+    class Threaded(Large):
+        def add(self) -> int:
+            return self._add()
+
+        def block(self) -> bool:
+            return release.wait(3 * LONG_S)
+
+    counter, gate = Threaded(), Gate()
+    counter.add()
+    rig.writes.append(gate)
+    with ThreadPoolExecutor(3) as threads:
+        first = threads.submit(call, "first", counter.add)
+        asyncio.run(gate.reached())
+        shared = threads.submit(call, "shared", counter.add)
+        until(lambda: bool(live(counter).unsent.sharers))
+        last = threads.submit(call, "shared", counter.add) if later == "duplicate" else threads.submit(counter.block)
+        until(lambda: queued(counter) > 1 or EVENTS.count("body") > 3)
+        gate.open()
+        assert (first.result(LONG_S), shared.result(LONG_S)) == (2, 3)
+        release.set()
+        assert last.result(LONG_S) == (3 if later == "duplicate" else True)
+    assert EVENTS.count("body") == 3
+
+
+def test_only_small_plain_results_are_cheap_to_record() -> None:
+    cycle: list[Any] = []
+    cycle.append(cycle)
+    assert all(sharing.is_cheap_to_record(BodyEnding(each)) for each in (None, 7, {"done": [1, ("a",)]}))
+    assert not any(sharing.is_cheap_to_record(BodyEnding(each)) for each in (object(), {"a": "x" * 2000}, cycle))
+    assert not sharing.is_cheap_to_record(BodyEnding(failure=KeyError()))
