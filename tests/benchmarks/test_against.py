@@ -13,19 +13,19 @@ from tests.benchmarks.shapes.side import Turn
 
 
 def turns(*values: float) -> list[Turn]:
-    return [{"per_s": value, "p50_ms": value} for value in values]
+    return [{"per_s": value, "start_s": value} for value in values]
 
 
 def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
     measured = {"base": turns(10, 100, 20), "here": turns(30, 300, 20)}
     controls = {"base control": turns(5, 50, 10), "here control": turns(5, 50, 20)}
     (row,) = against.gain_rows({"far-16-put": measured | controls})
-    assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "1.7", "4", "must"]
+    assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "0.9", "-", "must"]
 
 
-@pytest.mark.parametrize(("here_ms", "reached"), [(5, "aim"), (8, "must"), (9, "MISSED"), (20, "MISSED")])
+@pytest.mark.parametrize(("here_ms", "reached"), [(4, "aim"), (7, "must"), (9, "MISSED"), (20, "MISSED")])
 def test_a_shorter_time_is_a_gain(here_ms: float, reached: str) -> None:
-    (row,) = against.gain_rows({"near-put": {"base": turns(10), "here": turns(here_ms)}})
+    (row,) = against.gain_rows({"start": {"base": turns(10), "here": turns(here_ms)}})
     assert row["reached"] == reached
 
 
