@@ -90,7 +90,7 @@ class DurableInstance:
             live = await self.ready(waiter, call)
             given, spare = spare, spare and copy_arguments(spare)
             if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
-                call.may_share = self._sharing.allows(method)
+                call.may_share = self._sharing.allows(method, spare)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
             if await self._wait_for_commit(waiter, live, checkpoint):
                 _note_raised(live, call, ending)
@@ -110,7 +110,7 @@ class DurableInstance:
         try:
             if checkpoint.shared is not None:
                 await live.queue_shared(waiter, checkpoint.shared)
-        except asyncio.CancelledError:  # the call's changes are committed all the same
+        except _STOPS:  # the call's changes are committed all the same
             run_later(live.scheduler.loop, 0, lambda other: self._wait_for_commit(other, live, checkpoint))
             raise
         is_committed = await live.committer.wait(waiter, checkpoint)
@@ -128,6 +128,8 @@ class DurableInstance:
             await scheduler.mutex.acquire(waiter, call.name)
             try:
                 if call.is_rerun:  # at the front of the queue, no other call's rejection can undo it again
+                    with scheduler.as_holder():
+                        live.take_shared()
                     await live.committer.drain(waiter)
             except BaseException:
                 scheduler.mutex.release()
@@ -144,10 +146,12 @@ class DurableInstance:
                 assert arguments is not None
                 began_s = time.monotonic()
                 ending = await self._run_body(live, method, call, arguments)
-                if live.is_costly_to_pickle:
-                    self._sharing.note_body(method, time.monotonic() - began_s, ending)
+                took_s = time.monotonic() - began_s
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
-                return ending, live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
+                checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
+                if live.is_costly_to_pickle:
+                    self._sharing.note_call(method, took_s, ending, writes=call.has_changed or bool(checkpoint.shared))
+                return ending, checkpoint
             finally:
                 live.close_call(call)
                 scheduler.leave()

@@ -176,7 +176,7 @@ class LiveObject:
             if self._author is None and had_threads:
                 self._warn_of_threads()
         if self._shared is not None:
-            self._record_sharers(self._shared)
+            self._record_sharers(self._shared, authors)
         return bool(changes)
 
     def _call_that_ran(self) -> ActorCall | None:
@@ -264,8 +264,12 @@ class LiveObject:
         return self._snapshots.pickled_bytes >= sharing.STATE_BYTES_MIN
 
     def _should_share(self, call: ActorCall, ending: BodyEnding) -> bool:
-        is_worth_waiting = self.committer.is_busy if self._shared is None else not self._shared.is_due
-        return call.may_share and is_worth_waiting and not self._unscheduled and sharing.is_cheap_to_record(ending)
+        if not call.may_share or self._unscheduled or not sharing.is_cheap_to_record(ending):
+            return False
+        if self._shared is not None:
+            return not self._shared.is_due
+        # An open call with a change in the same checkpoint would be blamed for a rejection of the sharers.
+        return self.committer.is_busy and self.unsent.authors <= {call}
 
     def _leave_snapshot(self, call: ActorCall, ending: BodyEnding) -> StateCheckpoint:
         """Ends the call without a snapshot. Returns its checkpoint, which `queue_shared` has yet to queue."""
@@ -284,15 +288,20 @@ class LiveObject:
         if call.may_share and not is_repeat and not self._unscheduled:
             call.has_shared = self.unsent.sharers[-1].has_shared = True
         else:
-            self._take_shared()
+            self.take_shared()
 
-    def _take_shared(self) -> None:
-        first = self.unsent.sharers[0]
-        self.snapshot(first)
-        self.checkpoint(first)
+    def take_shared(self) -> None:
+        """Takes the snapshot that calls have left for later, if any, and queues their checkpoint."""
+        if self._shared is not None:
+            first = self.unsent.sharers[0]
+            self.snapshot(first)
+            self.checkpoint(first)
 
-    def _record_sharers(self, shared: sharing.SharedSnapshot) -> None:
+    def _record_sharers(self, shared: sharing.SharedSnapshot, authors: set[ActorCall]) -> None:
         """After a snapshot, gives final records to those of its authors that had ended before it."""
+        for call in authors:
+            if call.has_shared:  # even if the bytes are the same: one call may have put what another has popped
+                self._note_change(call)
         for call, recorded in shared.endings.items():
             if call.id is not None and call.has_changed:
                 self.unsent.authors.add(call)
@@ -307,11 +316,13 @@ class LiveObject:
         while not shared.queued.is_open:
             # A place in the mutex's queue could be behind a long body. Whoever has the mutex takes a due snapshot too.
             if not self.scheduler.mutex.try_acquire("a shared snapshot"):
+                self.scheduler.mutex.check_holder()
                 await waiter.wait(shared.queued, sharing.DELAY_S_MAX)
                 continue
             try:
                 if self._shared is shared:
-                    self._take_shared()
+                    with self.scheduler.as_holder():
+                        self.take_shared()
             finally:
                 self.scheduler.mutex.release()
 
@@ -326,9 +337,9 @@ class LiveObject:
         timer = ActorCall("the timer that saves background work")
         await self.scheduler.mutex.acquire(waiter, timer.name)
         try:
-            if self._shared is not None:
-                self._take_shared()
-            self.snapshot(timer)
+            with self.scheduler.as_holder():
+                self.take_shared()
+                self.snapshot(timer)
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors
             checkpoint = self.checkpoint(timer) if has_work else None

@@ -60,7 +60,7 @@ class BodyMutex:
                 if len(self._tickets) == 1:
                     return
             while not granted.is_open:
-                await waiter.wait(granted, self._check_holder())
+                await waiter.wait(granted, self.check_holder())
         except BaseException:
             self._leave(ticket)
             raise
@@ -79,9 +79,11 @@ class BodyMutex:
         assert successor.granted is not None, "it arrived while the mutex was held"
         successor.granted.open()
 
-    def _check_holder(self) -> float:
+    def check_holder(self) -> float:
         """Logs a holder that is slow, once. Returns the seconds until the next check."""
         with self._lock:
+            if not self._tickets:
+                return SLOW_S
             holder, now_s = self._tickets[0], time.monotonic()
             if holder.blocks_since_s is None:
                 holder.blocks_since_s = now_s

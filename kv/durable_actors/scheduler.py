@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import threading
 import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
@@ -131,6 +131,15 @@ class Scheduler:
         """The caller has acquired the mutex."""
         self._thread_id = threading.get_ident()
         self._observer.before_step(self.call)
+
+    @contextlib.contextmanager
+    def as_holder(self) -> Iterator[None]:
+        """For a snapshot under the mutex but outside any step, because `__getstate__` may invoke methods."""
+        self._thread_id = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._thread_id = None
 
     def leave(self) -> None:
         """Ends the step and releases the mutex, unless a hold keeps it."""

@@ -13,7 +13,7 @@ import sys
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.arguments import IMMUTABLE, Arguments
 from raft_actors.kv.durable_actors.calls import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.settings import Method
@@ -24,7 +24,9 @@ STATE_BYTES_MIN: Final = 16 * 1024
 BODY_S_MAX: Final = 0.02
 """No snapshot is taken inside a body, so a longer body would delay the answers of the calls before it."""
 RESULT_BYTES_MAX: Final = 1024
-"""Bytes of memory. A shared snapshot does not show which calls have only read, so their results are stored too."""
+"""Bytes of memory. A shared snapshot does not show which calls have only read, so every result is stored."""
+ARGUMENTS_BYTES_MAX: Final = 64 * 1024
+"""Bounds the work of inspecting a call's arguments."""
 DELAY_S_MAX: Final = 0.05
 """Seconds for which a snapshot waits for the commit in flight. In an outage, its calls then fail with that commit."""
 
@@ -49,17 +51,18 @@ class SharingPolicy:
     def __init__(self) -> None:
         self._suitable: set[str] = set()
 
-    def allows(self, method: Method) -> bool:
+    def allows(self, method: Method, arguments: Arguments) -> bool:
         # A call that waits, and a `once` call that raises, may run again only if they are known to have changed
         # nothing. A stale call that has changed nothing needs no commit.
         needs_own_snapshot = method.may_suspend or method.once_by is not None or method.is_stale
-        return not needs_own_snapshot and self._is_suitable(method)
+        # With an `ObjectRef` among its arguments, a body could wait for the answer that it is itself delaying.
+        return not needs_own_snapshot and self._is_suitable(method) and _is_plain(arguments, ARGUMENTS_BYTES_MAX)
 
     def _is_suitable(self, method: Method) -> bool:
         return method.name in self._suitable
 
-    def note_body(self, method: Method, took_s: float, ending: BodyEnding) -> None:
-        if took_s <= BODY_S_MAX and is_cheap_to_record(ending):
+    def note_call(self, method: Method, took_s: float, ending: BodyEnding, *, writes: bool) -> None:
+        if writes and took_s <= BODY_S_MAX and is_cheap_to_record(ending):
             self._suitable.add(method.name)
         else:
             self._suitable.discard(method.name)
@@ -67,14 +70,18 @@ class SharingPolicy:
 
 def is_cheap_to_record(ending: BodyEnding) -> bool:
     """Whether the body has returned a small value of built-in types."""
-    pending: list[Any] = [ending.result]
+    return ending.failure is None and _is_plain(ending.result, RESULT_BYTES_MAX)
+
+
+def _is_plain(whole: Any, bytes_max: int) -> bool:
+    pending = [whole]
     size_bytes = 0
     while pending:
         kind = type(value := pending.pop())
         if kind not in IMMUTABLE and kind not in (tuple, list, dict):
             return False
-        if (size_bytes := size_bytes + sys.getsizeof(value)) > RESULT_BYTES_MAX:
+        if (size_bytes := size_bytes + sys.getsizeof(value)) > bytes_max:
             return False
         if kind not in IMMUTABLE:
             pending += (*value, *value.values()) if kind is dict else value
-    return ending.failure is None
+    return True

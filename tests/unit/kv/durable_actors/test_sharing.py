@@ -33,6 +33,10 @@ class Large:
         self.ballast, self.count = bytearray(size_bytes), 0
 
     def __getstate__(self) -> dict[str, Any]:
+        return self._state()
+
+    @kv.exclusive  # so it fails if a snapshot is not known to hold the mutex
+    def _state(self) -> dict[str, Any]:
         EVENTS.append("snapshot")
         return vars(self)
 
@@ -41,6 +45,8 @@ class Large:
         self.count += 1
         if fault == "unsaveable":
             self.generator = (each for each in ())
+        elif fault == "subtract":
+            self.count -= 2
         elif fault:
             kv.enqueue(self, fault, self.count)
         return self.count
@@ -57,7 +63,11 @@ class Counter(Large):
     async def wait_for(self, count: int) -> int:
         if self.count < count:
             await asyncio.Event().wait()
+        self.ballast[0] += 1
         return self.count
+
+    async def add_and_wait(self) -> None:
+        await self.wait_for(self._add() + 100)
 
 
 async def busy(rig: DurableRig, fault: Any = passes, *arguments: int) -> tuple[Counter, Gate, asyncio.Task[int]]:
@@ -90,13 +100,35 @@ async def test_twenty_calls_share_a_snapshot_and_each_is_remembered(
 
 
 @on_a_loop
-async def test_calls_that_only_read_share_a_snapshot_and_write_nothing(rig: DurableRig) -> None:
+async def test_calls_that_only_read_write_nothing(rig: DurableRig) -> None:
     counter, gate, first = await busy(rig)
     calls = [begin(str(number), counter.get) for number in range(5)]
     await settle()
     gate.open()
     assert await asyncio.gather(first, *calls) == [2] * 6
-    assert (EVENTS, rig.write_count) == (["snapshot"], 0)
+    assert rig.write_count == 0
+
+
+@on_a_loop
+async def test_calls_whose_changes_cancel_out_are_remembered(rig: DurableRig) -> None:
+    counter, gate, first = await busy(rig)
+    calls = [begin("up", counter.add), begin("down", counter.add, "subtract")]
+    await settle()
+    gate.open()
+    assert await asyncio.gather(first, *calls) == [2, 3, 2]
+    restarted = Counter()
+    assert (await begin("up", restarted.add), await restarted.get()) == (3, 2)
+
+
+@on_a_loop
+async def test_an_open_call_does_not_get_the_error_of_later_calls(rig: DurableRig, store: kv.Client) -> None:
+    await store.aio.queue("full", maxsize=1).put("there")
+    counter, gate, first = await busy(rig)
+    calls = [begin("open", counter.add_and_wait), begin("good", counter.add), begin("bad", counter.add, "full")]
+    await settle()
+    gate.open()
+    waited, good, bad, _ = await asyncio.gather(*calls, first, return_exceptions=True)
+    assert (type(waited), good, isinstance(bad, kv.Full)) == (kv.Interrupted, 4, True)
 
 
 @pytest.mark.parametrize(("fault", "error"), [("unsaveable", kv.TypeMismatch), ("full", kv.Full)])
