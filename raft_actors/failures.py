@@ -68,7 +68,7 @@ class Failures:
     def record(self, activity: str, failure: BaseException, *, grace_s: float = 0.0) -> None:
         """Counts one more exception of `activity`, and logs it unless it equals the one before.
 
-        grace_s: the exception is expected for this many seconds, and is neither reported nor given a traceback.
+        grace_s: the exception is expected for this many seconds, and is neither logged nor reported before.
         """
         sentence, now_s = f"{activity}: {describe(failure)}", self._clock_s()
         with self._lock:
@@ -80,10 +80,10 @@ class Failures:
             self._streaks[activity] = _Streak(
                 sentence=sentence, count=count, first_s=first_s, last_s=now_s, grace_s=grace_s
             )
-        if before is None or before.sentence != sentence:
+        was_logged = before is not None and before.sentence == sentence and before.last_s - first_s >= grace_s
+        if now_s - first_s >= grace_s and not was_logged:
             is_foreseen = grace_s or isinstance(failure, RaftActorsError)
-            level = logging.INFO if grace_s else logging.WARNING
-            LOG.log(level, "%s %s", self._subject, sentence, exc_info=None if is_foreseen else failure)
+            LOG.warning("%s %s", self._subject, sentence, exc_info=None if is_foreseen else failure)
 
     def clear(self, activity: str) -> None:
         """Notes that `activity` has succeeded."""

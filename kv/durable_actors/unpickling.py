@@ -44,29 +44,25 @@ def readable_fields(manifest: ActorManifest, stored: Mapping[str, Any], *, allow
     )
 
 
-class _Absent:
-    """Stands for a class or function, and for whatever a pickle builds with it."""
+class _Absent(type):
+    """Stands for a class or function, and for whatever a pickle builds with it.
 
-    def __new__(cls, *_: Any, **__: Any) -> Any:
-        return super().__new__(cls)
+    Each stand-in is a class, because a pickle may instantiate anything that it has built. For example, a class of the
+    user's script is the result of a function."""
 
-    def __call__(self, *_: Any, **__: Any) -> Any:
-        return self
+    def __call__(cls, *_: Any, **__: Any) -> Any:
+        return cls
 
     __setstate__ = __setitem__ = append = extend = add = __call__
 
 
 def _absent_class() -> type:
     """Returns a new class each time, because a pickle can set the attributes of what it is given."""
-    return type("Absent", (_Absent,), {})
+    return _Absent("Absent", (), {"__new__": _Absent.__call__})
 
 
 def _holds_absent(value: Any) -> bool:
-    return any(isinstance(each, _Absent) or _is_absent_class(each) for each in reachable([value], limit=sys.maxsize))
-
-
-def _is_absent_class(value: Any) -> bool:
-    return isinstance(value, type) and issubclass(value, _Absent)
+    return any(isinstance(each, _Absent) for each in reachable([value], limit=sys.maxsize))
 
 
 def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
