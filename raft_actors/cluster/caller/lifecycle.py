@@ -151,9 +151,10 @@ def _start_or_attach(
     running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
     first: StartProgress | None = None
+    progress: StartProgress | None = None
     blocked, saw_recovery = Blocked(), False
     while True:
-        progress: StartProgress = _within(keeper.progress.remote(), deadline.at_s, options.group)
+        progress = _next_progress(keeper, options.group, deadline, progress)
         deadline.excuse(progress["excused_s"])
         if progress["rejection"] is not None:
             request, rejection = progress["rejection"]
@@ -189,13 +190,27 @@ def _start_or_attach(
         )
         _report(phases, progress)
         if deadline.has_passed:
-            now = how_far(progress)
-            raise StartTimeout(
-                f"group {options.group!r} did not start within {deadline.timeout_s:.0f} s ({now}); it keeps "
-                "trying: fix the cause, or shut it down",
-                waiting_for=dict(progress["waiting_for"]),
-            )
+            raise _timed_out(options.group, deadline, progress)
         time.sleep(POLL_S)
+
+
+def _next_progress(keeper: Any, group: str, deadline: Deadline, last: StartProgress | None) -> StartProgress:
+    """On a busy node the deadline may pass during this call. The last answer then says what the start waits for."""
+    try:
+        progress: StartProgress = _within(keeper.progress.remote(), deadline.at_s, group)
+    except StartTimeout:
+        if last is None:
+            raise
+        raise _timed_out(group, deadline, last) from None
+    return progress
+
+
+def _timed_out(group: str, deadline: Deadline, progress: StartProgress) -> StartTimeout:
+    return StartTimeout(
+        f"group {group!r} did not start within {deadline.timeout_s:.0f} s ({how_far(progress)}); it keeps "
+        "trying: fix the cause, or shut it down",
+        waiting_for=dict(progress["waiting_for"]),
+    )
 
 
 def _check_options(options: GroupOptions, given: Mapping[str, Any], running: RunningOptions) -> None:

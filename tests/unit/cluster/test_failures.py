@@ -52,6 +52,13 @@ class TestFailures:
         failures.record("it cannot open", ConfigError("it is in use"), grace_s=5.0)
         assert failures.repeated() == "it cannot open: it is in use"
 
+    def test_an_expected_one_is_logged_once_it_lasts(self, caplog: pytest.LogCaptureFixture) -> None:
+        caplog.set_level("INFO")
+        failures = Failures(clock_s=(clock := Clock()))
+        for clock.now_s, line_count in ((0.0, 0), (4.0, 0), (5.0, 1), (6.0, 1)):
+            failures.record("it cannot connect", ConnectionRefusedError(), grace_s=5.0)
+            assert len(caplog.records) == line_count
+
     def test_one_that_has_stopped_is_forgotten(self) -> None:
         failures = Failures(clock_s=(clock := Clock()))
         fail(failures, REPEATS_MIN)
