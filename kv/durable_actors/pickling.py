@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors import ray_host
 from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
 from raft_actors.kv.durable_actors.primitives import PrimitiveReducer, is_primitive
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.durable_actors.views import is_view, reduce_view
@@ -75,6 +76,7 @@ class _Writing:
     """None: a table is pickled with its entries."""
     is_state: bool
     """False for a result, which must not wait for the value of a reference."""
+    has_placeholders: bool
 
 
 @dataclass(slots=True)
@@ -111,12 +113,13 @@ class StateCodec:
         *,
         is_state: bool = True,
         memo: dict[int, Any] | None = None,
+        has_placeholders: bool = False,
     ) -> Pickled:
         """Pickles the objects with one pickler, so that they may share parts. `memo` receives every part, by its id.
-        Raises `Unsaveable`."""
+        `has_placeholders`: for the objects with a finalizer. Raises `Unsaveable`."""
         pickled, file = Pickled(), _Pieces()
         pickler = pickles.pickler(file, _reduce)  # type: ignore[arg-type]
-        token = _WRITING.set(_Writing(self, pickled, number_of, is_state))
+        token = _WRITING.set(_Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
             for each in objects:
                 pickler.dump(each)
@@ -157,15 +160,38 @@ class StateCodec:
             if obj not in (sys.stdout, sys.stderr):
                 raise _Rejected("it holds an open file")
             return NotImplemented
+        if writing.has_placeholders and has_finalizer(kind):
+            return reduce_to_placeholder(obj)
         writing.pickled.classes.add(kind)
         return NotImplemented
 
-    def require_loadable(self, pickled: Pickled) -> None:
+    def require_loadable(self, pickled: Pickled, objects: Iterable[Any], *, is_whole: bool) -> None:
         """Loads the pickles on trial if they hold a new class, or one whose loading depends on the data. Otherwise a
-        call could succeed and every later start fail. Raises `Unsaveable`."""
+        call could succeed and every later start fail. Raises `Unsaveable`.
+
+        `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries."""
         untried = pickled.classes - self._loadable
-        if not untried or any(hasattr(each, "__del__") for each in pickled.classes):  # a copy would release resources
+        if not untried:
             return
+        if finalized := set(filter(has_finalizer, pickled.classes)):
+            untried &= finalized | self._try_with_placeholders(list(objects), is_whole=is_whole)
+        else:
+            self._try_load(pickled)
+        self._loadable |= {each for each in untried if not _depends_on_data(each)}
+
+    def _try_with_placeholders(self, objects: list[Any], *, is_whole: bool) -> set[type]:
+        """Returns the classes that have passed. Leaves out each object that cannot be loaded around a placeholder."""
+        while True:
+            pickled = self.dump(objects, None if is_whole else lambda _: 0, has_placeholders=True)
+            try:
+                self._try_load(pickled)
+                return pickled.classes
+            except Unsaveable as failure:
+                if not is_due_to_placeholder(failure.__cause__):
+                    raise
+                objects[failure.position] = None
+
+    def _try_load(self, pickled: Pickled) -> None:
         loaded: list[Any] = []
         try:
             data = b"".join(piece for pieces in pickled.values for piece in pieces)
@@ -173,7 +199,6 @@ class StateCodec:
         except Exception as failure:  # an object's own methods may raise anything
             reason = _Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
             raise Unsaveable(len(loaded), reason) from failure
-        self._loadable |= {each for each in untried if not _depends_on_data(each)}
 
     def encode(self, value: Any, *, is_state: bool = True, unless: bytes | None = None) -> bytes:
         """Encodes a table's entry or a call's result. `unless`: bytes that need no trial. Raises `Unsaveable`."""
@@ -182,7 +207,7 @@ class StateCodec:
             return values.encode(value, value_bytes_max=sys.maxsize).data
         pickled = self.dump([value], is_state=is_state)
         if (data := b"".join([_OPAQUE, *pickled.values[0]])) != unless:
-            self.require_loadable(pickled)
+            self.require_loadable(pickled, [value], is_whole=True)
         return data
 
     # -- reading ------------------------------------------------------------------------------------------------------

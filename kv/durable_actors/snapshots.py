@@ -133,7 +133,7 @@ class ObjectSnapshots:
             if len(order) > 1 and order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
                 pickled, tables = self._dump(attributes, order, tables)
                 pickles = dict(zip(order, pickled.values, strict=True))
-            self._require_loadable(pickled, order)
+            self._require_loadable(pickled, attributes, order)
         compared = _compare_entries(tables)
 
         changes: Changes = {}
@@ -197,9 +197,9 @@ class ObjectSnapshots:
         except Unsaveable as failure:
             raise self._error(failure, order) from failure.__cause__
 
-    def _require_loadable(self, pickled: Pickled, order: list[str]) -> None:
+    def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
         try:
-            self._codec.require_loadable(pickled)
+            self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False)
         except Unsaveable as failure:
             raise self._error(failure, order) from failure.__cause__
 

@@ -1,0 +1,37 @@
+"""Keeps objects with a `__del__` out of a trial load: a copy would release the resources of the original."""
+
+from __future__ import annotations
+
+import copyreg
+import io
+import pickle
+from typing import Any
+
+
+def has_finalizer(kind: type) -> bool:
+    return hasattr(kind, "__del__") and kind not in (io.StringIO, io.BytesIO)  # these own nothing but memory
+
+
+def reduce_to_placeholder(obj: Any) -> Any:
+    """Returns a reduction that loads all that the object holds, but not the object."""
+    reducer = copyreg.dispatch_table.get(type(obj))
+    reduction: Any = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    if isinstance(reduction, str):  # the name of a global variable, which a load does not copy
+        return reduction
+    return _TrialPlaceholder, (), [*reduction[1:3], *(list(items or ()) for items in reduction[3:5])]
+
+
+def is_due_to_placeholder(failure: BaseException | None) -> bool:
+    """Whether a load has failed because some `__setstate__` or constructor needed the real object."""
+    return failure is not None and (
+        _TrialPlaceholder.__name__ in str(failure) or is_due_to_placeholder(failure.__context__)
+    )
+
+
+class _TrialPlaceholder:
+    """Any use raises an error that names this class. So does `isinstance`, which reads `__class__`."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name != "__setstate__":
+            raise TypeError(f"a {type(self).__name__} has no {name}")
+        return lambda _: None
