@@ -14,22 +14,25 @@ import logging
 import sys
 import threading
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from contextvars import Context
+from functools import partial
 from itertools import islice
-from types import BuiltinMethodType, CellType, FrameType, FunctionType, MethodType, ModuleType
+from types import BuiltinMethodType, CellType, FrameType, FunctionType, MethodType, MethodWrapperType, ModuleType
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.arguments import IMMUTABLE, is_constant
 from raft_actors.kv.durable_actors.attributes import all_attributes
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.pickling import StateCodec
-from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 from raft_actors.kv.durable_actors.views import is_array
 
 OBJECTS_MAX: Final = 100_000
 """The most objects that the walk from one holder visits."""
 _LEAD_EVERYWHERE: Final = (type, ModuleType, FrameType, Context, logging.Logger, asyncio.AbstractEventLoop)
+_CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 
 
 def require_released(
@@ -55,7 +58,7 @@ def require_released(
     ]
     current = _parts(codec, saved.values()) if suspects else {}
     for holder, part in suspects:
-        if id(part) not in current:
+        if id(part) not in current and not _is_saved_by_name(codec, part):
             name = next((name for name, value in created.items() if id(part) in _parts(codec, [value])), "the state")
             raise DurableActorError(
                 f"{type(actor).__name__}.__init__ lets {holder} share a {type(part).__name__} with the saved attribute "
@@ -68,20 +71,36 @@ def require_released(
 def _parts(codec: StateCodec, values: Iterable[Any]) -> dict[int, Any]:
     """Returns the objects that a snapshot of these values would save, by id."""
     parts: dict[int, Any] = {}
-    codec.dump(values, lambda _: 0, memo=parts)
+    pending = list(values)
+
+    def add_entries(table: Table[Any, Any]) -> int:
+        pending.append([value for value in table._entries.values() if type(value) is not UnreadEntry])
+        return 0
+
+    codec.dump(pending, add_entries, memo=parts)
     return parts
 
 
-def reachable(roots: Iterable[Any], actor: object = None, limit: int = OBJECTS_MAX) -> Iterator[Any]:
+def _is_saved_by_name(codec: StateCodec, part: object) -> bool:
+    """Whether a load returns this very object, as it does for a logger."""
+    try:
+        return not has_finalizer(type(part)) and codec.decode(codec.encode(part)) is part
+    except Exception:  # an object's own methods may raise anything
+        return False
+
+
+def reachable(
+    roots: Iterable[Any], actor: object = None, limit: int = OBJECTS_MAX, leaves: Container[type] = ()
+) -> Iterator[Any]:
     """Yields the objects that the roots refer to, nearest first. It does not walk through the actor, whose attributes
-    are the current ones, nor into the program's globals."""
+    are the current ones, nor into the program's globals, nor into objects of the types in `leaves`."""
     pending, seen = deque(roots), {id(actor)}
     while pending and len(seen) < limit:
         if type(each := pending.popleft()) in IMMUTABLE or id(each) in seen:
             continue
         seen.add(id(each))
         yield each
-        if _is_boundary(each):
+        if type(each) in leaves or _is_boundary(each):
             continue
         if type(each) is FunctionType:
             pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
@@ -111,20 +130,54 @@ def _enclosed(cls: type) -> list[Any]:
     return gc.get_referents(*(cell for each in constructors for cell in getattr(each, "__closure__", None) or ()))
 
 
-def _callbacks(created: dict[str, Any], parts: Mapping[int, Any], arguments: Iterable[Any]) -> list[Any]:
-    """Returns the bound methods and closures, anywhere in the process, that hold one of the created values. That search
-    takes some milliseconds, so it runs only for a value with references that the state itself does not explain."""
-    explained = Counter(map(id, gc.get_referents(created, parts, *parts.values())))
-    given = set(map(id, arguments))
-    shared = [
-        name
-        for name in created
-        if id(created[name]) in parts
-        and id(created[name]) not in given
-        and sys.getrefcount(created[name]) - 1 > explained[id(created[name])]
-        and not is_constant(created[name])
-    ]
-    referrers = gc.get_referrers(*(created[name] for name in shared)) if shared else []
+def _callbacks(created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
+    """Returns the parts that a callback anywhere in the process holds. That search takes some milliseconds, so it runs
+    only for parts with references that the state itself does not explain."""
+    attributes = set(map(id, created.values()))
+    shared = _unexplained(created, parts) - set(map(id, arguments))
+    if shared - attributes:
+        shared -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
+    if not shared or not _find_callbacks(shared, parts):
+        return []
+    gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
+    # Deep in an attribute, a library's object may keep callbacks to its own parts, or use a global random generator.
+    internal = set(map(id, reachable(created.values())))
+    modules = [module for module in sys.modules.copy().values() if type(module) is ModuleType]
+    variables = {id(value) for module in modules for value in vars(module).copy().values()}
     return [
-        each for each in referrers if type(each) in (MethodType, BuiltinMethodType, CellType) and id(each) not in parts
+        parts[part]
+        for callback, part in _find_callbacks(shared, parts)
+        if part in attributes or (callback not in internal and part not in variables)
     ]
+
+
+def _unexplained(created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
+    """Returns the ids of the mutable parts to which something outside the state refers."""
+    unpickled = [  # such as the `__dict__` of an object whose pickle has a copy of it
+        each for each in gc.get_referents(*parts.values()) if type(each) is dict and id(each) not in parts
+    ]
+    holders = {id(each): each for each in unpickled}
+    explained = Counter(map(id, gc.get_referents(created, parts, *parts.values(), *holders.values())))
+    return {
+        key
+        for key in parts
+        if type(parts[key]) not in IMMUTABLE
+        and sys.getrefcount(parts[key]) - 1 > explained[key]
+        and not is_constant(parts[key])
+    }
+
+
+def _find_callbacks(shared: Container[int], parts: Container[int]) -> list[tuple[int, int]]:
+    """Returns the ids of each unsaved callback and of the shared part that it holds."""
+    callbacks = [each for each in gc.get_objects() if type(each) in _CALLBACKS and id(each) not in parts]
+    return [(id(each), id(held)) for each in callbacks for held in _held_by(each) if id(held) in shared]
+
+
+def _held_by(callback: Any) -> Iterable[Any]:
+    if type(callback) is partial:
+        return *callback.args, *callback.keywords.values()
+    if type(callback) is not FunctionType:
+        return gc.get_referents(callback)
+    if "__init__.<locals>" not in callback.__qualname__:  # its defaults are older than the state
+        return ()
+    return *(callback.__defaults__ or ()), *(callback.__kwdefaults__ or {}).values()

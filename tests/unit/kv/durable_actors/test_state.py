@@ -7,6 +7,8 @@ import copy
 import functools
 import gc
 import inspect
+import io
+import logging
 import queue
 import random
 import threading
@@ -277,6 +279,43 @@ def test_exceptions_and_objects_with_their_own_hash_are_loaded_on_trial_every_ti
         tracker.set(error=PickyError("does not"))
 
 
+class Resource:
+    def __init__(self, content: Any = None) -> None:
+        self.content, self.original = content, id(self)
+
+    def __del__(self) -> None:
+        if self.original != id(self):
+            RELEASED_BY_COPIES.append(self.original)
+
+
+RELEASED_BY_COPIES: list[int] = []
+
+
+class ResourceUser(Job):
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        assert isinstance(state["tags"], Resource)
+        vars(self).update(state)
+
+
+@pytest.mark.parametrize(
+    "attributes",
+    [
+        lambda bad: {"first": io.StringIO(), "other": bad},
+        lambda bad: {"first": Resource(), "other": bad},
+        lambda bad: {"first": ResourceUser(Resource()), "other": bad},
+        lambda bad: {"other": [Resource(), bad]},
+        lambda bad: {"other": Resource(bad)},
+        lambda bad: {"other": kv.Table({1: [Resource(), kv.Table({2: bad})]})},
+    ],
+)
+def test_a_trial_load_leaves_out_only_the_objects_with_a_finalizer(attributes: Any) -> None:
+    tracker = Tracker()
+    with pytest.raises(kv.TypeMismatch, match=r"Tracker\.other .*loaded again"):
+        tracker.set(**attributes(Unloadable(1)))
+    tracker.set(**attributes(Job(1)))
+    assert not RELEASED_BY_COPIES
+
+
 def test_a_call_may_return_anything() -> None:
     lines = (line for line in "a")
     assert Tracker().do(lambda self: (self.finish("a"), lines)) == (1, lines)
@@ -363,6 +402,62 @@ def test_a_transient_that_shares_an_object_with_a_saved_attribute_fails_the_firs
         kv.durable(transient=("optimizer",))(type("Sharing", (Trainer,), {}))()
     durable = kv.durable(transient=("optimizer",))(Connecting)
     assert [durable().step(), durable().step()] == [1, 2]
+
+
+@pytest.mark.parametrize("entry", [lambda x: x, Job, lambda x: kv.Table({1: x})])
+def test_a_transient_that_shares_an_object_with_an_entry_fails_the_first_start(entry: Any) -> None:
+    @kv.durable(transient=("optimizer",))
+    class Sharing:
+        def __init__(self) -> None:
+            self.optimizer = {"weights": [0]}
+            self.table = kv.Table({"w": entry(self.optimizer["weights"])})
+
+    with pytest.raises(kv.DurableActorError, match="optimizer share a list with the saved attribute table"):
+        Sharing()
+
+
+@pytest.mark.parametrize("container", [dict, kv.Table])
+@pytest.mark.parametrize("kind", range(5))
+def test_a_callback_that_keeps_a_part_of_an_attribute_fails_the_first_start(kind: int, container: Any) -> None:
+    def enclose(events: Any) -> Any:
+        return lambda: events
+
+    @kv.durable
+    class Registering:
+        def __init__(self, registry: list[Any]) -> None:
+            self.deep = container({"a": Job(x := [0])})
+            registry.append([x.append, x.__iadd__, enclose(x), functools.partial(len, x), lambda x=x: x][kind])
+
+    with pytest.raises(kv.DurableActorError, match="a callback share a list with the saved attribute deep"):
+        Registering([])
+
+
+class SelfWired:
+    def __init__(self, items: list[int]) -> None:
+        self.items, self.add = items, items.append
+
+    def __reduce__(self) -> Any:
+        return SelfWired, (self.items,)
+
+
+def test_loggers_globals_arguments_and_an_objects_own_callbacks_fail_no_start() -> None:
+    @kv.durable(transient=("log",))
+    class Ordinary:
+        def __init__(self, config: dict[str, Any]) -> None:
+            def fill(count: int) -> Any:
+                return count and (filled.add(count), fill(count - 1))
+
+            filled = set[int]()
+            fill(2)
+            self.log = logging.getLogger("ordinary")
+            self.table = kv.Table({"a": Job(self.log)})
+            self.parts = [filled, config, random.choice, SelfWired([]), queue.Queue(), asyncio.Condition()]
+
+    config = {"names": ["a"]}
+    add_name = config["names"].append
+    Ordinary(config)
+    add_name("b")
+    assert Ordinary(config).parts[:2] == [{1, 2}, {"names": ["a"]}]
 
 
 def test_a_transient_view_of_a_saved_array_fails_the_first_start() -> None:
