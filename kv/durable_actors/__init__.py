@@ -29,6 +29,8 @@ From bytes to the store
 A start
 - starting.py: its steps. loading.py: taking the head and reading. versions.py: making a stored state fit the class.
 - unpickling.py: reading attributes without their classes.
+- finalizers.py: keeps objects with a `__del__` out of a trial load.
+- threads.py: finds the threads that were given the actor.
 - holders.py: the check that nothing still uses an object that the load has replaced.
 
 host.py is what an instance needs of Ray, and ray_host.py is the only file that imports Ray.

@@ -25,6 +25,7 @@ from raft_actors.kv.durable_actors.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.scheduler import Scheduler
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.threads import ActorThreads
 from raft_actors.kv.durable_actors.waiting import CallWaiter, is_on_event_loop, run_later
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -54,7 +55,7 @@ class LiveObject:
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
         self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
         """Open until the object has its state."""
-        self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran)
+        self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self._has_threads)
         self.codec: Final = StateCodec(
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
@@ -72,6 +73,7 @@ class LiveObject:
         """The snapshot that calls have left for later, until `unsent` becomes a checkpoint."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
+        self._threads = ActorThreads(self.actor)
         self._callers: dict[int, list[ActorCall]] = {}
         """By thread: the calls that may have started its outermost method, if the thread does not know its call."""
         self._unscheduled: set[ActorCall] = set()
@@ -91,7 +93,7 @@ class LiveObject:
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
         self.constructor.is_open, self._unscheduled = False, set()
-        if self._in_threads or self.scheduler.has_tasks:
+        if self._threads.poll() or self._in_threads or self.scheduler.has_tasks:
             self.note_unscheduled()
 
     def discard(self) -> None:
@@ -101,7 +103,10 @@ class LiveObject:
 
     @property
     def has_background_work(self) -> bool:
-        return self.scheduler.has_tasks or bool(self._in_threads) or self.has_blocks_in_threads
+        return self.scheduler.has_tasks or self._has_threads()
+
+    def _has_threads(self) -> bool:
+        return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads
 
     # -- who has changed what -----------------------------------------------------------------------------------------
 
@@ -162,6 +167,11 @@ class LiveObject:
         earlier, self._unscheduled = self._unscheduled, set()
         self._unscheduled.update(self._in_threads)
         authors, had_threads = self._authors(earlier), bool(self._in_threads)
+        if self._threads.poll():
+            had_threads = True
+            if self._threads.running:
+                self._unscheduled.add(self.scheduler.background)
+                self._schedule_autosave()
         try:
             changes = self._snapshots.take(self.attributes(), authors)
         except BaseException:

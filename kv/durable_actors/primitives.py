@@ -4,8 +4,9 @@ After a crash the waiters are gone, and so is the code that would release what i
 free while a call or task that is still open holds it. A permit that its call has left acquired is state: the class
 hands out permits, and a later call releases this one. An asyncio lock counts as a semaphore with one permit.
 
-The locks of `threading` are always saved as free. Its events and semaphores, and `queue.Queue`, need no rule of their
-own, because they consist of locks, conditions and plain values.
+The locks of `threading` are always saved as free. Its events, and `queue.Queue`, need no rule of their own, because
+they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python does not
+show the `with` blocks of a running function.
 
 This file reads private attributes of the standard library. Stored pickles name `_blank`: never rename or move it.
 """
@@ -20,7 +21,7 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from types import AsyncGeneratorType, CoroutineType, FunctionType, MethodType
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, Protocol
 
 _THREAD_LOCKS: Final[dict[type, Callable[[], object]]] = {
@@ -34,6 +35,7 @@ _UNSAVED: Final[dict[type, frozenset[str]]] = {
     asyncio.Semaphore: frozenset({"_loop", "_waiters"}),
     asyncio.Queue: frozenset({"_loop", "_getters", "_putters"}),
     threading.Condition: frozenset({"_waiters"}),
+    threading.Semaphore: frozenset(),
 }
 """The attributes of each class that keep the value which its constructor gives them."""
 _CONDITIONS: Final = (asyncio.Condition, threading.Condition)
@@ -49,12 +51,13 @@ class PermitHolder(Protocol):
     """A call, or the actor's background work."""
 
     is_open: bool
+    is_background: bool
 
 
 @dataclass(slots=True)
 class _Permits:
     free: int
-    """At the last snapshot, including those that `async with` held."""
+    """At the last snapshot, including those that `with` blocks held."""
     acquired: Counter[PermitHolder] = field(default_factory=Counter)
 
 
@@ -65,11 +68,13 @@ class PrimitiveReducer:
         self,
         coroutines: Callable[[], Iterable[object]] = tuple,
         author: Callable[[], PermitHolder | None] = lambda: None,
+        has_threads: Callable[[], bool] = bool,
     ) -> None:
         """`coroutines` returns those of the actor's calls and tasks, and `author` who has run since the last
         snapshot."""
         self._coroutines = coroutines
         self._author = author
+        self._has_threads = has_threads
         self._permits = weakref.WeakKeyDictionary[Any, _Permits]()
         self._in_blocks: Counter[int] | None = None
 
@@ -88,6 +93,12 @@ class PrimitiveReducer:
         elif base is asyncio.Semaphore:
             handed_over = sum(waiter.done() and not waiter.cancelled() for waiter in primitive._waiters or ())
             free = primitive._value + handed_over + self._held_in_blocks(primitive)
+            state["_value"] = self._free_after_a_crash(primitive, free, at_first=free)
+        elif base is threading.Semaphore:
+            free, author = primitive._value + self._held_in_blocks(primitive), self._author()
+            is_in_a_call = author is not None and not author.is_background
+            if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
+                permits.free = min(permits.free, free)  # a thread may have taken the permits, so they get no holder
             state["_value"] = self._free_after_a_crash(primitive, free, at_first=free)
         return _blank, (kind, base, state["_lock"]) if base in _CONDITIONS else (kind, base), state
 
@@ -114,7 +125,7 @@ def _blank(kind: Any, base: Any, *arguments: Any) -> Any:
 
 
 def _count_blocks(coroutines: Iterable[object]) -> Counter[int]:
-    """Counts the `async with` blocks that these suspended coroutines are in, by the id of the lock or semaphore.
+    """Counts the `with` and `async with` blocks that these suspended coroutines are in, by the id of the primitive.
 
     A block keeps its `__aexit__` method on the stack of its coroutine, from before it awaits `__aenter__`."""
     blocks, seen, pending = Counter[int](), set[int](), list(coroutines)
@@ -126,11 +137,11 @@ def _count_blocks(coroutines: Iterable[object]) -> Counter[int]:
         if getattr(coroutine, "cr_code", None) is _ENTER:
             blocks.subtract(map(_lock_id, stack))
         for each, following in zip(stack, [*stack[1:], None], strict=False):
-            if isinstance(manager := _exited_by(each, following), contextlib._AsyncGeneratorContextManager):
+            if isinstance(manager := _exited_by(each, following), contextlib._GeneratorContextManagerBase):
                 pending.append(manager.gen)
             elif manager is not None:
                 blocks[_lock_id(manager)] += 1
-            elif isinstance(each, CoroutineType | AsyncGeneratorType):
+            elif isinstance(each, CoroutineType | AsyncGeneratorType | GeneratorType):
                 pending.append(each)
     return +blocks
 
@@ -140,8 +151,8 @@ def _lock_id(manager: object) -> int:
 
 
 def _exited_by(entry: object, following: object) -> object:
-    """Returns the context manager whose `__aexit__` this stack entry is. Python 3.14 keeps the function and its `self`
-    as two entries."""
-    if isinstance(entry, MethodType | FunctionType) and getattr(entry, "__name__", "") == "__aexit__":
+    """Returns the context manager whose `__aexit__` or `__exit__` this stack entry is. Python 3.14 keeps the function
+    and its `self` as two entries."""
+    if isinstance(entry, MethodType | FunctionType) and getattr(entry, "__name__", "") in ("__aexit__", "__exit__"):
         return getattr(entry, "__self__", following)
     return None

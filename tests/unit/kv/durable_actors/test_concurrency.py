@@ -7,7 +7,7 @@ import contextlib
 import random
 import threading
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
@@ -232,6 +232,34 @@ async def test_what_an_open_call_holds_is_saved_as_free_and_is_no_change(body: A
     counter = await restarted(rig, counter, *calls)
     assert counter.run(lambda self: (self.go.set(), self.slots._value, self.lock.locked())) == (None, 2, False)
     await asyncio.gather(*(begin(name, counter.do, body) for name in "abc"))
+
+
+@contextlib.contextmanager
+def acquired(semaphore: Any) -> Iterator[None]:
+    semaphore.acquire()
+    yield
+    semaphore.release()
+
+
+@pytest.mark.parametrize("kind", [threading.Semaphore, threading.BoundedSemaphore])
+@pytest.mark.parametrize("block", [lambda semaphore: semaphore, acquired])
+@on_a_loop
+async def test_a_threading_permit_that_an_open_call_holds_is_saved_as_free(
+    kind: Any, block: Any, rig: DurableRig
+) -> None:
+    async def body(self: Any) -> None:
+        with block(self.slots):
+            await self.go.wait()
+
+    counter = Counter()
+    counter.run(lambda self: setattr(self, "slots", kind(1)))
+    holding = begin("a", counter.do, body)
+    await settle()
+    await counter.add()
+    counter = await restarted(rig, counter, holding)
+    assert counter.run(lambda self: (self.go.set(), type(self.slots), self.slots._value)) == (None, kind, 1)
+    await begin("a", counter.do, body)
+    assert Counter().slots._value == 1
 
 
 @on_a_loop
@@ -655,6 +683,37 @@ def test_a_thread_that_changes_the_state_outside_a_block_is_logged(
     has_returned.set()
     thread.join()
     assert "a thread of Threaded has changed a saved attribute" in caplog.text
+
+
+@pytest.mark.usefixtures("quick_timers")
+@pytest.mark.parametrize("is_in_init", [True, False])
+@pytest.mark.parametrize("create", [lambda work: threading.Thread(target=work), partial(threading.Timer, 0)])
+def test_the_change_of_a_thread_that_runs_a_closure_is_saved_and_logged(
+    create: Any, is_in_init: bool, store: kv.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    may_change = threading.Event()
+
+    @kv.durable
+    class Ticking:
+        def __init__(self) -> None:
+            self.count = 0
+            if is_in_init:
+                self.start()
+
+        def start(self) -> None:
+            def work() -> None:
+                may_change.wait(LONG_S)
+                self.count += 1
+
+            create(work).start()
+
+    ticking = Ticking()
+    if not is_in_init:
+        ticking.start()
+    may_change.set()
+    until(lambda: kv.read_durable(store, "it") == {"count": 1})
+    assert "a thread of Ticking has changed a saved attribute" in caplog.text
+    until(lambda: not live(ticking).has_background_work)
 
 
 def test_the_thread_of_a_discarded_object_cannot_change_the_next(rig: DurableRig) -> None:
