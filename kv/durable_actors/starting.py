@@ -45,6 +45,11 @@ T = TypeVar("T")
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
+_ROLL_BACK: Final = (
+    "this actor had already replaced the earlier one, but the saved state and its version are unchanged: create the "
+    "actor again, from the earlier class or a fixed one"
+)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Construction:
@@ -119,7 +124,7 @@ class ObjectBuilder:
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
                 snapshots, attributes = self._open(live, created, stored.manifest, stored.attributes)
-            with _blaming_the_class():
+            with _blaming_the_class(_ROLL_BACK if stored.is_inherited else None):
                 if not stored.exists:  # the first start loads its state too, so that it fails if a restart would
                     snapshots, attributes = ObjectSnapshots(self._class_name, live.codec, {}), {}
                     ObjectSnapshots(self._class_name, live.codec, first).load(attributes)
@@ -334,8 +339,10 @@ class ObjectBuilder:
 
 
 @contextlib.contextmanager
-def _blaming_the_class() -> Iterator[None]:
+def _blaming_the_class(note: str | None = None) -> Iterator[None]:
     try:
         yield
     except Exception as failure:
+        if note is not None:
+            failure.add_note(note)
         raise ClassFailed(failure) from failure

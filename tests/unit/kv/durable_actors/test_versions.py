@@ -93,6 +93,17 @@ def test_a_release_that_keeps_a_replaced_object_replaces_nothing(rig: DurableRig
     assert (old.add("x"), kv.list_durable(store)[0].version) == (1, 1)
 
 
+def test_a_release_whose_setstate_fails_says_so_and_can_be_rolled_back(rig: DurableRig, store: kv.Client) -> None:
+    call("a", First().add, "x")
+    rig.actor = 2
+    broken = type("First", (First,), {"__setstate__": lambda *_: 1 / 0})
+    with pytest.raises(ZeroDivisionError, match="create the actor again, from the earlier class"):
+        kv.durable(version=2, migrate=to_a_dict)(broken)()
+    rig.actor = 3
+    back = First()
+    assert (call("a", back.add, "x"), back.add("y"), kv.list_durable(store)[0].version) == (1, 2, 1)
+
+
 def test_a_migration_accounts_for_every_attribute_that_may_still_be_used(store: kv.Client) -> None:
     second(version=1).add("x")
     with pytest.raises(MigrationFailed, match="left out added"):
