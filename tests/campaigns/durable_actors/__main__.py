@@ -1,6 +1,7 @@
 """`python -m tests.campaigns.durable_actors`: a counter and a ledger, four callers, and a fault in each round of calls.
 
-The store and the callers are on the head node. The two actors are on another node, which is killed and replaced.
+The store and the callers are on the head node. The actors are on another node, which is killed and replaced. The case
+`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots.
 """
 
 from __future__ import annotations
@@ -24,7 +25,15 @@ import ray
 
 from raft_actors import kv
 from tests.campaigns.durable_actors.large import run_large
-from tests.campaigns.durable_actors.subjects import STORE, TIMEOUT_S, Answers, Caller, classes, make_calls
+from tests.campaigns.durable_actors.subjects import (
+    STORE,
+    TIMEOUT_S,
+    Answers,
+    Caller,
+    classes,
+    make_calls,
+    sharer_classes,
+)
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import all_running, eventually, kill_process
 
@@ -57,7 +66,7 @@ def paused(*pids: int) -> Iterator[None]:
 
 
 class Stage:
-    """The cluster, and the faults. Each is given the processes of the two actors, and returns when it is over."""
+    """The cluster, and the faults. Each is given the processes of the actors, and returns when it is over."""
 
     def __init__(self, nodes: Nodes, rng: random.Random) -> None:
         self._nodes, self._rng = nodes, rng
@@ -128,23 +137,28 @@ class Stage:
 
 def create_actors(case: str, lines: list[Any]) -> list[Any]:
     remote: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, label_selector={"rack": "!head"})
-    return [
+    actors = [
         remote(type(cls.__name__, (cls,), {"lines": each})).options(name=f"{case}-{cls.__name__}").remote()
         for cls, each in zip(classes(case, CASES[case]), lines, strict=True)
     ]
+    for cls in sharer_classes(CASES[case] or {}) if case == "leases" else ():
+        actors.append(remote(cls).options(name=f"{case}-{cls.__name__}", max_concurrency=16).remote())
+    return actors
 
 
-def under_faults(stage: Stage, calls: int, rng: random.Random, *, only_kills: bool) -> Answers:
+def under_faults(stage: Stage, calls: int, rng: random.Random, *, only_kills: bool, reads: bool) -> Answers:
     """All kinds of faults come up before one comes up again. One counts only if it has met open calls."""
     remote: Any = ray.remote(num_cpus=0, label_selector={"rack": "head"})
     callers = [remote(Caller).remote() for _ in range(CALLERS)]
-    ray.get([caller.make_calls.remote(*stage.actors, 0, 0) for caller in callers], timeout=TIMEOUT_S)
+    ray.get([caller.make_calls.remote(stage.actors, 0, 0) for caller in callers], timeout=TIMEOUT_S)
     answers, met, faults = Answers(), Counter[str](), list[Callable[[list[int]], None]]()
     for _ in range(0, calls, ROUND_CALLS):
         faults = faults or ([stage.kill_actors] if only_kills else rng.sample(stage.faults, len(stage.faults)))
         stage.find_leader()
         pids, count = stage.pids(), ROUND_CALLS // CALLERS
-        working = [caller.make_calls.remote(*stage.actors, count, rng.getrandbits(32)) for caller in callers]
+        working = [
+            caller.make_calls.remote(stage.actors, count, rng.getrandbits(32), reads=reads) for caller in callers
+        ]
         if len(ray.wait(working, num_returns=CALLERS, timeout=rng.uniform(0.02, 0.25))[0]) < CALLERS:
             fault = faults.pop()
             fault(pids)
@@ -169,9 +183,8 @@ def at_each_line(stage: Stage, files: list[Path]) -> Answers:
         print(f"  {sum(seen)} lines so far", flush=True)
         return seen != earlier
 
-    counter, ledger = stage.actors
     while before != (before := killed()):
-        answers.add(make_calls(counter, ledger, 2, len(answers.counts), has_advanced))
+        answers.add(make_calls(stage.actors, 2, len(answers.counts), has_advanced))
     assert all(before), "an actor was never killed"
     print(f"  killed at {before[0]} lines of the counter's path, and at {before[1]} of the ledger's", flush=True)
     return answers
@@ -192,19 +205,22 @@ def run_case(case: str, stage: Stage, root: Path, options: argparse.Namespace, r
     else:
         stage.actors = create_actors(case, [None, None])
         calls = min(options.calls, 3 * ROUND_CALLS) if is_plain else options.calls
-        answers = under_faults(stage, calls, rng, only_kills=is_plain)
-    count, ledger = ray.get([actor.state.remote() for actor in stage.actors], timeout=TIMEOUT_S)
+        answers = under_faults(stage, calls, rng, only_kills=is_plain, reads=case == "leases")
+    count, ledger, *sharers = ray.get([actor.state.remote() for actor in stage.actors], timeout=TIMEOUT_S)
     for actor in stage.actors:
         ray.kill(actor)
     with kv.connect(STORE, timeout_s=TIMEOUT_S) as store:
         queue, jobs = store.queue(case), list[int]()
         while size := queue.qsize():
             jobs += queue.get_nowait_batch(min(size, 1000))
-    faults = list(answers.faults(count, ledger, jobs))
+    faults = list(answers.faults(count, ledger, jobs, sharers))
     for fault in faults:
         print(f"  {'as expected' if is_plain else 'WRONG'}: {fault}")
     verdict = "miscounted" if faults else "each counted once"
-    calls = len(answers.counts) + len(answers.transfers)
+    calls = sum(not call.is_read for call in answers.calls)
+    if sharers:
+        shared = f"{sharers[0][1]:,} threaded and {sharers[1][1]:,} async calls joined a shared snapshot"
+        print(f"  {len(answers.calls) - calls:,} reads; {shared}")
     print(f"  {calls:,} calls, {verdict} ({time.monotonic() - began_s:.0f} s)", flush=True)
     return bool(faults) == is_plain
 

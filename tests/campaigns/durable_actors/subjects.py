@@ -8,9 +8,10 @@ import random
 import signal
 import sys
 import threading
+import time
 import zlib
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import FrameType
@@ -19,13 +20,17 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors import sharing
+from raft_actors.kv.durable_actors.live import live_object_of
 
 STORE: Final = "durable"
 ACCOUNTS: Final = "abcdefgh"
 WINDOW: Final = 8
-"""The calls that one caller has open."""
+"""The calls that one caller has open, for every two actors."""
 TIMEOUT_S: Final = 300.0
 PROGRESS_S: Final = 60.0
+ACTORS: Final = ("counter", "ledger", "threaded sharer", "async sharer")
+"""In the order of their handles. Only the case `leases` has the last two."""
 
 
 class LineKiller:
@@ -54,6 +59,7 @@ class Subject:
     lines: tuple[str, int] | None = None
     """The arguments of a `LineKiller`."""
     killer: LineKiller | None = None
+    count: int
 
     def __new__(cls) -> Any:
         self = super().__new__(cls)
@@ -68,6 +74,9 @@ class Subject:
 
     def pid(self) -> int:
         return os.getpid()
+
+    def read(self) -> int:
+        return self.count
 
     def _end(self, result: int) -> int:
         if self.killer is not None:
@@ -114,6 +123,40 @@ class LedgerMethods(Subject):
         return self.count, {name: account["balance"] for name, account in self.accounts.items()}
 
 
+class SharerMethods(Subject):
+    """A counter whose state is so large that overlapping calls share a snapshot."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.count = self.shared = 0
+        self.ballast = bytearray(2 * sharing.STATE_BYTES_MIN)
+
+    def _add(self) -> int:
+        live = live_object_of(self)
+        assert live is not None
+        self.shared += live.scheduler.call.has_shared
+        self.count += 1
+        return self.count
+
+    def state(self) -> tuple[int, int]:
+        """Returns the count, and how many of those calls have joined the snapshot of another call."""
+        return self.count, self.shared
+
+
+def sharer_classes(settings: dict[str, Any]) -> tuple[type, type]:
+    @kv.durable(STORE, **settings)
+    class ThreadedSharer(SharerMethods):
+        def add(self) -> int:
+            return self._add()
+
+    @kv.durable(STORE, **settings)
+    class AsyncSharer(SharerMethods):
+        async def add(self) -> int:
+            return self._add()
+
+    return ThreadedSharer, AsyncSharer
+
+
 def classes(queue: str, settings: dict[str, Any] | None) -> tuple[type, type]:
     """Returns the counter and the ledger. `settings`: those of `kv.durable`; None: the same actors without it."""
     if settings is None:
@@ -137,6 +180,17 @@ def classes(queue: str, settings: dict[str, Any] | None) -> tuple[type, type]:
     return DurableCounter, DurableLedger
 
 
+@dataclass(frozen=True, slots=True)
+class TimedCall:
+    """All callers are on one machine, and so have one monotonic clock."""
+
+    actor: str
+    is_read: bool
+    sent_s: float
+    answered_s: float
+    count: int
+
+
 @dataclass(slots=True)
 class Answers:
     """What callers were answered."""
@@ -145,51 +199,80 @@ class Answers:
     transfers: list[int] = field(default_factory=list)
     balances: Counter[str] = field(default_factory=Counter)
     """The sum of the transfers that were answered."""
+    calls: list[TimedCall] = field(default_factory=list)
 
     def add(self, other: Answers) -> None:
+        self.calls += other.calls
         self.counts += other.counts
         self.transfers += other.transfers
         self.balances.update(other.balances)
 
-    def faults(self, count: int, ledger: tuple[int, dict[str, int]], jobs: list[int]) -> Iterator[str]:
+    def faults(
+        self, count: int, ledger: tuple[int, dict[str, int]], jobs: list[int], sharers: Sequence[tuple[int, int]] = ()
+    ) -> Iterator[str]:
         """Compares the answers with the actors' states, and with the ledger's queue."""
+        states = dict(zip(ACTORS[2:], sharers, strict=False))
         for what, numbers, total in (
             ("the counter's results", self.counts, count),
             ("the ledger's results", self.transfers, ledger[0]),
             ("the ledger's jobs", jobs, len(self.transfers)),
+            *((f"the {name}'s results", self.results(name), each[0]) for name, each in states.items()),
         ):
             if sorted(numbers) != list(range(1, total + 1)):
                 yield f"{what} are {len(numbers):,} numbers, {len(set(numbers)):,} different, and not 1 to {total:,}"
         if ledger[1] != dict(self.balances):
             yield f"the balances are {ledger[1]}, and the transfers make {dict(self.balances)}"
+        yield from (f"no call of the {name} has shared a snapshot" for name, each in states.items() if not each[1])
+        for actor in ACTORS:
+            yield from self._wrong_reads(actor)
+
+    def results(self, actor: str) -> list[int]:
+        return [call.count for call in self.calls if call.actor == actor and not call.is_read]
+
+    def _wrong_reads(self, actor: str) -> Iterator[str]:
+        """A read sees at least the highest count that any caller had got before the read was sent."""
+        calls = [call for call in self.calls if call.actor == actor]
+        answered, highest = deque(sorted(calls, key=lambda call: call.answered_s)), 0
+        for call in sorted(calls, key=lambda call: call.sent_s):
+            while answered and answered[0].answered_s < call.sent_s:
+                highest = max(highest, answered.popleft().count)
+            if call.is_read and call.count < highest:
+                yield f"a read of the {actor} has returned {call.count:,} after {highest:,} was acknowledged"
 
 
 def make_calls(
-    counter: Any, ledger: Any, count: int, seed: int, has_advanced: Callable[[], bool] = lambda: False
+    actors: list[Any], count: int, seed: int, has_advanced: Callable[[], bool] = lambda: False, *, reads: bool = False
 ) -> Answers:
-    """Calls both actors in turn. Any error of a call is raised: no fault of the campaign may cause one.
+    """Makes `count` changing calls, to the actors in turn. Any error of a call is raised: no fault of the campaign may
+    cause one.
 
     `has_advanced`: asked when a call has waited for long. If it is true, the call gets its full time again.
+    `reads`: whether to add about half as many reading calls.
     """
     rng, answers = random.Random(seed), Answers()
-    open_calls: deque[tuple[list[int], Any]] = deque()
+    open_calls: deque[tuple[str, bool, float, Any]] = deque()
     for number in range(count):
-        if number % 2:
+        name, actor = ACTORS[number % len(actors)], actors[number % len(actors)]
+        if reads and rng.random() < 0.5:
+            open_calls.append((name, True, time.monotonic(), actor.read.remote()))
+        if name == "ledger":
             source, target, amount = *rng.sample(ACCOUNTS, 2), rng.randrange(1, 1000)
             answers.balances.update({source: -amount, target: amount})
-            open_calls.append((answers.transfers, ledger.transfer.remote(source, target, amount)))
+            open_calls.append((name, False, time.monotonic(), actor.transfer.remote(source, target, amount)))
         else:
-            open_calls.append((answers.counts, counter.add.remote()))
-        while len(open_calls) >= (WINDOW if number < count - 1 else 1):
-            results, call = open_calls.popleft()
+            open_calls.append((name, False, time.monotonic(), actor.add.remote()))
+        while len(open_calls) >= (WINDOW * len(actors) // 2 if number < count - 1 else 1):
+            name, is_read, sent_s, call = open_calls.popleft()
             while not ray.wait([call], timeout=PROGRESS_S)[0] and has_advanced():
                 pass
-            results.append(ray.get(call, timeout=TIMEOUT_S))
+            result = ray.get(call, timeout=TIMEOUT_S)
+            answers.calls.append(TimedCall(name, is_read, sent_s, time.monotonic(), result))
+    answers.counts, answers.transfers = answers.results("counter"), answers.results("ledger")
     return answers
 
 
 class Caller:
     """A process that calls."""
 
-    def make_calls(self, counter: Any, ledger: Any, count: int, seed: int) -> Answers:
-        return make_calls(counter, ledger, count, seed)
+    def make_calls(self, actors: list[Any], count: int, seed: int, *, reads: bool = False) -> Answers:
+        return make_calls(actors, count, seed, reads=reads)

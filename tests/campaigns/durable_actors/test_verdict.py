@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns.durable_actors.subjects import Answers
+from tests.campaigns.durable_actors.subjects import Answers, TimedCall
 
 RIGHT: dict[str, Any] = {"count": 2, "ledger": (1, {"a": -5, "b": 5}), "jobs": [1]}
 
@@ -30,3 +30,15 @@ def test_a_state_that_differs_from_the_answers_is_a_fault(wrong: dict[str, Any])
 
 def test_a_result_that_is_given_twice_is_a_fault() -> None:
     assert list(Answers([1, 1], [1], Counter(a=-5, b=5)).faults(**RIGHT))
+
+
+@pytest.mark.parametrize(("sent_s", "count", "faults"), [(3, 1, 1), (3, 2, 0), (1, 1, 0)])
+def test_a_read_below_an_earlier_answer_is_a_fault(sent_s: float, count: int, faults: int) -> None:
+    calls = [TimedCall("counter", False, 0, 2, 2), TimedCall("counter", True, sent_s, 4, count)]
+    assert len(list(Answers([2, 1], [1], Counter(a=-5, b=5), calls).faults(**RIGHT))) == faults
+
+
+@pytest.mark.parametrize(("state", "faults"), [((1, 1), 0), ((2, 1), 1), ((1, 0), 1)])
+def test_a_sharer_that_miscounts_or_never_shares_is_a_fault(state: tuple[int, int], faults: int) -> None:
+    answers = Answers([2, 1], [1], Counter(a=-5, b=5), [TimedCall("threaded sharer", False, 0, 1, 1)])
+    assert len(list(answers.faults(**RIGHT, sharers=[state]))) == faults
