@@ -158,6 +158,7 @@ def _unexplained(created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     ]
     holders = {id(each): each for each in unpickled}
     explained = Counter(map(id, gc.get_referents(created, parts, *parts.values(), *holders.values())))
+    explained.update(map(id, created.values()))  # `created` is a selection from `CreatedState.attributes`
     return {
         key
         for key in parts
