@@ -10,6 +10,7 @@ The path of a call
 - wrappers.py: how a method becomes a call. instance.py: the path of one call, and what follows if it is undone.
   hints.py: the advice to let calls overlap.
 - live.py: the object on which methods run, and the changes that it has not committed yet.
+  sharing.py: which overlapping calls share a snapshot.
 - nested.py: methods and blocks that run inside a call, or as background work.
 - scheduler.py: whose code runs when. mutex.py and waiting.py: how a call waits, in a thread or on an event loop.
 - calls.py: a call and its ending. arguments.py and fingerprints.py: its id, and copies of its arguments.
@@ -29,6 +30,8 @@ From bytes to the store
 A start
 - starting.py: its steps. loading.py: taking the head and reading. versions.py: making a stored state fit the class.
 - unpickling.py: reading attributes without their classes.
+- finalizers.py: keeps objects with a `__del__` out of a trial load.
+- threads.py: finds the threads that were given the actor.
 - holders.py: the check that nothing still uses an object that the load has replaced.
 
 host.py is what an instance needs of Ray, and ray_host.py is the only file that imports Ray.
