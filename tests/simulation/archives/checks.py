@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.formats import decode_record
-from raft_actors.archive.layout import GENERATIONS, OWNERS, Generation, Listing, ManifestName, RecordName
+from raft_actors.archive.layout import GENERATIONS, OWNERS, Generation, Listing, ManifestName, Name, RecordName
 from raft_actors.archive.points import Point
 from raft_actors.archive.starting import decide
 from raft_actors.archive.survey import Survey, survey
@@ -72,6 +72,8 @@ class Checks:
         self._histories: dict[Point, History] = {}
         self._newest: Point | None = None
         self._moments: list[Moment] = []
+        self._over_limit_before_us = 0.0
+        """The byte limit may have thinned the times before this one, and no others."""
         self._writes: dict[int, Store] = {}
         """The store that has given each version."""
         self.has_seen_a_deletion = self.is_deleting = False
@@ -197,6 +199,7 @@ class Checks:
         self._counts["audits"] += 1
         if self._audit_deletion(found):
             return None
+        self._note_excess(found)
         if found.generation is None:
             lost = [store.name for store in self.stores if any(each.words for each in store.flushed.values())]
             require(not lost, "a flush is in every later restore", f"a start would begin empty after flushes of {lost}")
@@ -212,6 +215,21 @@ class Checks:
         history = self._history_at(found, found.newest)
         self._require_flushes(self._writers[found.generation], found.generation.number, history)
         return history
+
+    def _note_excess(self, found: Survey) -> None:
+        """Finds the newest state that exceeds the byte limit together with all later states. The objects of the newest
+        restore point do not count."""
+        bytes_max = self._options.retain_bytes_max
+        if bytes_max is None or found.newest is None:
+            return
+        exempt = set(found.newest.objects())
+        needed: set[Name] = set()
+        for state in reversed(found.timeline.states()):
+            source = state.point() if state.is_restorable else state.source
+            needed.update(source.objects() if isinstance(source, Point) else [source])
+            if found.listing.size_bytes(needed - exempt) > bytes_max:
+                self._over_limit_before_us = max(self._over_limit_before_us, min(state.until_us, self._now_us()))
+                return
 
     def _audit_deletion(self, found: Survey) -> bool:
         """Returns whether a deletion is under way. Until the path is empty, no start may take what is left."""
@@ -259,7 +277,7 @@ class Checks:
             is_spanned = any(span.from_us <= moment.time_us <= (span.to_us or moment.time_us) for span in spans)
             require(is_spanned == (point is not None), "the listed spans are true", f"{moment}: {point}")
             if point is None:
-                may_be_gone = not (is_recent and moment.is_promised) or options.retain_bytes_max is not None
+                may_be_gone = not (is_recent and moment.is_promised) or moment.time_us < self._over_limit_before_us
                 require(may_be_gone, "a state stays for retain_s", f"{moment} cannot be restored")
                 self._counts["recent time thinned" if is_recent and moment.is_promised else "old time rejected"] += 1
             else:

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import itertools
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
+from raft_actors.archive.retention import _Kept
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.cluster import Cluster
 from tests.simulation.archives.kinds import RANDOM, SEEN_IN_A_SAMPLE, make
-from tests.simulation.archives.stepwise import EPISODES
-from tests.simulation.archives.world import World
+from tests.simulation.archives.stepwise import EPISODES, OPTIONS
+from tests.simulation.archives.world import World, WorldFailed
 
 pytestmark = pytest.mark.slow
 
@@ -89,3 +91,12 @@ def test_a_start_whose_point_a_successor_has_cleaned_up_names_that_successor() -
         assert isinstance(slow.rejection, ArchiveInUse)
 
     World(0).play(script)
+
+
+def test_a_byte_limit_that_is_not_reached_excuses_no_lost_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    add_within = _Kept.add_within
+    monkeypatch.setattr(_Kept, "add_within", lambda kept, states, _, count: add_within(kept, states, 2000, count))
+    monkeypatch.setitem(OPTIONS, "clean_up", replace(OPTIONS["clean_up"], retain_bytes_max=10**6))
+    with pytest.raises(WorldFailed) as failure:
+        played("clean_up", 0)
+    assert failure.value.rule == "a state stays for retain_s"
