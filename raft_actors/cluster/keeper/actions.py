@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from raft_actors.cluster.descriptions import Descriptions
-from raft_actors.cluster.keeper.records import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
@@ -36,6 +36,9 @@ class Describe:
 @dataclass(frozen=True, slots=True)
 class SurveyNodes:
     """Search all live nodes for the group's directories: `Surveyed`."""
+
+    known: Sequence[NodeReport] = ()
+    """Earlier reports to use instead of probing their nodes again (searching.py)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,7 +213,21 @@ class RecordRecovery:
     record: RecoveryRecord
 
 
+@dataclass(frozen=True, slots=True)
+class RecordSettings:
+    """Store the log's settings with Ray's head. Every later `ActorsListed` holds them, also after the log is lost."""
+
+    record: SettingsRecord
+
+
 # -- the keeper itself ------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class ReportRestart:
+    """Log and count that the keeper stops or recreates members' actors without a membership change."""
+
+    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +282,8 @@ Action: TypeAlias = (
     | UpdateArchiveOptions
     | AskForQuorum
     | RecordRecovery
+    | RecordSettings
+    | ReportRestart
     | Warn
     | FinishCheck
     | Stop

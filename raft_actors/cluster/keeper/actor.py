@@ -1,7 +1,7 @@
 """The keeper is the actor that supervises a group. It bootstraps a new group exactly once, creates each member on the
 node that has the member's data, and recreates members whose actors are gone.
 
-Never:  durable state of its own, except its two records (records.py). The members' logs are the source of truth, so
+Never:  durable state of its own, except its records (records.py). The members' logs are the source of truth, so
         the keeper may crash and restart at any time. Nor a decision: this file executes the actions of the keeper's
         state machine (machine.py), and reports their results back to it.
 
@@ -35,10 +35,10 @@ from raft_actors.cluster.actors import (
 )
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import machine, plan, records, recovery
+from raft_actors.cluster.keeper import machine, plan, records, recovery, searching
 from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
-from raft_actors.cluster.keeper.reconciler import Reconciler, make_leave
+from raft_actors.cluster.keeper.reconciler import Reconciler, make_leave, no_repairs
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import (
@@ -108,6 +108,8 @@ class Keeper:
         self._stop = threading.Event()
         self._stopped_again = threading.Event()
         self._recovery_number = 0
+        self._repair_counts = no_repairs()
+        """Shared by the reconcilers of all recoveries."""
         self._requested_until_s = float("-inf")
         self._begin_start(keeper.ArchiveStart(options, self._stop) if self._state.has_archive else None)
         self._recorded = False
@@ -116,8 +118,9 @@ class Keeper:
         self._process_id = os.urandom(8).hex()
         self._wakeup = threading.Event()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
+        started_s = time.time()
         self._metrics = MetricsExport(
-            options.group, self._failures, lambda: keeper_samples(self._state, self._reconciler.repair_counts)
+            options.group, self._failures, lambda: keeper_samples(self._state, self._repair_counts, started_s)
         )
         if self._metrics.is_read():
             self._metrics.start()
@@ -130,6 +133,7 @@ class Keeper:
         self._reconciler = Reconciler(
             self._options, self._actors, self._failures, None if archive is None else archive.why_unfit
         )
+        self._reconciler.repair_counts = self._repair_counts
 
     # -- questions ----------------------------------------------------------------------------------------------------
 
@@ -274,8 +278,10 @@ class Keeper:
                 return self._list_actors()
             case do.Describe():
                 return self._describe()
-            case do.SurveyNodes():
-                return seen.Surveyed(survey(live_nodes(), options.data_dir, group))
+            case do.SurveyNodes(known):
+                return seen.Surveyed(
+                    searching.survey_others(live_nodes(), known, lambda nodes: survey(nodes, options.data_dir, group))
+                )
             case do.AskIfRestarted():
                 return seen.RestartKnown(was_restarted())
             case do.ReadSettings(held):
@@ -305,7 +311,9 @@ class Keeper:
                 answer = answer_of(begin(self._actors.peers[member_id], "bootstrap", record), CHANGE_TIMEOUT_S)
                 return seen.GenesisAnswered(answer if isinstance(answer, str) else None)
             case do.Evacuate(going, successors):
-                LOG.warning("group=%s members %s are restarted, because Ray is draining their nodes", group, going)
+                self._reconciler.report(
+                    "evacuate", f"members {going} are restarted, because Ray is draining their nodes"
+                )
                 make_leave(self._actors, going, successors)
             case do.Reconcile(current, descriptions, gone, spread):
                 return seen.Reconciled(self._reconciler.reconcile(current, descriptions, gone, spread))
@@ -334,10 +342,14 @@ class Keeper:
                 return seen.QuorumKnown(ask_membership(self._actors.peers) is not None)
             case do.RecordRecovery(record):
                 records.write_recovery(options, record)
+            case do.RecordSettings(settings):
+                records.write_settings(options, settings)
             case do.RecordStart():
                 records.write_start(group)
             case do.RecordCluster(cluster):
                 records.write_cluster(options, cluster)
+            case do.ReportRestart(reason):
+                self._reconciler.report("restart", reason)
             case do.Warn(text):
                 LOG.warning("group=%s %s", group, text)
             case do.FinishCheck(failure):
@@ -348,6 +360,7 @@ class Keeper:
             case do.Stop():
                 self._begin_to_stop()
             case do.Exit():
+                LOG.warning("group=%s the keeper restarts on another node, because Ray is draining its node", group)
                 end_process()
         return None
 
@@ -375,6 +388,7 @@ class Keeper:
             misplaced=actors.misplaced,
             recovery=self._read_recovery(),
             cluster=records.read_cluster(self._options),
+            settings=records.read_settings(self._options),
             is_start_recorded=self._state.actors.is_start_recorded or records.has_start(self._options.group),
             is_recovery_requested=time.monotonic() < self._requested_until_s,
         )

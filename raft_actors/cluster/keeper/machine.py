@@ -36,9 +36,9 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.cluster.descriptions import ALIVE, SILENT
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import admission, plan, recovery
+from raft_actors.cluster.keeper import admission, plan, recovery, searching
 from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper.records import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.keeper.state import NEVER, Check, Health, KeeperState, Stage
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
@@ -54,7 +54,7 @@ from raft_actors.protocol.entries import decode_genesis, encode_genesis
 from raft_actors.storage.inspection import Holds
 
 SURVEY_INTERVAL_S: Final = 5.0
-"""Seconds between two surveys of all nodes for the same missing members, unless a node joins or leaves."""
+"""Seconds between two surveys for the same missing members, unless a node joins or leaves."""
 STRAYS_INTERVAL_S: Final = 30.0
 """Seconds between two searches for a member's configured directory while its peer runs on a different directory. The
 interval is long because the configured directory may be permanently lost."""
@@ -97,6 +97,8 @@ class _Transition:
         self._now_s = now_s
 
     def take(self, observation: seen.Observation) -> None:
+        if isinstance(observation, seen.Surveyed):
+            self._note_misses(observation.reports)
         match self.state.stage, observation:
             case _, seen.Failed(error):
                 self.fail(error)
@@ -148,7 +150,7 @@ class _Transition:
 
             case Stage.ASKING_LEADER, seen.AcknowledgedKnown(indexes):
                 self._note(acknowledged=indexes)
-                self._enter(Stage.LOCATING, do.SurveyNodes())
+                self._enter(Stage.LOCATING, self._repeated_survey())
             case Stage.LOCATING, seen.Surveyed(reports):
                 self._note(reports=reports)
                 self._read_unlisted()
@@ -219,10 +221,7 @@ class _Transition:
         descriptions = plan.of_the_present_cluster(described.descriptions, self.state.actors.cluster)
         self._note(descriptions=descriptions, actor_states=described.states)
         self._update_configuration()
-        if self.state.configuration is not None:
-            logged: Mapping[str, Any] = Annotations.decode(self.state.configuration.annotations).settings
-            if any(getattr(self.state.options, name) != value for name, value in logged.items()):
-                self._set(options=replace(self.state.options, **logged))
+        self._update_settings()
         if (record := plan.record_of(descriptions)) is not None:
             self._set(settings=decode_genesis(record).settings)
         slots = self.state.slots
@@ -254,6 +253,21 @@ class _Transition:
         known_cluster, known_index = self.state.configuration_id
         if cluster != known_cluster or index >= known_index or self._does_majority_run(configuration):
             self._set(configuration=configuration, configuration_id=(cluster, index))
+
+    def _update_settings(self) -> None:
+        """Takes the dynamic settings from the log, and from their record where the log is lost, new or lagging."""
+        configuration, record = self.state.configuration, self.state.actors.settings
+        cluster, index = self.state.configuration_id
+        values: dict[str, Any] = {} if record is None else {**record.values}
+        is_lagging = record is not None and record.cluster == cluster and index < record.index
+        if configuration is not None and (not is_lagging or self._does_majority_run(configuration)):
+            values.update(Annotations.decode(configuration.annotations).settings)
+            current = SettingsRecord(values=values, cluster=cluster, index=index)
+            if values and current != record and self._options.archive is not None:
+                self._set(actors=replace(self.state.actors, settings=current))
+                self.actions.append(do.RecordSettings(current))
+        if any(getattr(self.state.options, name) != value for name, value in values.items()):
+            self._set(options=replace(self.state.options, **values))
 
     def _health(self, described: seen.Described) -> Health:
         descriptions, configuration, slots = self.state.check.descriptions, self.state.configuration, self.state.slots
@@ -307,9 +321,11 @@ class _Transition:
         if has_lost_restored_member(self.state) and self.state.recovery is not None:
             self._begin_recovery("the recovered group has lost its only voter before the other members had joined")
         elif has_lost_restored_member(self.state):
+            self.actions.append(do.ReportRestart("the group is restored again, because it has lost its only voter"))
             self._begin_again(sorted(self.state.actors.members))
         elif self.state.configuration is None and self.state.actors.cluster is not None and outdated:
             self._end(outdated)  # Ray has restarted them on old directories, and no reconciler runs yet to end them
+            self.actions.append(do.ReportRestart(f"members {outdated} are stopped, because their data is outdated"))
             self._set(surveyed=NEVER)
             self._enter(Stage.FINISHING)
         elif self.state.configuration is None:
@@ -422,8 +438,8 @@ class _Transition:
         missing = frozenset(self.state.slots) - self.state.actors.complete
         if not missing or self._was_just_surveyed((missing, self._empty_members)):
             self._enter(Stage.CREATING)
-        else:
-            self._enter(Stage.SEARCHING, do.SurveyNodes())
+        else:  # a start without members is admitted, and compared with the archive, only by fresh reports
+            self._enter(Stage.SEARCHING, self._repeated_survey() if self.state.actors.members else do.SurveyNodes())
 
     def _begin(self, reports: Sequence[NodeReport]) -> None:
         plan.require_enough_answers(reports)
@@ -606,6 +622,8 @@ class _Transition:
         wanted = frozenset({*missing, *self._strays()})
         ids = {line.member_id for line in wanted}
         self._set(doubted={member_id: since_s for member_id, since_s in self.state.doubted.items() if member_id in ids})
+        if not wanted:
+            self._set(sought=None)
         if not wanted or self._was_just_surveyed(wanted, SURVEY_INTERVAL_S if missing else STRAYS_INTERVAL_S):
             self._enter(Stage.CREATING)
         else:  # learn which entries each directory must contain, so that `_home_of` can detect outdated copies
@@ -632,6 +650,7 @@ class _Transition:
             cluster, index = self.state.configuration_id
             if isinstance(holds, Holds) and holds.cluster == cluster and holds.configuration_index > index:
                 self._set(configuration=holds.configuration, configuration_id=(cluster, holds.configuration_index))
+        self._update_settings()
 
     def _note_missing_directories(self) -> None:
         self._set(not_found=frozenset(line.directory_id for line in self._served if not self._directories_of(line)))
@@ -650,7 +669,7 @@ class _Transition:
         line, *others = self.state.check.lines
         if isinstance(self._home_of(line, last), RayNode):
             text = f"member={line.member_id} is stopped, to restart where its own data directory was found"
-            self.actions.append(do.Warn(text))
+            self.actions.append(do.ReportRestart(text))
             self._end([line.member_id])
         self._end_strays(others)
 
@@ -725,8 +744,8 @@ class _Transition:
             self._wait_for(member_id, plan.LOST)
         if lost and self._was_just_surveyed(plan.LOST):
             self._finish()
-        else:
-            self._enter(Stage.CONFIRMING_NO_DATA, do.SurveyNodes())
+        else:  # a group is created only by fresh reports, and never if it is lost
+            self._enter(Stage.CONFIRMING_NO_DATA, self._repeated_survey() if lost else do.SurveyNodes())
 
     def _were_elsewhere(self) -> bool:
         """Whether the group has run before, although all members are empty now.
@@ -843,8 +862,25 @@ class _Transition:
         before, at_s = self.state.surveyed
         if reason == before and self._now_s < at_s + interval_s:
             return True
+        if about != self.state.sought:
+            self._set(sought=about, misses={})
         self._set(surveyed=(reason, self._now_s))
         return False
+
+    def _repeated_survey(self) -> do.SurveyNodes:
+        return do.SurveyNodes(searching.reusable(self.state.misses, self.state.surveyed[1]))
+
+    def _note_misses(self, reports: Sequence[NodeReport]) -> None:
+        """Remembers the healthy nodes that have neither a member nor a directory that may be a member's."""
+        state = self.state
+        occupied = {each["node_id"] for each in state.check.descriptions.values() if each is not None}
+        listed = None if state.configuration is None else {None, *(line.directory_id for line in self._served)}
+
+        def is_fruitless(report: NodeReport) -> bool:
+            has_directory = any(listed is None or found.directory_id in listed for found in report.found)
+            return report.problem is None and report.node.node_id not in occupied and not has_directory
+
+        self._set(misses=searching.misses_after(state.misses, filter(is_fruitless, reports), state.surveyed[1]))
 
     def _create_at(self, member_id: MemberId, home: RayNode | str) -> None:
         """Creates the member on the node that has its directory, or waits if `home` is a reason to."""
@@ -856,8 +892,14 @@ class _Transition:
 
     def _create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         self._note(created={**self.state.check.created, member_id: pin})
-        self._set(actors=self.state.actors.after_creating(member_id, pin))
+        before = self.state.actors
+        self._set(actors=before.after_creating(member_id, pin))
         self.actions.append(do.CreateMember(member_id, pin))
+        if self.state.actors != before:  # otherwise the actors exist, and still wait for their node
+            self._set(misses={})  # the member may create a directory
+            if before.is_start_recorded:
+                reason = f"member={member_id} is created again ({pin_in_words(pin)}), because its actors were gone"
+                self.actions.append(do.ReportRestart(reason))
 
     def _end(self, members: Iterable[MemberId]) -> None:
         for member_id in members:

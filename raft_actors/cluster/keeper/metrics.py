@@ -37,7 +37,8 @@ METRICS: Final = {
     "raft_members": "Number of voters in the group.",
     "raft_has_quorum": "1 if a majority of the voters is running and there is a leader, else 0.",
     "raft_shared_machine": "1 if two running voters are on the same machine, else 0.",
-    "raft_repairs_total": "Membership changes that the keeper made by itself, by `kind`: move, replace, spread ...",
+    "raft_repairs_total": "Repairs that the keeper made by itself, by `kind`: move, replace, spread ...",
+    "raft_keeper_start_time_seconds": "When the keeper's process started, in seconds since 1970.",
     "raft_archive_lag_seconds": "Time since the archive at `storage_path` last held all committed entries.",
     "raft_archive_failing": "1 if uploads to the archive are failing, else 0.",
     "raft_archive_owner": "The owner number under which the group writes to its archive.",
@@ -88,8 +89,9 @@ Sample = tuple[str, dict[str, str], float]
 """Name, labels without the group, and value. A counter's value is its total since the member's process started."""
 
 
-def keeper_samples(state: KeeperState, repair_counts: Mapping[str, int]) -> Iterator[Sample]:
-    """Converts the keeper's state, and its number of repairs of each kind, to samples."""
+def keeper_samples(state: KeeperState, repair_counts: Mapping[str, int], started_s: float) -> Iterator[Sample]:
+    """Converts the keeper's state, its number of repairs of each kind, and its start time to samples."""
+    yield "raft_keeper_start_time_seconds", {}, started_s
     for kind, total in repair_counts.items():
         yield "raft_repairs_total", {"kind": kind}, total
     if state.options.archive is not None:
@@ -205,7 +207,8 @@ class MetricsExport:
             return
         assert isinstance(metric, Counter), f"{name} is neither a gauge nor a counter"
         key = name, *tags.values()
-        before = self._counted.get(key, value)
+        # An earlier keeper may have exported a member's first value, but not this keeper's own repairs.
+        before = self._counted.get(key, value if "member" in labels else 0)
         self._counted[key] = value
         if more := value - before if value >= before else value:  # a lower value means the member restarted
             metric.inc(more, tags)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, TypeAlias
 
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
-from raft_actors.cluster.keeper.records import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.nodes import ActorState, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
@@ -51,6 +51,8 @@ class ActorsListed:
     """The latest recovery. It is read after the actors, so if it has old members, all these actors are old."""
     cluster: str | None = None
     """The id that `RecordCluster` has stored last."""
+    settings: SettingsRecord | None = None
+    """What `RecordSettings` has stored last."""
     is_start_recorded: bool = False
     """Whether any process of this keeper has executed `RecordStart`."""
     is_recovery_requested: bool = False

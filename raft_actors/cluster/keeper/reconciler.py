@@ -34,7 +34,7 @@ from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, live_
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import is_draining, names, pin_of, takes
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
-from raft_actors.core.events import Change, ChangeRequested, Question, TransferRequested
+from raft_actors.core.events import Change, ChangeRequested, Question, RemoveMember, TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.failures import Failures
 from raft_actors.network.actors import answer_of, answers_of, begin
@@ -63,6 +63,10 @@ FREE_REPORT_TTL_S: Final = 600.0
 
 WhyUnfit: TypeAlias = Callable[[RayNode, Sequence[RayNode]], str | None]
 """Returns why no member may join on a node, given the nodes of the other members. May raise `Undecided`."""
+
+
+def no_repairs() -> dict[str, int]:
+    return dict.fromkeys(get_args(repairs.RepairKind), 0)
 
 
 def make_leave(actors: Actors, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
@@ -145,8 +149,8 @@ class Reconciler:
         self._lost: frozenset[DirectoryId] = frozenset()
         self._reports: dict[str, tuple[NodeReport, float]] = {}
         """By node id: the node's last report, and when the report arrived."""
-        self.repair_counts: dict[str, int] = dict.fromkeys(get_args(repairs.RepairKind), 0)
-        """How many repairs of each kind a leader has accepted from this keeper."""
+        self.repair_counts = no_repairs()
+        """How many repairs of each kind this keeper has made."""
         self._before: tuple[int, Sequence[plan.Step]] | None = None
         """The configuration's index and the steps at the end of the last check."""
         self.pause_s = PAUSE_S[1]
@@ -376,15 +380,22 @@ class Reconciler:
         if (to := decision.next_leader) is not None:
             answer = self._ask_leader(view, partial(TransferRequested, to=to.directory_id))
             if isinstance(answer, TransferEnded) and answer.done:
-                self._report("transfer", f"member {to.member_id} leads, because member {view.leader} is to leave")
+                self.report("transfer", f"member {to.member_id} leads, because member {view.leader} is to leave")
                 return True
         if (repair := decision.repair) is not None:
             answer = self._change(repair.change, view)
             if isinstance(answer, ChangeStarted):
-                self._report(repair.kind, repair.reason)
+                self.report(repair.kind, repair.reason)
             return answer is not None  # a new leader rejects changes for a moment
         change = next((step for step in steps if not isinstance(step, plan.Fill | plan.End)), None)
-        return not view.committed if change is None else isinstance(self._change(change, view), ChangeStarted)
+        if change is None:
+            return not view.committed
+        has_started = isinstance(self._change(change, view), ChangeStarted)
+        if has_started and isinstance(change, RemoveMember):  # the other steps only fill a slot that is already empty
+            line = next(line for line in view.lines if line.directory_id == change.directory_id)
+            why = f"it is a learner that has not answered for {(line.silent_ms or 0) / 1000:.0f} s"
+            self.report("replace", f"member {line.member_id} is removed, because {why}")
+        return has_started
 
     def _start_and_stop_actors(
         self, steps: Sequence[plan.Step], view: Membership, decision: repairs.RepairPlan, descriptions: Descriptions
@@ -413,7 +424,8 @@ class Reconciler:
         if not has_failed:
             self._failures.clear(CHANGING)
 
-    def _report(self, kind: repairs.RepairKind, reason: str) -> None:
+    def report(self, kind: repairs.RepairKind, reason: str) -> None:
+        """Logs and counts a step that the keeper has taken without being asked."""
         self.repair_counts[kind] += 1
         level = logging.INFO if kind == "record" else logging.WARNING
         LOG.log(level, "group=%s repair=%s %s", self._options.group, kind, reason)

@@ -1,4 +1,4 @@
-"""What Ray's head stores for a keeper: that its start is complete, its latest recovery, and its cluster (ADR 51).
+"""What Ray's head stores for a keeper: that its start is complete, its recovery, cluster and settings (ADR 51).
 
 See also: when a recovery begins (recovery.py).
 
@@ -10,6 +10,7 @@ later keeper never reads them.
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, replace
 from hashlib import blake2b
 from typing import Any
@@ -37,6 +38,16 @@ class RecoveryRecord:
     """What the recovery continues from, and what may be lost. None if the group's own data has not been replaced."""
     replaced_cluster: str | None = None
     """The id of the cluster that `loss` concerns, in hexadecimal."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SettingsRecord:
+    """The dynamic settings that the keeper has last read in the log. A recovery begins a new log without them."""
+
+    values: Mapping[str, float]
+    cluster: str
+    index: int
+    """The index of the configuration that held the values, in the log of `cluster`."""
 
 
 def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions:
@@ -81,6 +92,15 @@ def read_cluster(options: GroupOptions) -> str | None:
 
 def write_cluster(options: GroupOptions, cluster: str | None) -> None:
     _write(options, "cluster", cluster)
+
+
+def read_settings(options: GroupOptions) -> SettingsRecord | None:
+    fields = _read(options, "settings")
+    return None if fields is None else SettingsRecord(**fields)
+
+
+def write_settings(options: GroupOptions, record: SettingsRecord) -> None:
+    _write(options, "settings", asdict(record))
 
 
 def _read(options: GroupOptions, name: str) -> Any:

@@ -48,7 +48,7 @@ FAILURES_MAX: Final = 3
 """The keeper does not spread the members onto a node on which this many new members have failed to start."""
 
 RepairKind: TypeAlias = Literal[
-    "move", "finish_move", "cancel_move", "replace", "shrink", "spread", "transfer", "record"
+    "move", "finish_move", "cancel_move", "replace", "shrink", "spread", "transfer", "record", "evacuate", "restart"
 ]
 
 

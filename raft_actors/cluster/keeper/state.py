@@ -14,6 +14,7 @@ from raft_actors.cluster import phases
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed
 from raft_actors.cluster.keeper.records import RecoveryRecord
+from raft_actors.cluster.keeper.searching import Miss
 from raft_actors.cluster.nodes import ActorState, NodeReport
 from raft_actors.cluster.options import Began, GroupOptions
 from raft_actors.cluster.placement import Held
@@ -144,6 +145,10 @@ class KeeperState:
 
     surveyed: tuple[object, float] = NEVER
     """The last survey's reason (members and nodes) and time."""
+    sought: object = None
+    """What the repeated surveys are looking for."""
+    misses: Mapping[str, Miss] = field(default_factory=dict)
+    """By node id: the nodes without a member on which those surveys have found nothing."""
     doubted: Mapping[MemberId, float] = field(default_factory=dict)
     """For each member whose start is delayed by nodes that do not answer, the time at which the delay began."""
     not_found: frozenset[DirectoryId] = frozenset()

@@ -6,24 +6,27 @@ starts come and go. In the end some nodes stay dead.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from dataclasses import dataclass, replace
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.machine import has_lost_restored_member
-from raft_actors.cluster.keeper.records import RecoveryRecord
+from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.keeper.recovery import NODES_WAIT_S
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BucketUnreachable
+from raft_actors.protocol.entries import encode_configuration, encode_genesis
 from tests.simulation.keeper.checks import Checks, Violation, require
 from tests.simulation.keeper.cluster import Actor
 from tests.simulation.keeper.shell import Shell
 from tests.simulation.keeper.world import Process, World
 
-ONLY_HERE = {"AskForQuorum", "RecordRecovery", "CONFIRMING_NO_QUORUM"}
+ONLY_HERE = {"AskForQuorum", "RecordRecovery", "RecordSettings", "CONFIRMING_NO_QUORUM"}
 """The actions and stages that the other worlds never reach."""
 RECOVERED_S = 200.0
 """Seconds within which a group must serve again once the faults have stopped."""
@@ -34,6 +37,9 @@ class Surroundings:
     """What outlives each keeper."""
 
     record: RecoveryRecord | None = None
+    settings: SettingsRecord | None = None
+    changed_in: Genesis | None = None
+    """The cluster whose log alone holds the world's `recover_after_s`. The keeper's arguments have an earlier value."""
     is_start_waiting: bool = False
     has_unknown_majority: bool = False
     """Whether members that the keeper's configuration does not list confirm a leader."""
@@ -53,13 +59,28 @@ class RecoveryShell(Shell):
             case do.RecordRecovery(record):
                 around.record = record
                 return None
+            case do.RecordSettings(settings):
+                around.settings = settings
+                return None
             case do.ReviewArchive() if around.is_bucket_down and around.record is not None:
                 return seen.Failed(BucketUnreachable("planted"))
             case _:
                 result = super().execute(action)
         match result:
             case seen.ActorsListed():
-                return replace(result, recovery=around.record, is_recovery_requested=around.is_start_waiting)
+                return replace(
+                    result,
+                    recovery=around.record,
+                    settings=around.settings,
+                    is_recovery_requested=around.is_start_waiting,
+                )
+            case seen.Described(descriptions=descriptions) if (old := around.changed_in) is not None:
+                change = Annotations(settings={"recover_after_s": self.options.recover_after_s or math.inf}).as_change()
+                logged = encode_configuration(replace(old.configuration, annotations=change.annotations))
+                for each in descriptions.values():
+                    if each is not None and each["genesis"] == encode_genesis(old):
+                        each["configuration"], each["configuration_index"] = logged, 1
+                return result
             case seen.ArchiveAcquired(restores) if around.record is not None and archive.restorable is not None:
                 return seen.ArchiveAcquired(restores, archive.restorable.hex(), "writes" if restores else None)
             case _:
@@ -97,6 +118,9 @@ class RecoveryChecks(Checks):
                 require(record.loss, "a recovery replaces the data without recording what may be lost")
             case do.EndMember(member_id) if record is not None and self._is_old(member_id, record):
                 return
+            case do.Reconcile(options) if around.changed_in is not None:
+                wanted_s = self._shell.options.recover_after_s or math.inf
+                require(options.recover_after_s == wanted_s, "a changed setting is undone")
             case do.Stop() if record is not None:
                 require(False, "the keeper gives up a recovery")
             case _:
@@ -149,6 +173,8 @@ class RecoveryProcess(Process):
         self.checks = checks = RecoveryChecks(world.cluster, shell, world.groups)
         shell.around = checks.around = world.around
         checks.recoveries = world.recoveries
+        if world.around.changed_in is not None:
+            shell.state = replace(shell.state, options=replace(world.options, recover_after_s=20.0))
         self.actions = shell.actions()
 
 
@@ -179,6 +205,7 @@ class RecoveryWorld(World):
         cluster, random, around = self.cluster, self.random, self.around
         if self.options.archive is not None:
             self.options = replace(self.options, recover_after_s=random.choice((None, 5.0, 40.0)))
+            around.changed_in = old if self.seed % 2 else None
         self.counts.clear()
         self.moments, self.crash_at, self._old_keeper = 0, self._crash_later_at, None
         self._restart_keeper()

@@ -9,7 +9,7 @@ from typing import Any
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import machine
+from raft_actors.cluster.keeper import machine, searching
 from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.state import KeeperState, Stage
@@ -63,8 +63,8 @@ class Shell:
                 peers = {each: self.handles[each] for each in sorted(self.state.actors.peers)}
                 descriptions: Any = {each: self._describe(each, actor) for each, actor in peers.items()}
                 return seen.Described(descriptions=descriptions, states={m: each.state for m, each in peers.items()})
-            case do.SurveyNodes():
-                return seen.Surveyed(cluster.survey())
+            case do.SurveyNodes(known):
+                return seen.Surveyed(searching.survey_others(cluster.nodes, known, self._probe))
             case do.AskIfRestarted():
                 return seen.RestartKnown(self.was_restarted)
             case do.ReadSettings():
@@ -130,6 +130,9 @@ class Shell:
             is_start_recorded=self.cluster.is_start_recorded,
             cluster=self.cluster.recorded_cluster,
         )
+
+    def _probe(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
+        return [report for report in self.cluster.survey() if report.node in nodes]
 
     def _reaches(self, member_id: MemberId) -> bool:
         return member_id in self.handles and self.cluster.actors.get(member_id) is self.handles[member_id]

@@ -14,7 +14,7 @@ from raft_actors.cluster import placement
 from raft_actors.cluster.actors import DESCRIBE_TIMEOUT_S, KILL_TIMEOUT_S, MEMBERSHIP_TIMEOUT_S, Actors
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import actor as shell
-from raft_actors.cluster.keeper import machine
+from raft_actors.cluster.keeper import machine, searching
 from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.reconciler import CHANGE_TIMEOUT_S, Reconciler, ReconcilerPorts
 from raft_actors.cluster.keeper.state import KeeperState, Stage
@@ -83,8 +83,8 @@ class Keeper(Actors, ReconcilerPorts):
                 return seen.Reconciled(self.reconciler.reconcile(options, descriptions, gone))
             case do.FinishCheck(failure) if failure is not None:
                 raise failure
-            case do.SurveyNodes():
-                return seen.Surveyed(self._probe(self._cluster.nodes()))
+            case do.SurveyNodes(known):
+                return seen.Surveyed(searching.survey_others(self._cluster.nodes(), known, self._probe))
             case do.ReadLastEntries(held):
                 return seen.LastEntriesRead([None] * len(held))
             case do.ReadContents(held):
@@ -97,7 +97,10 @@ class Keeper(Actors, ReconcilerPorts):
             case do.EndMember(member_id):
                 self.end(member_id)
             case do.Evacuate(going, successors):
+                self.reconciler.report("evacuate", f"members {going} leave")
                 self._evacuate(going, successors)
+            case do.ReportRestart(reason):
+                self.reconciler.report("restart", reason)
             case do.RecordGeneration() | do.SendGenesis() if self.machine_state.configuration is None:
                 raise Violation("the keeper creates a new, empty group")
             case do.SendGenesis():

@@ -7,10 +7,13 @@ from ray.util.metrics import Counter, Gauge
 
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
+from raft_actors.cluster.keeper.actions import Evacuate, Exit
 from raft_actors.cluster.keeper.metrics import METRICS, MetricsExport, samples
 from raft_actors.core.types import MemberId
 from raft_actors.failures import Failures
 from tests.support.cluster.metrics import answers, labels_by_name
+from tests.unit.cluster.options import options_of
+from tests.unit.cluster.stepped import SteppedKeeper
 
 
 def found(*rows: MemberAnswers) -> dict[tuple[str, ...], float]:
@@ -85,3 +88,23 @@ def test_a_look_that_fails_is_followed_by_others(monkeypatch: pytest.MonkeyPatch
     export.start()
     export._thread.join(20.0)
     assert looks == ["g"] * 3
+
+
+def test_repairs_before_the_first_export_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    risen: list[float] = []
+    monkeypatch.setattr(Counter, "inc", lambda self, value, tags: risen.append(value))
+    MetricsExport("g", Failures(), list).take("raft_repairs_total", {"kind": "move"}, 2)
+    assert risen == [2]
+
+
+def test_leaving_a_draining_node_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+    for name in ("make_leave", "end_process", "log_to_stderr"):
+        monkeypatch.setattr(f"raft_actors.cluster.keeper.actor.{name}", lambda *_: None)
+    monkeypatch.setattr(MetricsExport, "start", lambda _: None)
+    keeper = SteppedKeeper(options_of(3))
+    keeper._execute(Evacuate([MemberId(1)], []))
+    keeper._execute(Exit())
+    keeper._begin_start(None)  # as a recovery does
+    assert ("raft_repairs_total", {"kind": "evacuate"}, 1) in keeper._metrics._own_samples()
+    assert "repair=evacuate members [1] are restarted, because Ray is draining" in caplog.text
+    assert "the keeper restarts on another node, because Ray is draining" in caplog.text

@@ -11,6 +11,7 @@ import pytest
 from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.keeper.reconciler import Reconciler, ReconcilerPorts
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
+from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Move
 from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
@@ -266,3 +267,13 @@ class TestUnasked:
         group.silent.add(MemberId(2))
         assert group.look() == {0: A.address, 1: A.address, 2: A.address}
         assert group.lines[2].directory_id != directory_id(2)
+
+
+def test_the_removal_of_a_silent_learner_is_logged_and_counted(play: Any, caplog: pytest.LogCaptureFixture) -> None:
+    group = play(A, B, C)
+    group.lines[2] = replace(group.lines[2], voter=False, silent_ms=70_000)
+    apply = group.ask
+    group.ask = lambda *arguments: apply(*arguments) or ChangeStarted(question_id=1, term=Term(1), index=LogIndex(1))
+    group.look()
+    assert group.reconciler.repair_counts["replace"] == 1
+    assert "repair=replace member 2 is removed, because it is a learner that has not answered for 70 s" in caplog.text
