@@ -16,7 +16,16 @@ from raft_actors.application.flushes import HOLD_MS
 from raft_actors.archive.deleting import delete_archive
 from raft_actors.archive.owners import Ownership, Waiting
 from raft_actors.archive.reading import PointReader
-from raft_actors.archive.starting import Action, LocalData, Origin, Starter, StartPlan, read_other_archive
+from raft_actors.archive.starting import (
+    Action,
+    LocalData,
+    Origin,
+    RecoveryStarter,
+    Starter,
+    StartPlan,
+    Survivor,
+    read_other_archive,
+)
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, SnapshotMeta
@@ -63,6 +72,19 @@ class Directories:
     def as_found(self) -> LocalData:
         return LocalData(
             cluster_id=self.genesis.cluster_id, has_majority=self.survivor is None, last=self.last, starts=self.starts
+        )
+
+    def as_survivor(self, last: EntryId) -> Survivor:
+        """`last`: where the log on the remaining disk ends."""
+        assert self.survivor is not None
+        starts = {start_id: min(end, last) for start_id, end in self.starts.items()}
+        return Survivor(
+            member_id=self.survivor,
+            position=0,
+            members=len(PLACES),
+            cluster_id=self.genesis.cluster_id,
+            last=last,
+            starts=starts,
         )
 
 
@@ -149,9 +171,13 @@ class Cluster:
         self.die(keeps_disks=True)
         local = self._local
         if members is not None and local is not None and has_all_voters:
-            local.survivor = members.isolated or self.world.rng.choice(PLACES)
-            for number in set(PLACES) - {local.survivor}:
-                local.disks.wipe(number)
+            self.keep_one_disk(members.isolated or self.world.rng.choice(PLACES))
+
+    def keep_one_disk(self, survivor: MemberId) -> None:
+        assert self._local is not None
+        self._local.survivor = survivor
+        for number in set(PLACES) - {survivor}:
+            self._local.disks.wipe(number)
 
     def _stop_members(self) -> None:
         if self.members is not None:
@@ -313,15 +339,21 @@ class Cluster:
         self._run(self._local, None)
         self.is_serving = True
 
-    async def start(self, *, take_over: bool = False, point: str | None = None, recovers: bool = False) -> bool:
-        """Returns whether the store serves. If not, `rejection` says why. `recovers`: from the one remaining disk."""
+    async def start(
+        self, *, take_over: bool = False, point: str | None = None, recovers: bool = False, by_keeper: bool = False
+    ) -> bool:
+        """Returns whether the store serves. If not, `rejection` says why. `recovers`: from the one remaining disk.
+        `by_keeper`: from that disk or from the archive, as the keeper chooses."""
         assert self.members is None, f"{self.name} runs"
         self.world.trace(f"{self.name}: starts, take_over={take_over} point={point} recovers={recovers}")
         self.rejection, ownership = None, None
         try:
             self._options = self._new_options()
-            survivor = self._read_survivor() if recovers else None
-            plan = await self._plan(take_over, point, survivor)
+            survivor = self._read_survivor() if recovers or by_keeper else None
+            plan = await self._plan(take_over, point, survivor, by_keeper=by_keeper)
+            if by_keeper:
+                survivor = survivor if plan.survivor else None
+                self._note(f"the keeper recovers from the {'survivor' if survivor else 'archive'}")
             ownership = plan.ownership
             await self._carry_out(plan, take_over, point, survivor)
             await self._wait_until_restorable()
@@ -384,9 +416,11 @@ class Cluster:
             about={"cluster": f"{self.name}{self._session}"},
         )
 
-    async def _plan(self, take_over: bool, point: str | None, survivor: Seed | None) -> StartPlan:
+    async def _plan(self, take_over: bool, point: str | None, survivor: Seed | None, *, by_keeper: bool) -> StartPlan:
         world, local = self.world, self._local
-        starter = Starter(
+        survivors = [local.as_survivor(survivor.last)] if local and survivor else []
+        kind = partial(RecoveryStarter, survivors=survivors) if by_keeper else Starter
+        starter = kind(
             self.connect(),
             self._options,
             clock=world.loop.time,
@@ -395,7 +429,7 @@ class Cluster:
             local=[] if local is None else [local.as_found()],
             take_over=take_over,
             point=point,
-            replaces=None if survivor is None else Origin(survivor.genesis.cluster_id, survivor.last),
+            replaces=None if survivor is None or by_keeper else Origin(survivor.genesis.cluster_id, survivor.last),
             limits=world.options.limits,
         )
         if local is not None:

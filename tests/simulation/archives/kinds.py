@@ -21,6 +21,7 @@ SEEN_IN_A_SAMPLE: Final = (
     *(f"interrupted by {each.__name__}" for each in INTERRUPTIONS),
     *(f"{kind} {how}" for kind in ("segment", "part", "manifest") for how in ("written", "deleted")),
     *(f"start: {how}" for how in ("create", "resume", "adopt", "restore", "chosen point", "recovery")),
+    *(f"the keeper recovers from the {source}" for source in ("survivor", "archive")),
     "minority set aside",
     "archive deleted",
     "start rejected: ArchiveInUse",

@@ -154,6 +154,26 @@ async def recovery(a: Cluster, b: Cluster) -> Tasks:
     return [a.spawn(_start_and_work(a, recovers=True))]
 
 
+async def keeper_recovery(a: Cluster, b: Cluster) -> Tasks:
+    """The survivor holds writes that the archive lacks."""
+    await _left_with_one_disk(a)
+    return [a.spawn(_start_and_work(a, by_keeper=True))]
+
+
+async def keeper_recovery_behind_a_cut(a: Cluster, b: Cluster) -> Tasks:
+    """The lost majority, `a`, still runs for a while. Its flushes overtake the survivor, which `b` has."""
+    await _used(a, 1)
+    a.write(2)
+    b.clone_from(a)
+    b.keep_one_disk(MemberId(0))
+
+    async def work_and_die() -> None:
+        await _work(a)
+        a.world.loop.call_soon(partial(a.die, keeps_disks=False))
+
+    return [a.spawn(work_and_die()), b.spawn(_start_and_work(b, by_keeper=True))]
+
+
 async def deletion(a: Cluster, b: Cluster) -> Tasks:
     """A new store follows on the same path."""
     await _used(a, 1)
@@ -334,6 +354,8 @@ EPISODES: Final = {
         repair_at_the_end,
         expiry,
         clone_before_the_path,
+        keeper_recovery,
+        keeper_recovery_behind_a_cut,
     )
 }
 
