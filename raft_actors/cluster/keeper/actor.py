@@ -73,7 +73,7 @@ LOG: Final = logging.getLogger("raft_actors.keeper")
 START_INTERVAL_S: Final = 0.2
 """Seconds between two checks while the group starts; afterwards the reconciler adds its own pause."""
 ADVANCING_INTERVAL_S: Final = 0.02
-"""The same after a check in which a start has advanced. The next step is then often only a moment away."""
+"""Seconds to wait after a check in which a start has advanced. The next step is then often only a moment away."""
 AWAY_INTERVAL_S: Final = 1.0
 """Longest extra pause between two checks while a member does not answer, because its node may return at any time."""
 DRAIN_INTERVAL_S: Final = 1.0

@@ -623,7 +623,7 @@ class _Transition:
         ids = {line.member_id for line in wanted}
         self._set(doubted={member_id: since_s for member_id, since_s in self.state.doubted.items() if member_id in ids})
         if not wanted:
-            self._set(sought=None)
+            self._set(search_target=None)
         if not wanted or self._was_just_surveyed(wanted, SURVEY_INTERVAL_S if missing else STRAYS_INTERVAL_S):
             self._enter(Stage.CREATING)
         else:  # learn which entries each directory must contain, so that `_home_of` can detect outdated copies
@@ -862,8 +862,8 @@ class _Transition:
         before, at_s = self.state.surveyed
         if reason == before and self._now_s < at_s + interval_s:
             return True
-        if about != self.state.sought:
-            self._set(sought=about, misses={})
+        if about != self.state.search_target:
+            self._set(search_target=about, misses={})
         self._set(surveyed=(reason, self._now_s))
         return False
 

@@ -145,7 +145,7 @@ class KeeperState:
 
     surveyed: tuple[object, float] = NEVER
     """The last survey's reason (members and nodes) and time."""
-    sought: object = None
+    search_target: object = None
     """What the repeated surveys are looking for."""
     misses: Mapping[str, Miss] = field(default_factory=dict)
     """By node id: the nodes without a member on which those surveys have found nothing."""
