@@ -239,13 +239,13 @@ class PeerEngine:
         if timer_id is not None:
             self.handle(events.ElectionTimedOut(now_ms=now_ms, timer_id=timer_id))
 
-    def hasten_first_election(self) -> None:
+    def schedule_first_election(self) -> None:
         """Let the first voter of a new group campaign early: there is no leader to wait for.
 
         If there is a leader after all, the others reject the pre-vote, and no term changes (dissertation §9.6)."""
         state = self.state
         if state.current_term == 0 and state.configurations.in_force.voters()[0].member_id == state.member_id:
-            self.election_timer.hasten(state.timer_id, self._clock.now_ms())
+            self.election_timer.shorten(state.timer_id, self._clock.now_ms())
             self._ports.timers_changed()
 
     def standbys_due(self) -> None:

@@ -55,7 +55,7 @@ class ElectionTimer:
         wait_ms = self._rng.randint(*self._timeout_ms) if rank is None else FIRST_RANK_MS + rank * NEXT_RANK_MS
         self.deadline = ElectionDeadline(timer_id=timer_id, at_ms=now_ms + wait_ms)
 
-    def hasten(self, timer_id: int, now_ms: int) -> None:
+    def shorten(self, timer_id: int, now_ms: int) -> None:
         """Fire after a tenth of the shortest timeout. The other members of a new group get their genesis meanwhile."""
         self.deadline = ElectionDeadline(timer_id=timer_id, at_ms=now_ms + self._timeout_ms[0] // 10)
 

@@ -241,7 +241,7 @@ class Peer:
             return f"no genesis record: {malformed}"
         rejection = self._found(genesis, lambda: self._status.why_not_restored(genesis))
         if rejection is None and (runtime := self.runtime) is not None:
-            runtime.run(lambda engine: engine.hasten_first_election())
+            runtime.run(lambda engine: engine.schedule_first_election())
         return rejection
 
     def join(self, data: bytes) -> None:

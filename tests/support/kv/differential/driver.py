@@ -197,8 +197,10 @@ class Driver:
                 return
 
     def _resume(self, old: Process, step: Send) -> None:
-        """The old process must not answer its new call. If it commits anything, the later results show that."""
-        if old.actor is None or old.is_resumed:
+        """The old process must not answer its new call, unless the method has `kv.stale`. If the process commits
+        anything, the later results show that."""
+        method = getattr(getattr(self._class, step.method), wrappers.WRAPPED, None)
+        if old.actor is None or old.is_resumed or method is None or method.is_stale:
             return
         self._seen["calls of a paused process"] += 1
         old.is_dead, old.is_resumed = False, True
