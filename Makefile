@@ -238,7 +238,7 @@ bench-archive: $(STAMP) ## Measure the cost of archiving to a local S3 server (a
 bench-durable-actors: $(STAMP) ## Compare calls to a durable actor with calls to a plain Ray actor.
 	$(BIN)/python -m tests.benchmarks durable-actors
 
-bench-serve: build/libraries/.extras ## Compare Serve task throughput with Ray's Celery adapter on redis (about 2 minutes). ## TURNS=5
+bench-serve: build/libraries/.extras ## Compare Serve task throughput with Ray's Celery adapter on redis (about 4 minutes). ## TURNS=5
 	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
 		--constraint tests/integration/libraries/constraints.txt celery redis
 	build/libraries/bin/python -m tests.benchmarks.serve_tasks --turns $(TURNS)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import tempfile
 from collections.abc import Iterator
 from dataclasses import replace
@@ -17,6 +18,7 @@ from raft_actors.kv.admin import shutdown, start
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config
 from raft_actors.kv.discovery import TIMEOUT_S
+from raft_actors.network.actors import NICENESS_VARIABLE
 
 
 @contextlib.contextmanager
@@ -45,7 +47,7 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
         data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-actors-"))
         if not ray.is_initialized():
             stack.callback(ray.shutdown)
-            ray.init(address="local", include_dashboard=False)
+            _start_ray()
         try:
             client = start(name, config=config, data_dir=data_dir, **options)
         except (
@@ -57,6 +59,15 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
         stack.callback(_remove, name, data_dir)
         with client:
             yield client
+
+
+def _start_ray() -> None:
+    """Workers keep their priority here, so members need no runtime environment, which would import Ray twice."""
+    with contextlib.ExitStack() as stack:
+        if NICENESS_VARIABLE not in os.environ:
+            os.environ[NICENESS_VARIABLE] = "0"
+            stack.callback(os.environ.pop, NICENESS_VARIABLE)
+        ray.init(address="local", include_dashboard=False)
 
 
 def _remove(name: str, data_dir: str) -> None:

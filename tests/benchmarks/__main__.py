@@ -125,6 +125,7 @@ def archive(keys: int, turns: int, seconds: float, record: Path | None) -> None:
 @click.argument("base", metavar="COMMIT")
 @_turn_options(list(SHAPES))
 @click.option("--keys", default=SIZE.keys, show_default=True, type=click.IntRange(1), help="Of the restart.")
+@click.option("--cpus", default=SIZE.cpus, show_default=True, type=click.IntRange(1), help="Of each side's Ray.")
 def against(base: str, shapes: Sequence[str], keys: int, publish: bool, **size: Any) -> None:
     """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too

@@ -39,8 +39,8 @@ def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str
     results, sentence = {}, f"{conditions(size)}; the base is {base}"
     with (
         nullcontext(Path(base)) if Path(base, "raft_actors").is_dir() else checkout(REPOSITORY, base) as tree,
-        running_side("base", tree) as there,
-        running_side("here", REPOSITORY) as here,
+        running_side("base", tree, size.cpus) as there,
+        running_side("here", REPOSITORY, size.cpus) as here,
         until_a_failure(say),
     ):
         for name in shapes:

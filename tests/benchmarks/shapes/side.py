@@ -1,6 +1,6 @@
 """One side: a Ray of its own with a store, a plain actor and callers, which measures one turn whenever it is asked.
 
-It runs as `python -m tests.benchmarks.shapes.side DESCRIPTOR`, in a folder of its own (turns.py).
+It runs as `python -m tests.benchmarks.shapes.side DESCRIPTOR CPUS`, in a folder of its own (turns.py).
 """
 
 from __future__ import annotations
@@ -266,11 +266,11 @@ def wait_until_calm() -> None:
             return
 
 
-def main(connection: Connection) -> None:
+def main(connection: Connection, cpus: int) -> None:
     """Call the methods of a `Side` that arrive, until the connection ends."""
     ray.init(
         address="local",
-        num_cpus=1,
+        num_cpus=cpus,
         include_dashboard=False,
         object_store_memory=OBJECT_STORE_BYTES,
         log_to_driver=False,
@@ -287,4 +287,4 @@ def main(connection: Connection) -> None:
 
 
 if __name__ == "__main__":
-    main(Connection(int(sys.argv[1])))
+    main(Connection(int(sys.argv[1])), int(sys.argv[2]))

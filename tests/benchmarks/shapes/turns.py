@@ -46,6 +46,8 @@ class Size:
     seconds: float = 1.0
     keys: int = 1_000_000
     """Of the store that is restarted."""
+    cpus: int = 1
+    """Of each side's Ray, which starts so many workers at a time."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +122,7 @@ class Contender:
 
 
 @contextmanager
-def running_side(name: str, tree: Path) -> Iterator[SideProcess]:
+def running_side(name: str, tree: Path, cpus: int = 1) -> Iterator[SideProcess]:
     """A side with the package of `tree` and the benchmarks of this repository. None of its processes remains."""
     folder = fresh_directory("side")
     shutil.copytree(tree / "raft_actors", folder / "raft_actors")  # so that an edit during the run changes nothing
@@ -130,7 +132,7 @@ def running_side(name: str, tree: Path) -> Iterator[SideProcess]:
     ours, theirs = Pipe()
     with theirs, (folder / "log").open("w") as log:
         process = psutil.Popen(
-            [sys.executable, "-m", "tests.benchmarks.shapes.side", str(theirs.fileno())],
+            [sys.executable, "-m", "tests.benchmarks.shapes.side", str(theirs.fileno()), str(cpus)],
             env={**os.environ, "PYTHONPATH": os.pathsep.join(path), "PYTHONDONTWRITEBYTECODE": ""},
             cwd=folder,
             stdin=subprocess.DEVNULL,
