@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.repository.sources import FOLDERS, ROOT, parse
 
 TESTS = ROOT / "tests"
@@ -25,6 +27,7 @@ def test_unit_tests_lie_under_the_name_of_the_folder_that_they_test() -> None:
     assert packages_in(ROOT / "raft_actors") - packages_in(TESTS / "unit") == set()
 
 
+@pytest.mark.long
 def test_no_file_imports_from_a_test_module() -> None:
     files = (parse(str(path.relative_to(ROOT)), path.read_text()) for path in TESTS.rglob("*.py"))
     imports = [(file.path, found.name) for file in files for found in file.imports if found.name.startswith("tests.")]

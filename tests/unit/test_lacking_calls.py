@@ -129,6 +129,7 @@ assert not ray.is_initialized()
 """
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_on_macos_a_start_rejects_at_once_and_names_a_container() -> None:
     done = subprocess.run([sys.executable, "-c", AS_ON_MACOS], capture_output=True, text=True, timeout=100, check=False)

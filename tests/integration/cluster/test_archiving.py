@@ -46,6 +46,7 @@ def problems(name: str) -> str:
     return " ".join(found.problems)
 
 
+@pytest.mark.long
 def test_a_bucket_that_fails_fails_only_the_flush(group_name: str, data_dir: str, s3: S3) -> None:
     place = {"storage_path": s3.uri, "storage_options": s3.options, "upload_every_s": NEVER_S}
     kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, **place).close()

@@ -122,6 +122,7 @@ class TestLinks:
         injector.heal()
         eventually(lambda: row_of(NAME, cut_off).commit_index == row_of(NAME, leader_of(NAME)).commit_index)
 
+    @pytest.mark.long
     def test_a_lost_reply_leaves_an_outcome_that_happened_once(self, injector: Faults, c1: kv.Client) -> None:
         """The handler has run; the client asks again, and its session knows it (exactly once)."""
         key = f"replies-{time.monotonic_ns()}"
@@ -140,6 +141,7 @@ class TestLinks:
         assert c1.get(key, timeout_s=PATIENT_S) == "".join(f"{number}," for number in range(10))
         assert sum(row["duplicated"] for row in injector.counts()) > 0
 
+    @pytest.mark.long
     def test_on_an_unreliable_network_four_calls_in_five_succeed(self, injector: Faults) -> None:
         """labrpc's own test: 81 %, strictly between 75 and 85 (a thousand calls; here two thousand, of heartbeats and
         puts, so that chance alone misses it once in 400,000 runs)."""
@@ -247,6 +249,7 @@ def is_there(pid: int | None) -> bool:
     return False
 
 
+@pytest.mark.long
 class TestProcesses:
     def test_a_killed_member_comes_back_by_itself(self, injector: Faults, c1: kv.Client) -> None:
         victim = leader_of(NAME)

@@ -28,7 +28,7 @@ from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone,
 from tests.integration.cluster.judging import judged
 from tests.support.cluster.world import all_running, eventually, leader_of, nothing_left_of, others_of_three, row_of
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 NAME = "intercepted"
 PATIENT = RaftConfig(

@@ -431,6 +431,7 @@ class TestTheCommand:
         result = invoke(recorded(tmp_path / "twin", GOOD), "--export", tmp_path / "a file" / "below")
         assert result.exit_code == 2
 
+    @pytest.mark.long
     def test_the_page_shows_the_calls_that_have_no_order(self, tmp_path: Path) -> None:
         for name, rows, is_shown in (("bad", [*GOOD, LATE], True), ("torn", TORN, True), ("good", GOOD, False)):
             path = recorded(tmp_path / name, rows)

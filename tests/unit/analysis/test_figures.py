@@ -31,6 +31,8 @@ from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.errors import RaftActorsError
 from raft_actors.recording.schema import FRAMES
 
+pytestmark = pytest.mark.long
+
 MS = 1_000_000
 S = 1_000 * MS
 

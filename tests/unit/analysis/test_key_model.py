@@ -103,6 +103,7 @@ class TestAgainstTheOracle:
         assert min(legal, illegal) > RANDOM_COUNT // 5
         assert reordered > RANDOM_COUNT // 30, "the order of versions decides, not that of invocations"
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_they_agree_on_keys_that_only_grow(self) -> None:
         """There the search passes over what is too large for a read to come."""
@@ -113,6 +114,7 @@ class TestAgainstTheOracle:
             told[has_an_order(calls)] += 1
         assert min(told.values()) > FAULTY_COUNT // 5
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_they_agree_on_stores_that_were_there_before(self) -> None:
         """Some of the first calls are not in the history. What a value from before refused to be appended is left out:

@@ -202,6 +202,7 @@ class TestARunThatWasCutOffStillLoads:
             assert row_count == 2 * data[: length + 1].count(b"\n")
             assert unreadable_count <= 1
 
+    @pytest.mark.long
     def test_a_closed_run_whose_rows_are_gone_is_not_complete(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run")
         (run_path / "ops.jsonl").unlink()

@@ -62,6 +62,7 @@ def break_one(random: Random, rows: list[Row]) -> None:
             row["key"] = other["key"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
 def test_it_agrees_with_the_judge_of_versions(share: float) -> None:
     random, seen = Random(f"{share}"), {True: 0, False: 0}

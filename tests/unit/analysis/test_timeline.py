@@ -190,6 +190,7 @@ class TestWhy:
     def test_legal_twins_have_no_contradiction(self, name: str) -> None:
         assert len(why(history(*TWINS[name][0])).calls) <= 1
 
+    @pytest.mark.long
     @pytest.mark.slow
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))

@@ -105,6 +105,7 @@ class TestRemovals:
         legal, illegal = map(by_version, ABSENCES[name])
         assert (legal, illegal) == (Judgement.UNKNOWN, Judgement.ILLEGAL)
 
+    @pytest.mark.long
     @pytest.mark.slow
     @pytest.mark.parametrize("is_told", [True, False])
     def test_wrong_absences_are_found_in_a_run_full_of_them(self, is_told: bool) -> None:
@@ -195,6 +196,7 @@ class TestWholeRuns:
         assert len(large) > 200_000
         assert seconds(large) < 10 * max(seconds(small), 0.1)
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_one_thing_that_is_wrong_is_found_and_shown(self) -> None:
         calls = long_run(5_000, seed=2)

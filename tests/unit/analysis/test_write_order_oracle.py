@@ -256,6 +256,7 @@ NOT_FOR_THE_ORACLE: Final = frozenset(
 
 
 class TestAgainstTheSearch:
+    @pytest.mark.long
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))
     def test_where_it_decides_they_agree(self, rng: random.Random) -> None:

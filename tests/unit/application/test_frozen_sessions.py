@@ -173,6 +173,7 @@ class TestWhatItCosts:
             log.apply(*(batch(1, by=f"{number:07}", opens=log.index) for number in range(first, first + 8)))
         return log.sessions
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_freezing_and_reading_on_cost_the_same_for_any_number(self) -> None:
         few, many = self.sessions(2 * BLOCK_KEYS_MAX), self.sessions(100_000)

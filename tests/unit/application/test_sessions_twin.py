@@ -168,6 +168,7 @@ any_batches = st.builds(
 single_commands = st.builds(batch, **heads)
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(logs(any_batches))
@@ -178,6 +179,7 @@ def test_all_sessions_do_what_their_dumb_twin_does(log: list[tuple[int, int, lis
 class TestBatchesOfOneCommandGetWhatSingleCommandsGot:
     """But for where the window ends: a range of sequences then, what is kept now."""
 
+    @pytest.mark.long
     @pytest.mark.slow
     @settings(max_examples=200, deadline=None)
     @given(logs(single_commands))

@@ -365,6 +365,7 @@ class TestRestoring:
 
         story(told)
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         "failure", [SnapshotGone("gone", file=""), SnapshotFailed("late"), b"no state at all", "no name"]
     )

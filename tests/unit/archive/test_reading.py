@@ -33,6 +33,7 @@ def two_generations(*, has_own_snapshot: bool) -> tuple[Path, Leader]:
     return path, second
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("has_own_snapshot", [False, True])
 @pytest.mark.parametrize("harm", ["delete", "flip", "cut", "swap"])
 def test_harm_to_any_object_loses_nothing_or_is_named(harm: str, has_own_snapshot: bool) -> None:

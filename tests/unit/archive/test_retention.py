@@ -32,6 +32,7 @@ def work(leader: Leader, rounds: int, pause_s: float) -> dict[str, int]:
     return moments
 
 
+@pytest.mark.long
 def test_a_state_stays_for_a_day_after_it_was_replaced_and_then_goes() -> None:
     path = Path(snapshot_segments=3, **QUIET)
     leader = path.running(0)
@@ -44,6 +45,7 @@ def test_a_state_stays_for_a_day_after_it_was_replaced_and_then_goes() -> None:
     assert len(path.names("log-")) <= 24 + 3
 
 
+@pytest.mark.long
 def test_the_state_before_an_accident_stays_however_long_the_store_was_idle() -> None:
     path = Path(snapshot_segments=2, **QUIET)
     leader = path.running()
@@ -78,6 +80,7 @@ def test_going_back_again_and_again_deletes_nothing() -> None:
     assert path.read(present.name) == first.history.entries
 
 
+@pytest.mark.long
 def test_a_start_that_names_no_retention_keeps_the_last_one() -> None:
     path = Path(**QUIET)
     leader = path.running().resume(retain_s=7 * 24 * HOUR_S)

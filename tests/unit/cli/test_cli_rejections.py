@@ -267,6 +267,7 @@ class TestWithoutExtras:
         )
         return subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
 
+    @pytest.mark.long
     def test_the_command_line_works_without_rich_and_pandas(self) -> None:
         done = self.run("raft_actors.kv.cli.main", "--help", without="rich pandas pyarrow matplotlib")
         assert (done.returncode, done.stderr) == (0, "")
@@ -277,6 +278,7 @@ class TestWithoutExtras:
         assert (done.returncode, done.stdout) == (1, "")
         assert done.stderr == "Error: The analysis needs pandas: pip install pandas pyarrow matplotlib.\n"
 
+    @pytest.mark.long
     def test_python_m_kv_is_the_same_command(self) -> None:
         done = subprocess.run(
             [sys.executable, "-m", "raft_actors.kv", "--help"],

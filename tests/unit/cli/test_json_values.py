@@ -39,6 +39,7 @@ VALUES = st.recursive(
 
 
 class TestEveryValue:
+    @pytest.mark.long
     @given(VALUES)
     def test_comes_back_with_the_same_bytes_in_the_store(self, value: Any) -> None:
         stored = to_encoded(value)

@@ -113,6 +113,7 @@ class Story:
             rig.deliver_held()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 60, 20))
 def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
     direct_count = 0

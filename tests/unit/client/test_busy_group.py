@@ -74,6 +74,7 @@ class BusyGroup:
             heapq.heappush(self._ticks, (tick_ms, number))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("clients", [10, 60, 200])
 def test_it_does_what_it_can_however_many_ask(clients: int) -> None:
     """Two hundred wait two seconds for each answer, five times as long as a client's first patience."""

@@ -110,6 +110,7 @@ def test_who_looks_at_any_line_of_its_end_is_not_told_of_it_twice() -> None:
         assert len(looks) > 5
 
 
+@pytest.mark.long
 def test_its_end_is_told_to_who_begins_to_look_at_that_moment() -> None:
     for line in range(1, 30):
         ended, running = pending(), pending()

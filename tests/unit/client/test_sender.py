@@ -37,6 +37,7 @@ class TestFutures:
             assert given.query(b"?", LONG_S).result(LONG_S) == b"?:a"
             assert given.query(b"?", LONG_S, linearizable=False).result(LONG_S) == b"?:a"
 
+    @pytest.mark.long
     def test_wait_without_threads(self) -> None:
         servers = FakeServers()
         servers.answering = False
@@ -179,6 +180,7 @@ class TestInTheMidst:
         with client(FakeServers(), ClientLimits(queries_max=2)) as given:
             assert ctrl_c_at_each_line(ask, ask) >= 20
 
+    @pytest.mark.long
     def test_the_same_in_a_coroutine_whose_event_loop_continues(self) -> None:
         async def ask() -> bytes:
             return await given.perform(RawRequest(b"?", OperationKind.READ), LONG_S)
@@ -264,6 +266,7 @@ class TestClose:
         assert isinstance(error, ClientClosed)
         assert error.outcome == "not_done"
 
+    @pytest.mark.long
     def test_leaves_no_operation_without_an_outcome_that_comes_at_the_same_moment(self) -> None:
         def submit_until_closed(given: GroupClient, futures: list[Future[bytes]]) -> None:
             while not given.closed and len(futures) < 4_000:  # a busy machine may be long about closing

@@ -98,6 +98,7 @@ class Scene:
         return [NodeReport(node=node, found=self.free.get(node.node_id, ()), problem=None) for node in nodes]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("running", [0, 1, 2, 3])
 def test_an_idle_node_is_left_alone_while_other_nodes_come_and_go(running: int) -> None:
     scene = Scene(running)
@@ -109,6 +110,7 @@ def test_an_idle_node_is_left_alone_while_other_nodes_come_and_go(running: int) 
     assert [at_s for at_s in scene.probes_s["idle"] if at_s > 60] == [660]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("running", [0, 2])
 @pytest.mark.parametrize(("node", "after_s", "within_s"), [("new", 102, 1), ("idle", 42, 5), ("idle", 102, 600)])
 def test_a_directory_that_appears_is_found(running: int, node: str, after_s: int, within_s: int) -> None:

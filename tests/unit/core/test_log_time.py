@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from raft_actors.core.effects import DropReason
 from raft_actors.core.entries import COUNT_MAX, Noop
 from raft_actors.core.events import HeartbeatDue
@@ -242,6 +244,7 @@ class TestSeveralLeaders:
         assert log.matches(lease)
         assert log.last_stamp_ms - log.stamp_at(lease.index) <= group[1].now_ms - granted_ms
 
+    @pytest.mark.long
     def test_time_passes_though_each_was_cut_off_while_the_one_before_led(self) -> None:
         """Nobody writes, and a lease of somebody who died is to end."""
         group = Several(configuration(range(3)))

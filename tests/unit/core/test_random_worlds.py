@@ -42,6 +42,7 @@ def test_two_hundred_worlds_whose_members_come_and_go() -> None:
     }
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_thirty_worlds_in_which_ends_are_told_rightly_and_wrongly() -> None:
     happened: Counter[str] = Counter()

@@ -281,6 +281,7 @@ STATES = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("state", STATES)
 @given(arrivals)

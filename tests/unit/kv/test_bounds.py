@@ -56,6 +56,7 @@ CALLS: dict[str, Callable[[kv.Client, int], Any]] = {
 
 
 class TestACallHasAtMostTenThousandKeys:
+    @pytest.mark.long
     @pytest.mark.parametrize("call", CALLS)
     def test_one_more_is_rejected_and_writes_nothing(self, store: kv.Client, call: str) -> None:
         with pytest.raises(kv.InvalidArgument, match="at most 10,000") as rejection:
@@ -86,6 +87,7 @@ SCANS: dict[str, Callable[..., dict[str, Any]]] = {
 
 
 class TestAResultIsCompleteOrRaises:
+    @pytest.mark.long
     def test_a_scan_of_many_keys(self, store: kv.Client) -> None:
         store.put_many(keys(CALL_KEYS_MAX))
         for scan in SCANS.values():

@@ -39,6 +39,7 @@ def after_the_first(leaders: Any) -> Any:
     return awaited() if inspect.isasyncgen(leaders) else (next(leaders), next(leaders))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["exit", "close"])
 def test_each_waiter_gets_client_closed(end: str) -> None:
     command = [sys.executable, "-m", "tests.unit.kv.test_exit", end]
@@ -47,6 +48,7 @@ def test_each_waiter_gets_client_closed(end: str) -> None:
     assert sorted(done.stdout.splitlines()) == sorted(expected)
 
 
+@pytest.mark.long
 def test_an_exit_releases_leases_whichever_name_was_imported_first() -> None:
     command = [sys.executable, "-m", "tests.unit.kv.test_exit", "lease"]
     done = subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=True)

@@ -129,6 +129,7 @@ class TestOneEntryDoesBoundedWork:
         store.pass_time(60_000)
         assert len(store.machine) == 0
 
+    @pytest.mark.long
     def test_leases_that_end_together_leave_their_keys_to_later_entries(self) -> None:
         one, other = Store(), Store()
         leases = [one.grant() for _ in range(3)]

@@ -79,14 +79,17 @@ def awaited(store: Client, **options: Any) -> type | None:
 
 @pytest.mark.parametrize("put", [blocking, by_future, awaited])
 class TestAPutLeavesNoCycle:
+    @pytest.mark.long
     def test_when_it_succeeds(self, store: Client, put: Put) -> None:
         with no_operation_in_a_cycle(store):
             assert put(store) is None
 
+    @pytest.mark.long
     def test_when_the_store_rejects_it(self, store: Client, put: Put) -> None:
         with no_operation_in_a_cycle(store):
             assert put(store, if_version=0) is VersionMismatch
 
+    @pytest.mark.long
     def test_when_it_times_out(self, store: Client, servers: FakeServers, put: Put) -> None:
         with no_operation_in_a_cycle(store):
             servers.holding = True
@@ -115,6 +118,7 @@ def test_a_coroutine_that_waits_holds_its_value_once(store: Client) -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.long
 def test_locks_claims_and_watches_leave_no_cycle(store: Client) -> None:
     async def main() -> None:
         async with store.aio.lock("x"), store.aio.lease(), await store.aio.queue("jobs").claim():

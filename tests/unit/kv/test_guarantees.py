@@ -69,6 +69,7 @@ def test_without_a_timeout_a_wait_takes_the_clients(servers: WatchedServers, sto
         hasty.wait_for("never")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("write", "count"),
     [

@@ -146,6 +146,7 @@ def test_who_waits_for_a_write_does_not_keep_its_value(ask: Callable[[Requests, 
         tracemalloc.stop()
 
 
+@pytest.mark.long
 def test_many_clients_that_wrote_once() -> None:
     command = put("")
 

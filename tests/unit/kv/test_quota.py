@@ -191,6 +191,7 @@ class TestTheQuotaIsState:
         assert store.quota().state_bytes_max == 2**30
 
 
+@pytest.mark.long
 def test_the_size_is_within_a_factor_of_the_growth_of_a_process() -> None:
     factors = {
         row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000, "--size-only")

@@ -52,6 +52,7 @@ REQUESTS: dict[str, Callable[..., Any]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", REQUESTS.values(), ids=REQUESTS)
 def test_only_none_outlasts_an_outage_beyond_the_clients_timeout(
     store: kv.Client, servers: WatchedServers, api: Api, thread: ThreadPoolExecutor, call: Callable[..., Any]
@@ -77,6 +78,7 @@ WAITS: dict[str, Callable[[Any], Any]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
 def test_none_waits_for_another_caller_beyond_the_clients_timeout(
     store: kv.Client, api: Api, thread: ThreadPoolExecutor, wait: Callable[[Any], Any]

@@ -212,6 +212,7 @@ class TestHeld:
 class TestBound:
     """No more than UNDER_WAY_MAX are under way; what comes beyond is lost, and told at once."""
 
+    @pytest.mark.long
     @pytest.mark.parametrize("rule", [HOLD_1, Delay(ms=(500, 500)), Cut(src=0, dst=1)], ids=["held", "late", "lost"])
     def test_what_comes_beyond_is_lost_and_told_at_once(self, rule: Rule) -> None:
         road = Road(rule)

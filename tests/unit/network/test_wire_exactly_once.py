@@ -46,6 +46,7 @@ class Answers(Exception):
     """How an actor may reject or fail."""
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @settings(max_examples=25)
 @given(

@@ -382,6 +382,7 @@ class TestClusterId:
 
 @pytest.mark.slow
 class TestRoundTrip:
+    @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
     def test_what_is_encoded_comes_back(self, values, encode, decode):
         @given(values)
@@ -410,6 +411,7 @@ class TestMalformed:
 
         check()
 
+    @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
     def test_changed_bytes_are_rejected_or_another_value_in_its_one_form(self, values, encode, decode):
         @given(values, st.integers(0, 2**32))

@@ -110,6 +110,7 @@ class TestWhatIsRejected:
         file.write_bytes(whole[: len(whole) // 2])
         assert "the file ends at byte" in str(rejection(file))
 
+    @pytest.mark.long
     @pytest.mark.slow
     def test_every_bit_that_changed(self, file: Path) -> None:
         whole = file.read_bytes()

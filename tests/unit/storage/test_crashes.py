@@ -235,6 +235,7 @@ class TestPowerCutAtEveryCall:
 class TestErrorAtEveryCall:
     """A disk that fails once: nothing is acknowledged after it, and nothing acknowledged before it is lost."""
 
+    @pytest.mark.long
     @pytest.mark.slow
     @pytest.mark.parametrize("errno", [5, 28], ids=["EIO", "ENOSPC"])
     @pytest.mark.parametrize("short_writes", [False, True])

@@ -395,6 +395,7 @@ class Steps:
 
 @pytest.mark.slow
 class TestKilledAtEachStep:
+    @pytest.mark.long
     def test_the_old_directory_or_the_new_one_and_another_attempt_ends_it(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -436,6 +437,7 @@ class TestKilledAtEachStep:
         assert number > 20
         assert between >= 1
 
+    @pytest.mark.long
     def test_of_what_comes_from_a_file_nothing_is_there_or_all(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:

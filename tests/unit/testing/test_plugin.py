@@ -55,6 +55,7 @@ def run_pytest(folder: Path, *arguments: str) -> str:
     return done.stdout
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
     for name, text in {"b": blocks(DOCS / "guide" / "testing.md", "python"), "c": AFTERWARDS}.items():

@@ -770,6 +770,7 @@ def test_threads_take_turns_and_share_commits(rig: DurableRig) -> None:
     assert rig.write_count <= 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 @on_a_loop
 async def test_under_random_faults_and_restarts_each_call_counts_once(seed: int, rig: DurableRig) -> None:

@@ -123,6 +123,7 @@ def test_what_a_full_store_has_rejected_leaves_no_staged_key(rig: DurableRig, st
     assert not [key for key in store.scan() if "/staged/" in key]
 
 
+@pytest.mark.long
 def test_a_full_store_rejects_growth_but_lets_the_actor_restart_read_and_drain(store: kv.Client) -> None:
     Depot().do(lambda self: (self.blobs.extend(range(5)), self.fill(12_000)))
     store.set_quota(1)

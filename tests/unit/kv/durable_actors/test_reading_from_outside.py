@@ -42,6 +42,7 @@ def test_objects_of_classes_that_cannot_be_imported_hide_no_other_attribute() ->
     assert [type(value) for value in state.values()] == [kv.Encoded] * 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("subject", [each for each in SUBJECTS.values() if not each.is_async], ids=repr)
 def test_every_style_of_class_can_be_read(subject: Subject) -> None:
     subject.durable()(*subject.constructor_arguments(is_durable=True))

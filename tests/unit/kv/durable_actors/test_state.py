@@ -205,6 +205,7 @@ def test_the_threading_primitives_keep_their_state() -> None:
     assert Tracker().do(check) == (True, 1, 3, [True, False])
 
 
+@pytest.mark.long
 def test_the_finalizer_runs_once() -> None:
     finalized = []
 
@@ -404,6 +405,7 @@ def test_a_transient_that_shares_an_object_with_a_saved_attribute_fails_the_firs
     assert [durable().step(), durable().step()] == [1, 2]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("entry", [lambda x: x, Job, lambda x: kv.Table({1: x})])
 def test_a_transient_that_shares_an_object_with_an_entry_fails_the_first_start(entry: Any) -> None:
     @kv.durable(transient=("optimizer",))
@@ -416,6 +418,7 @@ def test_a_transient_that_shares_an_object_with_an_entry_fails_the_first_start(e
         Sharing()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("container", [dict, kv.Table])
 @pytest.mark.parametrize("kind", range(5))
 def test_a_callback_that_keeps_a_part_of_an_attribute_fails_the_first_start(kind: int, container: Any) -> None:
@@ -440,6 +443,7 @@ class SelfWired:
         return SelfWired, (self.items,)
 
 
+@pytest.mark.long
 def test_loggers_globals_arguments_and_an_objects_own_callbacks_fail_no_start() -> None:
     @kv.durable(transient=("log",))
     class Ordinary:
@@ -477,6 +481,7 @@ def test_a_new_attribute_that_shares_an_object_with_a_saved_one_fails_the_start(
         kv.durable(type("Trainer", (Trainer,), {}))()
 
 
+@pytest.mark.long
 @on_a_loop
 async def test_a_task_thread_or_callback_that_keeps_a_replaced_object_fails_the_first_start() -> None:
     callbacks, threads, stop = list[Any](), list[threading.Thread](), threading.Event()

@@ -315,6 +315,7 @@ class TestAClassThatIsDefinedTwice:
 
 
 class TestAClassThatHasChanged:
+    @pytest.mark.long
     @both_formats
     def test_a_member_of_an_enum_never_becomes_another(self, write: Callable[[Any], Encoded], run: Any) -> None:
         job = run("State = enum.Enum('State', 'NEW DONE')")
@@ -330,6 +331,7 @@ class TestAClassThatHasChanged:
         new = run("class Access(enum.Flag):\n    ADMIN, READ, WRITE = 1, 2, 4")["Access"]
         assert decode(stored) is new.READ | new.WRITE
 
+    @pytest.mark.long
     @both_formats
     def test_a_field_of_a_named_tuple_never_becomes_another(self, write: Callable[[Any], Encoded], run: Any) -> None:
         job = run("Size = collections.namedtuple('Size', 'width height')")
@@ -360,6 +362,7 @@ class TestAClassThatHasChanged:
         with pytest.raises(ValueUnreadable, match="KeyError"):
             decode(state)
 
+    @pytest.mark.long
     def test_it_may_have_other_bases(self, run: Any) -> None:
         job = run("class Oops(KeyError):\n    def code(self): return 1")
         stored = put(job["Oops"]())
@@ -376,6 +379,7 @@ class TestAClassThatHasChanged:
 
 
 class TestAReaderWithoutTheClass:
+    @pytest.mark.long
     def test_reads_a_later_version_too(self, run: Any) -> None:
         stored = []
         for members in ("NEW", "NEW DONE"):
@@ -384,6 +388,7 @@ class TestAReaderWithoutTheClass:
             end_job(job)
         assert [decode(each).name for each in stored] == ["NEW", "DONE"]
 
+    @pytest.mark.long
     @both_formats
     def test_builds_on_the_classes_that_it_has_and_leaves_them_alone(
         self, write: Callable[[Any], Encoded], run: Any
@@ -395,12 +400,14 @@ class TestAReaderWithoutTheClass:
         assert isinstance(decode(stored), base)
         assert base.limit == 2
 
+    @pytest.mark.long
     def test_has_the_class_that_ray_brings_afterwards(self, run: Any) -> None:
         job = run("class State(enum.Enum):\n    DONE = 1")
         stored, argument = put(job["State"].DONE), classes.library().dumps(job["State"].DONE)
         end_job(job)
         assert decode(stored) is cloudpickle.loads(argument)
 
+    @pytest.mark.long
     def test_builds_one_class_for_all_its_threads(self, run: Any) -> None:
         """Both threads are held inside the definition, until both have made a class."""
         job = run("class Slow:\n    def f(self): pass")
@@ -411,6 +418,7 @@ class TestAReaderWithoutTheClass:
             first, second = threads.map(decode, [stored, stored])
         assert type(first) is type(second)
 
+    @pytest.mark.long
     def test_keeps_a_bounded_number_of_stand_ins(self, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(pickles, "FORWARDED_MAX", 1)
         monkeypatch.setattr(pickles, "_FORWARDED", collections.deque())

@@ -110,6 +110,7 @@ def test_a_client_keeps_nothing_of_the_waits_that_have_ended(store: kv.Client) -
     assert not store._calls._on_close
 
 
+@pytest.mark.long
 def test_a_caller_of_a_limiter_does_not_wait_for_another_client_s(store: kv.Client, other: kv.Client) -> None:
     other.rate_limiter("x", per_s=0.001).take()
     first = in_background(other.rate_limiter("x").take)

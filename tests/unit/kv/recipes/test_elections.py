@@ -237,6 +237,7 @@ class TestABarrier:
             assert store._calls.wait(store._requests.confirm(slow.lease_id)).holds
             assert waiting.result(LONG_S) == 1
 
+    @pytest.mark.long
     def test_who_hears_late_has_passed_all_the_same(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -63,6 +63,7 @@ def nothing_is_left(store: kv.Client, clocks: Clocks) -> None:
     until(lambda: standing(store) == 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_contended", [False, True], ids=["free", "contended"])
 def test_a_lock(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch, is_contended: bool) -> None:
     lock, wait_for_grant = store.lock("x"), wait_queue.WaitQueue._wait_for_grant

@@ -86,6 +86,7 @@ class TestReads:
             api.transact(reject)
         assert runs == [None]
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         "call", [lambda t: t.get("a"), lambda t: t.get_many(["a"]), lambda t: t.put("a", 1), lambda t: t.delete("a")]
     )
@@ -191,6 +192,7 @@ class TestReads:
 
         assert asyncio.run(main()) == [100, 0]
 
+    @pytest.mark.long
     @pytest.mark.parametrize("bytes_max", [past.BYTES_MAX, 8_000])
     def test_any_point_reads_as_the_store_was(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch, bytes_max: int
@@ -239,6 +241,7 @@ class TestACrowd:
         await asyncio.gather(*(store.aio.transact(add, timeout_s=60) for _ in range(count)))
         return next(runs)
 
+    @pytest.mark.long
     def test_500_coroutines_succeed_in_three_runs_each(self, store: kv.Client) -> None:
         assert asyncio.run(self.add_together(store, 500)) <= 3 * 500
         assert store.get("sum") == 500
@@ -257,6 +260,7 @@ class TestACrowd:
             list(threads.map(lambda _: store.transact(add, timeout_s=60), range(50)))
         assert (store.get("sum"), next(runs)) == (50, 99)
 
+    @pytest.mark.long
     def test_8_clients_that_share_no_turns_all_succeed(self, store: kv.Client, servers: WatchedServers) -> None:
         """A client of another name stands for another process."""
 
@@ -288,6 +292,7 @@ class TestACrowd:
 
         assert asyncio.run(main()) <= 3
 
+    @pytest.mark.long
     def test_a_turn_holds_up_no_other_key_and_no_caller_for_ever(self, store: kv.Client) -> None:
         runs, may_end = itertools.count(1), threading.Event()
 

@@ -538,6 +538,7 @@ class TestInCoroutines:
         asyncio.run(main())
         assert standing(store) == 0
 
+    @pytest.mark.long
     def test_an_outage_longer_than_the_ttl_cancels_the_body(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks
     ) -> None:

@@ -175,6 +175,7 @@ class TestClaims:
             servers.release()
         until(lambda: jobs.state()[:3] == (1, 0, 0))
 
+    @pytest.mark.long
     def test_an_item_that_was_dropped_is_given_to_another(self, store: kv.Client, clocks: Clocks) -> None:
         """Its consumer has raised, and continues to live."""
         clocks.store = store
@@ -446,6 +447,7 @@ class TestRaysCalls:
         servers.release()
         until(lambda: items.state()[:3] == (1, 0, 0))
 
+    @pytest.mark.long
     @pytest.mark.parametrize("count", [1, 10_000])
     def test_a_cancelled_get_loses_no_item(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, count: int

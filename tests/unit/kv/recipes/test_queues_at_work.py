@@ -152,6 +152,7 @@ class TestTwoTimes:
             assert putting.result(LONG_S)
         assert (jobs.qsize(), [command[0] for command in commands].count(Opcode.ENQUEUE)) == (2, 2)
 
+    @pytest.mark.long
     def test_a_reservation_that_came_before_the_deadline_counts_without_its_notification(
         self, store: kv.Client, queues: Queues, servers: WatchedServers
     ) -> None:
@@ -207,6 +208,7 @@ class TestWaiters:
             assert [jobs.get(timeout=LONG_S) for _ in range(9)] == ["first", *(f"item {n}" for n in range(8))]
         assert sum(b"item 7" in command for command in commands) == 2
 
+    @pytest.mark.long
     def test_one_whose_lease_is_ended_joins_again(self, store: kv.Client, queues: Queues, clocks: Clocks) -> None:
         jobs = queues()
         with ThreadPoolExecutor(1) as threads:

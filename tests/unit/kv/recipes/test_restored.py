@@ -66,6 +66,7 @@ class TestAHolder:
         assert (held.alive, held.remaining_s) == (False, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("api", ["blocking", "aio"])
 def test_a_consumer_waits_out_the_pause(store: kv.Client, servers: WatchedServers, api: str) -> None:
     jobs = store.queue("jobs", tries=1)

@@ -73,6 +73,7 @@ class TestTransact:
         store.transact(add)
         assert (seen, store.get("a")) == ([1, 5], 6)
 
+    @pytest.mark.long
     def test_ends_as_a_conflict_when_its_time_is_over(self, store: kv.Client) -> None:
         """The third run takes over half of the time, so no fourth begins. Otherwise the deadline may fall into a
         commit, whose outcome is then unknown."""
@@ -151,6 +152,7 @@ class TestTransact:
         with pytest.raises(kv.UseAio, match="plain function"):
             store.transact(add)
 
+    @pytest.mark.long
     def test_threads_that_transfer_lose_nothing(self, store: kv.Client) -> None:
         accounts = [f"account {number}" for number in range(4)]
         store.put_many(dict.fromkeys(accounts, 100))
@@ -334,6 +336,7 @@ class TestATransaction:
             assert t.scan("j/", limit=2) == {"j/1": 1, "j/2": 2}
             assert t.scan("j/", limit=2, start_after="j/2") == {"j/3": 3, "j/5": 5}
 
+    @pytest.mark.long
     def test_may_not_depend_on_too_many_scanned_keys(self, store: kv.Client) -> None:
         store.put_many({f"{number:05}": None for number in range(SCAN_LIMIT_MAX)})
         with store.transaction() as t:

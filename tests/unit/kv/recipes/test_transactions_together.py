@@ -99,6 +99,7 @@ def work(store: kv.Client, rng: random.Random) -> None:
             pass  # whatever its outcome: the rows tell it
 
 
+@pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_what_clients_record_has_an_order(seed: int) -> None:

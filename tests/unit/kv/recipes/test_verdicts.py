@@ -198,6 +198,7 @@ class TestADeadline:
             assert (first, second[0].result(LONG_S), first.number) == (0, 1, second[0].result().number)
         assert (first.rank, pickle.loads(pickle.dumps(first)).number, f"{first}") == (0, first.number, "0")
 
+    @pytest.mark.long
     @each_wait
     def test_without_an_answer_is_unknown(
         self, store: kv.Client, servers: WatchedServers, api: Any, wait: Any, monkeypatch: pytest.MonkeyPatch
@@ -248,6 +249,7 @@ class TestAPartyThatLosesItsLease:
         asyncio.run(main())
 
 
+@pytest.mark.long
 @each_wait
 def test_without_a_timeout_a_caller_waits_and_logs_for_whom(
     store: kv.Client, api: Any, wait: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

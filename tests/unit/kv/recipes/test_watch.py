@@ -589,6 +589,7 @@ class TestACrowd:
         finally:
             threading.settrace(before)
 
+    @pytest.mark.long
     def test_four_times_the_waiters_cost_four_times_as_much(self) -> None:
         assert self.lines_to_wake(400) < 5.5 * self.lines_to_wake(100)
 
@@ -616,6 +617,7 @@ class TestACrowd:
 
 
 class TestWaiting:
+    @pytest.mark.long
     @pytest.mark.parametrize("timeout_s", [0, 0.001])
     def test_a_short_wait_finds_what_is_there(
         self, store: kv.Client, servers: WatchedServers, api: Api, timeout_s: float
@@ -695,6 +697,7 @@ class TestInACoroutine:
 
         asyncio.run(main())
 
+    @pytest.mark.long
     def test_who_gives_up_and_comes_back_misses_nothing(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:

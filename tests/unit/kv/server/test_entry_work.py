@@ -74,6 +74,7 @@ def test_a_claim_whose_keys_may_stay_makes_no_room_for_the_next(
     assert store.snapshot() == before
 
 
+@pytest.mark.long
 def test_a_fence_costs_the_same_however_many_keys_its_lease_has(store: QueueStore) -> None:
     def fenced_s(key_count: int) -> float:
         put = encode_put("a", to_encoded(1), limits=GENEROUS)

@@ -100,6 +100,7 @@ def test_a_restore_does_not_disturb_who_reads():
     assert list(chunks) == before
 
 
+@pytest.mark.long
 def test_who_stops_reading_costs_nothing_more():
     store = Store()
     store.put("a", 1)

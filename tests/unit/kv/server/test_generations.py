@@ -80,6 +80,7 @@ def test_a_fence_rises_across_a_restore() -> None:
 
 
 class TestAClockThatIsWrong:
+    @pytest.mark.long
     @pytest.mark.parametrize("now_us", [0, NOW_US, 2**63, 2**70], ids=["1970", "behind", "far ahead", "absurd"])
     def test_a_thousand_restores_stay_exact_and_rise(self, now_us: int) -> None:
         """Each one continues from the state that the one before left, whose numbers are above this clock."""

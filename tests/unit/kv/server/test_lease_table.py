@@ -207,6 +207,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=300)
 @given(STEPS)
 def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:

@@ -153,6 +153,7 @@ def perform(store: Store | Model, name: str, arguments: tuple[Any, ...]) -> Any:
 
 
 class TestTheMachineIsADict:
+    @pytest.mark.long
     @pytest.mark.slow
     @settings(max_examples=200)
     @given(st.lists(CALLS, max_size=25), st.integers(0, 25))
@@ -173,6 +174,7 @@ class TestTheMachineIsADict:
 
 
 class TestARange:
+    @pytest.mark.long
     @settings(max_examples=300)
     @example([("put", "a", 1, None), ("put", "b", 1, None)], [("delete", "a", None)], "", None, 5)  # an older key goes
     @given(

@@ -95,6 +95,7 @@ def play(seed: int) -> Counter[str]:
     return model.shared.counts
 
 
+@pytest.mark.long
 @pytest.mark.slow
 def test_the_machine_does_what_the_models_do_in_every_case() -> None:
     counts = sum(map(play, range(40)), Counter[str]())

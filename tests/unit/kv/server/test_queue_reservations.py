@@ -231,6 +231,7 @@ def play(store: QueueStore, step: str, number: int, granted: list[int]) -> Any:
 STEP_NAMES = ["put", "put", "delay", "claim", "claim", "next", "room", "fail", "leave", "purge", "resize", "time"]
 
 
+@pytest.mark.long
 @settings(max_examples=60)
 @given(st.lists(st.tuples(st.sampled_from(STEP_NAMES), st.integers(0, 5)), min_size=20, max_size=40))
 def test_no_waiter_is_passed_over_and_a_restored_member_continues_alike(steps: list[tuple[str, int]]) -> None:

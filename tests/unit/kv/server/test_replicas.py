@@ -213,6 +213,7 @@ def _small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SemaphoreTable._admit, "__defaults__", (1, 0))  # `ADMITTED_PER_COMMAND`
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restored_replica_continues_like_one_that_applied_the_log(seed: int) -> None:
     steady, restored, stamp_ms = KVMachine(Limits()), KVMachine(Limits()), 0

@@ -75,6 +75,7 @@ class Model:
 STEPS = ["lock", "permit", "permit", "end", "withdraw", "configure", "forget", "restore", "time"]
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(STEPS), st.integers(0, 4)), min_size=10, max_size=30))
 def test_a_semaphore_against_a_plain_model(steps: list[tuple[str, int]]) -> None:
