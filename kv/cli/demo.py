@@ -127,6 +127,7 @@ def _in_a_line(row: Mapping[str, Any]) -> str:
 POLL_S: Final = 0.1
 FAULTS_SHOWN: Final = 20
 NEW_LEADER_S: Final = 30.0
+RESTART_S: Final = 30.0
 ASK_S: Final = 10.0
 CHECK_S: Final = 10.0
 """Time budget of the linearizability search. The write numbers decide most runs without a search."""
@@ -241,6 +242,7 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
             # No duration is shown, because polling the status waits for the dead member. The recorded run has it.
             view.say(f"Member {new.leader} is the new leader. (This display lags; exact times follow at the end.)")
             run_until(began_s + seconds)
+            run_until(time.monotonic() + RESTART_S, killed.is_back)  # a busy machine needs longer than the clients work
         finally:
             for client in clients:
                 client.stop.set()

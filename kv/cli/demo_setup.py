@@ -199,6 +199,12 @@ class Killed:
     at_ns: int
     """Time of the kill, by this process's `time.monotonic_ns`."""
 
+    def is_back(self, status: kv.Status) -> bool:
+        """Whether the killed member runs again, in a new process."""
+        return any(
+            each.id == self.member and each.state == "running" and each.pid != self.pid for each in status.members
+        )
+
     def is_replaced(self, status: kv.Status) -> bool:
         """Whether a later term has a leader."""
         return status.leader is not None and max(member.term for member in status.members) > self.term
