@@ -185,6 +185,7 @@ class TestAProblemAndItsEnd:
         assert [row["state"] for row in shell.rows("restart-member", "2")] == ["running"]
         assert eventually(lambda: all_running(shell.name))
 
+    @pytest.mark.long
     def test_without_a_majority_status_and_writes_fail(self, shell: Shell) -> None:
         stopped = [member.pid for member in eventually(lambda: all_running(shell.name))[:2] if member.pid]
         try:
@@ -212,6 +213,7 @@ class TestAProblemAndItsEnd:
         assert not (Path(data_dir) / group_name).exists()
 
 
+@pytest.mark.long
 def test_two_drivers_of_their_own_meet_in_the_store(shell: Shell) -> None:
     def raft_kv(*words: str) -> str:
         address = ray.get_runtime_context().gcs_address

@@ -221,6 +221,7 @@ def test_the_host_knows_whether_calls_can_overlap(store: kv.Client) -> None:
     assert get(asked) == [True, False]
 
 
+@pytest.mark.long
 def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:

@@ -377,6 +377,7 @@ class TestProcesses:
 
 
 class TestWhatIsWritten:
+    @pytest.mark.long
     def test_a_run_holds_every_fault_and_whether_it_bit(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         with kv.start(group_name, members=2, data_dir=data_dir, record_dir=str(tmp_path / "runs"), faults=True):
             injector = faults.connect(group_name)
@@ -456,6 +457,7 @@ def test_a_full_object_store_makes_a_snapshot_late_and_no_worse(injector: Faults
     ]
 
 
+@pytest.mark.long
 def test_a_damaged_log_is_rejected_and_an_empty_disk_counts_nowhere(store: kv.Client) -> None:
     """The last one of that group: a member does not come back from these."""
     for number in range(20):

@@ -105,6 +105,7 @@ def test_a_stand_in_keeps_the_options_of_methods_and_the_hooks_of_ray(ray_cluste
     wait_for((tmp_path / "ended").exists)
 
 
+@pytest.mark.long
 def test_a_second_connect_asks_no_keeper_and_still_follows_the_store(group_name: str, data_dir: str) -> None:
     other: Any = ray.remote(num_cpus=0)(Connecting).remote()
 

@@ -82,6 +82,7 @@ class TestWhatEachCallMeans:
         assert found is not None
         assert (found.value, found.version) == ("two", second)
 
+    @pytest.mark.long
     def test_a_class_of_the_users_script_is_the_same_in_his_tasks(self, store: kv.Client, tmp_path: Path) -> None:
         """What Ray brings to a task and what the store gives there have to be equal, also in the script's next run."""
         (tmp_path / "script.py").write_text(
