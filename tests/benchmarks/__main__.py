@@ -96,7 +96,7 @@ def coordination(record: Path | None) -> None:
 @main.command("lone-round", cls=Question)
 @_record_option
 def lone_round(record: Path | None) -> None:
-    """The CPU time and the thread wake-ups of one put, by kind of process; about 20 seconds."""
+    """Measure the CPU time and thread wake-ups per put in the peers and servers. Takes about 20 seconds."""
     with _store() as store:
         _report("lone round", run_lone_round(store), record)
 
