@@ -446,7 +446,7 @@ class ArchiveStart:
             return _distinct(list(nodes.values()))
         pins = {member_id: placement.first_pin(member_id, options.placement, reports) for member_id in absent}
         for member_id, pin in pins.items():
-            if member_id not in self._demands:
+            if member_id not in self._demands and "label_selector" in pin:  # no autoscaler can supply an address
                 self._demands[member_id] = _ask_for_a_node(pin)
         self.progress = "; ".join(
             f"member {each} waits for a node with {pin_in_words(pin)}" for each, pin in pins.items()

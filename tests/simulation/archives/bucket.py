@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, TypeAlias, TypeVar
 
 from raft_actors.archive.bucket import Listed
-from raft_actors.errors import BucketError
+from raft_actors.errors import BucketUnreachable
 from tests.simulation.sim.checks.violation import Violation
 
 T = TypeVar("T")
@@ -171,7 +171,7 @@ class Connection:
         server, outcome = self._server, await self._begin(what)
         if outcome is CallEffect.LATE:
             server.land_late(effect)
-            raise BucketError(f"{URI}: {what} timed out")
+            raise BucketUnreachable(f"{URI}: {what} timed out")
         result: asyncio.Future[T] = server.loop.create_future()
         server.loop.call_later(self._latency_s(outcome), lambda: result.set_result(effect()))
         answer = await asyncio.shield(result)
@@ -186,13 +186,13 @@ class Connection:
         self._server.counts[outcome.value] += 1
         if outcome is CallEffect.REJECTED:
             await self._travel(outcome)
-            raise BucketError(f"{URI}: {what} was rejected")
+            raise BucketUnreachable(f"{URI}: {what} was rejected")
         return outcome
 
     async def _end(self, outcome: CallEffect) -> None:
         await self._travel(outcome)
         if outcome in (CallEffect.ANSWER_LOST, CallEffect.LATE):
-            raise BucketError(f"{URI}: the connection was reset")
+            raise BucketUnreachable(f"{URI}: the connection was reset")
 
     async def _travel(self, outcome: CallEffect) -> None:
         await asyncio.sleep(self._latency_s(outcome))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import random
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -41,6 +41,8 @@ class Store:
     cluster_id: bytes
     history: History = field(default_factory=History)
     """All that they have committed, with what they began from."""
+    first_history: History = field(default_factory=History)
+    """What they began from."""
     replaces_before: int = 0
     """A user has asked that this store, or one that it continues, replace the owners below this number."""
     origin: bytes | None = None
@@ -66,8 +68,8 @@ class Checks:
         self._objects, self._options, self._limits, self._counts = objects, options, options.limits, counts
         self._bucket, self._now_us = Inspection(objects), now_us
         self.stores: list[Store] = []
-        self.starts: dict[str, Store] = {}
-        """By the id of each start: the store that it runs."""
+        self.starts: dict[str, Mapping[bytes, Store]] = {}
+        """By the id of each start: the stores on its machines, by cluster id."""
         self._writers: dict[Generation, Store] = {}
         self._histories: dict[Point, History] = {}
         self._newest: Point | None = None
@@ -94,7 +96,7 @@ class Checks:
     def recorded(self, name: RecordName) -> None:
         """A generation's record has been written."""
         record = decode_record(name, self._objects[str(name)][0])
-        store = self.starts[record.start_id]
+        store = self.starts[record.start_id][name.cluster_id]
         if record.base and (writer := self._writers[record.base.upload.generation]).cluster_id == store.cluster_id:
             # A clone may be older than its original's take-over, which has replaced the archive for both.
             store.replaces_before = max(store.replaces_before, writer.replaces_before)
@@ -172,13 +174,15 @@ class Checks:
         assert found.generation is not None
         source = self._writers[point.generation]
         store.origin = source.origin or source.cluster_id
-        store.history, store.above = history, self.highest_flushed_version(store.origin)
+        store.history = store.first_history = history
+        store.above = self.highest_flushed_version(store.origin)
         store.replaces_before = self._writers[found.generation].replaces_before
 
     def recovered(self, store: Store, source: Store, history: History) -> None:
         """A recovery has read this from a member of `source`. It may end in writes that were never committed."""
         store.origin = source.origin or source.cluster_id
-        store.history, store.above = history, self.highest_flushed_version(store.origin)
+        store.history = store.first_history = history
+        store.above = self.highest_flushed_version(store.origin)
         store.replaces_before = source.replaces_before
 
     def quarantine(self, store: Store, found: Survey) -> None:
@@ -186,10 +190,11 @@ class Checks:
         is_its_own = found.generation is None or self._writers[found.generation] is store
         require(not is_its_own, "local data wins", f"{store.name} is quarantined, and no other store has gone on")
 
-    def suspected(self, store: Store) -> None:
-        """A start has rejected this store's directories, because a clone of them may have written the archive."""
-        has_clone = any(each.cluster_id == store.cluster_id and each is not store for each in self._writers.values())
-        require(has_clone, "local data wins", f"{store.name} is rejected, and no clone of it has used the path")
+    def suspected(self, stores: Sequence[Store]) -> None:
+        """A start has rejected these stores' directories, because a clone of them may have written the archive."""
+        ids = {store.cluster_id for store in stores}
+        has_clone = any(each.cluster_id in ids and each not in stores for each in self._writers.values())
+        require(has_clone, "local data wins", f"{stores} is rejected, and no clone of it has used the path")
 
     # -- the bucket ---------------------------------------------------------------------------------------------------
 

@@ -1,51 +1,58 @@
 """One Ray cluster with its disks, and the calls that its user makes: start, write, flush, shut down.
 
-The decisions are the product's. This file makes its calls in the order of `raft_actors/cluster`, without Ray.
+A start creates the product's keeper, and waits for it. The keeper does the rest (substitutes.py).
 """
 
 from __future__ import annotations
 
 import asyncio
+import shutil
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import closing
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
+from itertools import count, product
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+from ray.exceptions import RayActorError
 
 from raft_actors.application.flushes import HOLD_MS
 from raft_actors.archive.deleting import delete_archive
-from raft_actors.archive.owners import Ownership, Waiting
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import (
-    Action,
     LocalData,
-    Origin,
-    RecoveryStarter,
-    Starter,
     StartPlan,
-    Survivor,
     read_other_archive,
 )
-from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
-from raft_actors.core.configuration import majority
-from raft_actors.core.entries import Command, Configuration, Entry, Genesis, SnapshotMeta
-from raft_actors.core.entries import Member as Line
-from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import ArchiveDamaged, ArchiveRejected, BucketError, RecoveryRejected
-from raft_actors.kv.protocol.commands import encode_skip, encode_skips_beyond
-from raft_actors.protocol.application_messages import ReadAt, Superseded
-from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.cluster import phases
+from raft_actors.cluster.keeper.archive_start import local_state
+from raft_actors.cluster.nodes import FoundDirectory
+from raft_actors.cluster.options import GroupOptions, StartProgress
+from raft_actors.config import ArchiveOptions
+from raft_actors.core.entries import Genesis
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.errors import (
+    ArchiveDamaged,
+    ArchiveInUse,
+    ArchiveRejected,
+    BucketError,
+    RequestRejected,
+)
+from raft_actors.kv.protocol.commands import encode_skip
+from raft_actors.kv.server.actor import KVServer
+from raft_actors.protocol.application_messages import Superseded
 from raft_actors.protocol.client_messages import QueryAnswer, QueryDone, Uploading
-from raft_actors.protocol.entries import cluster_id_of
-from raft_actors.storage.restoring import RestoreTarget, RestoreWriter
-from raft_actors.storage.starts import merge_starts
+from raft_actors.storage.inspection import Holds, inspect_directory, peek_identity
+from raft_actors.storage.wal import FileStorage
 from tests.simulation.archives.bucket import EPOCH_S, URI, Connection, ReadOnly
 from tests.simulation.archives.checks import Store, require
 from tests.simulation.archives.history import SETTINGS, encode_write, read_point, replay
-from tests.simulation.archives.members import PLACES, Members
-from tests.simulation.rig.disks import GROUP, SEGMENT_BYTES_MAX, FaultyDisks
+from tests.simulation.archives.members import SLOTS, Members, Peer
+from tests.simulation.archives.processes import Process
+from tests.simulation.archives.ray_cluster import Machine, RayCluster
+from tests.simulation.archives.restores import ObservedRestorer
+from tests.simulation.rig.disks import GROUP
 from tests.support import error_cases
-from tests.support.storage.faulty_files import PATH
+from tests.unit.cluster.options import options_of
 
 if TYPE_CHECKING:
     from tests.simulation.archives.world import World
@@ -53,71 +60,45 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FLUSH_S: Final = 30.0
+START_S: Final = 60.0
+"""A start must end within this time after the last fault, not counting the time that the keeper excuses."""
 POLL_S: Final = 0.25
 TRIES_MAX: Final = 8
-"""Of one call of a start, while the bucket fails."""
+"""Of a drill, while the bucket fails."""
 
 
-@dataclass
-class Directories:
-    disks: FaultyDisks
-    genesis: Genesis
-    store: Store
-    last: EntryId | None = None
-    starts: dict[str, EntryId] = field(default_factory=dict)
-    """These two are those of `LocalData`, as of the last time that the members stopped."""
-    survivor: MemberId | None = None
-    """The only one of three voters whose disk is left, if the others are lost."""
+class Request(NamedTuple):
+    """What the user of a start that has not returned yet is willing to give up."""
 
-    def as_found(self) -> LocalData:
-        return LocalData(
-            cluster_id=self.genesis.cluster_id, has_majority=self.survivor is None, last=self.last, starts=self.starts
-        )
-
-    def as_survivor(self, last: EntryId) -> Survivor:
-        """`last`: where the log on the remaining disk ends."""
-        assert self.survivor is not None
-        starts = {start_id: min(end, last) for start_id, end in self.starts.items()}
-        return Survivor(
-            member_id=self.survivor,
-            position=0,
-            members=len(PLACES),
-            cluster_id=self.genesis.cluster_id,
-            last=last,
-            starts=starts,
-        )
-
-
-class Seed(NamedTuple):
-    """What a new cluster's first directory is made from."""
-
-    genesis: Genesis
-    snapshot: SnapshotMeta | None
-    chunks: list[bytes]
-    entries: list[Entry]
-    term: Term = Term(0)
-
-    @property
-    def last(self) -> EntryId:
-        return self.entries[-1].id if self.entries else GENESIS_ID if self.snapshot is None else self.snapshot.last
+    take_over: bool = False
+    point: str | None = None
 
 
 class Cluster:
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
-        self.members: Members | None = None
-        """While they run."""
+        self.machines: list[Machine] = []
+        self.stores: dict[bytes, Store] = {}
+        """By cluster id: the stores that have had a directory on these machines, oldest first."""
         self.is_serving = False
+        """Whether a start has returned. The store may have lost its majority since."""
+        self.is_starting = False
+        self.request = Request()
         self.rejection: Exception | None = None
         """Why the last start failed."""
         self.clock_ahead_s = 0.0
-        self._session = 0
-        """Counts the Ray clusters of this name."""
-        self._options = ArchiveOptions(storage_path=URI)
-        """Of the last start."""
-        self._local: Directories | None = None
+        self._groups: dict[bytes, Members] = {}
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._word_count = self._store_count = 0
+        self._word_count = 0
+        self._numbers = count(1)
+        """For the names of machines, stores and Ray's sessions."""
+        self._restart_ray()
+
+    @property
+    def members(self) -> Members | None:
+        """The running members of the newest store that has any."""
+        groups = filter(None, map(self._groups.get, reversed(self.stores)))
+        return next((group for group in groups if group.is_running), None)
 
     @property
     def has_path(self) -> bool:
@@ -127,15 +108,46 @@ class Cluster:
     @property
     def has_foreign_data(self) -> bool:
         """Whether its disks hold a store that the path does not know."""
-        return self._local is not None and not self.world.checks.knows(self._local.store)
+        ids = [self.members.store.cluster_id] if self.members else [data.cluster_id for data in self._local_data()]
+        return not all(self.world.checks.knows(self.stores[each]) for each in ids)
 
     @property
-    def has_disks(self) -> bool:
-        return self._local is not None
+    def has_majority(self) -> bool:
+        """Whether it serves, or has stopped with a majority of some store's directories."""
+        return self.is_serving or any(data.has_majority for data in self._local_data())
 
     @property
     def has_minority(self) -> bool:
-        return self._local is not None and self._local.survivor is not None
+        return bool(self._local_data()) and not self.has_majority
+
+    def _directories(self) -> list[tuple[Machine, FoundDirectory, Holds]]:
+        """Returns the directories with a genesis; none while a process may hold their locks."""
+        directories = []
+        for machine, member_id in () if self.ray.processes or self.ray.actors else product(self.machines, SLOTS):
+            path = machine.path_of(member_id)
+            if directory_id := peek_identity(path, group=GROUP, member_id=member_id):
+                found = FoundDirectory(member_id=member_id, directory_id=directory_id, empty=False, path=path)
+                directories.append((machine, found, inspect_directory(path, group=GROUP, member_id=member_id)))
+        return [each for each in directories if each[2].cluster is not None]
+
+    def _local_data(self) -> list[LocalData]:
+        directories = self._directories()
+        held = [(machine.node, found) for machine, found, _ in directories]
+        return local_state(held, [holds for _, _, holds in directories], len(SLOTS)).clusters
+
+    def store_of(self, cluster_id: bytes) -> Store:
+        if cluster_id not in self.stores:
+            self._add_store(Store("", cluster_id))
+        return self.stores[cluster_id]
+
+    def _add_store(self, like: Store) -> None:
+        store = self.stores[like.cluster_id] = replace(like, name=f"{self.name}#{next(self._numbers)}", flushed={})
+        self.world.checks.stores.append(store)
+
+    def group_of(self, genesis: Genesis) -> Members:
+        if genesis.cluster_id not in self._groups:
+            self._groups[genesis.cluster_id] = Members(self, self.store_of(genesis.cluster_id), genesis)
+        return self._groups[genesis.cluster_id]
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Runs a coroutine that ends when the cluster dies."""
@@ -144,94 +156,120 @@ class Cluster:
         task.add_done_callback(self._tasks.pop)
         return task
 
-    def connect(self, member_id: MemberId | None = None) -> Connection:
-        return Connection(self.world.server, partial(self.world.before_call, self, member_id))
+    def connect(self, peer: Peer | None = None) -> Connection:
+        return Connection(self.world.server, partial(self.world.before_call, self, peer))
 
-    def _note(self, what: str) -> None:
+    def note(self, what: str) -> None:
         self.world.note(self, what)
 
     def now_us(self) -> int:
         return round((EPOCH_S + self.world.loop.time() + self.clock_ahead_s) * 1e6)
 
+    # -- machines -----------------------------------------------------------------------------------------------------
+
+    def add_machine(self) -> Machine:
+        address = f"{self.name}-{next(self._numbers):03}"
+        self.machines.append(machine := Machine(address, self.world.root / address))
+        self.ray.add_node(machine)
+        return machine
+
+    def _restart_ray(self) -> None:
+        """The machines that were down are gone, and empty ones take their places."""
+        self.ray = RayCluster(self, f"{self.name}{next(self._numbers)}")
+        self.machines = [machine for machine in self.machines if machine.node_id is not None]
+        while len(self.machines) < len(SLOTS):
+            self.add_machine()
+
+    def lose_majority(self, *, keeps_running: bool = False) -> list[Machine]:
+        """Ray reports the nodes of two voters dead, and two empty machines join. Returns the lost machines.
+
+        The survivor is a leader that was cut off, if there is one. `keeps_running`: as for `RayCluster.lose_node`.
+        """
+        members = self.members
+        assert members is not None
+        assert members.has_all_voters()
+        members.settle()
+        survivor = self.world.rng.choice(SLOTS) if members.isolated is None else members.isolated
+        self.note("majority cut off" if keeps_running else "majority lost")
+        lost = [peer.actor.machine for peer, _ in members.running() if peer.member_id != survivor]
+        for machine in lost:
+            self.ray.lose_node(machine, keeps_running=keeps_running)
+            self.add_machine()
+        if keeps_running:
+            members.cut_off(survivor)
+        return lost
+
+    def bring_back(self, machine: Machine) -> None:
+        """The lost machine reboots and joins Ray again, unless its Ray cluster has ended since."""
+        if machine in self.machines and machine.node_id is None:
+            self.note("machine returned")
+            self.world.note_fault()
+            self.ray.stop_unreachable()
+            self.ray.add_node(machine)
+            for group in self._groups.values():
+                group.reconnect()
+
     # -- ends ---------------------------------------------------------------------------------------------------------
 
     def die(self, *, keeps_disks: bool) -> None:
-        self._note("cluster died, disks kept" if keeps_disks else "cluster died, disks lost")
-        self._session += 1
+        self.note("cluster died, disks kept" if keeps_disks else "cluster died, disks lost")
         for task in self._tasks:
             task.cancel()
-        self._stop_members()
-        if not keeps_disks:
-            self._local = None
+        self._stop_group(keeps_disks=keeps_disks)
+        self._restart_ray()
 
     def die_but_for_one_disk(self) -> None:
-        """That of a leader which was cut off, if there is one. It needs three voters; else no disk is lost."""
-        members = self.members
-        has_all_voters = members is not None and members.has_all_voters()
+        """It needs three voters; else no disk is lost."""
+        if self.members is not None and self.members.has_all_voters():
+            self.lose_majority()
         self.die(keeps_disks=True)
-        local = self._local
-        if members is not None and local is not None and has_all_voters:
-            self.keep_one_disk(members.isolated or self.world.rng.choice(PLACES))
 
-    def keep_one_disk(self, survivor: MemberId) -> None:
-        assert self._local is not None
-        self._local.survivor = survivor
-        for number in set(PLACES) - {survivor}:
-            self._local.disks.wipe(number)
-
-    def _stop_members(self) -> None:
-        if self.members is not None:
-            assert self._local is not None
-            self.members.settle()
-            self._local = self._as_if_stopped(self._local, self.members)
-            self.members.stop()
-        self.members, self.is_serving = None, False
-
-    def _as_if_stopped(self, local: Directories, members: Members) -> Directories:
-        states = sorted((engine.state for _, engine in members.running()), key=lambda state: state.log.last)
-        voters = {line.member_id for line in states[-1].configurations.in_force.voters()}
-        ends = [state.log.last for state in states if state.member_id in voters]
-        ran = {}
-        if members.has_path:
-            ran[members.options.start_id] = states[-1].log.last
-        elif local.starts.keys() <= {UNNAMED_STARTS}:  # directories that never had a path have no STARTS file
-            ran[UNNAMED_STARTS] = states[-1].log.last
-        return replace(local, last=ends[majority(len(voters)) - 1], starts=merge_starts([local.starts, ran]))
+    def _stop_group(self, *, keeps_disks: bool = True) -> None:
+        for group in self._groups.values():
+            group.settle()
+        self.ray.kill_all()
+        for group in self._groups.values():
+            group.ticking.cancel()
+        self._groups, self.is_serving, self.is_starting = {}, False, False
+        self.machines = [machine for machine in self.machines if machine.node_id is not None]
+        if not keeps_disks:
+            self.stores = {}
+            for machine in self.machines:
+                shutil.rmtree(machine.root, ignore_errors=True)
 
     def clone_from(self, other: Cluster) -> None:
         """Replaces this cluster by one whose disks are a volume snapshot of the other's, which may be running."""
         self.die(keeps_disks=False)
-        self._note("disks cloned")
-        local = other._local
-        assert local is not None
+        self.note("disks cloned")
         if other.members is not None:
             other.members.settle()
-            local = other._as_if_stopped(local, other.members)
-        self._store_count += 1
-        store = replace(local.store, name=f"{self.name}#{self._store_count}", flushed={})
-        self.world.checks.stores.append(store)
-        self._local = replace(local, disks=local.disks.cloned(), store=store)
+        self.machines = []
+        for machine in other.machines:
+            if machine.node_id is not None:
+                machine.root.mkdir(exist_ok=True)
+                shutil.copytree(machine.root, self.add_machine().root)
+        for store in other.stores.values():
+            self._add_store(store)
 
     async def shut_down(self, *, deletes_data: bool = False) -> bool:
         """Returns whether the orderly end is in the archive. The members stop in any case."""
         loss_count = self.world.checks.loss_count
         members, loop = self.members, self.world.loop
         has_ended = False
+        self.ray.kill_keeper()
         if members is not None and (leader := members.leading()) is not None and (archive := leader.running().archive):
             for _, engine in members.running():
                 assert engine.archive is not None
                 engine.archive.reject_writes(engine.now_ms() + round(2 * FLUSH_S * 1000))
             covered, until_s = members.store.history, loop.time() + FLUSH_S
-            if self._read_index(members) is not None:
+            if members.read_index() is not None:
                 archive.end(members.clock.time_ms, verifies=deletes_data)
                 while archive.is_ending and loop.time() < until_s:
                     await asyncio.sleep(POLL_S)
             if has_ended := archive.has_ended:
                 self.world.checks.ended(members.store, covered, loss_count)
-        self._note("orderly end" if has_ended else "shutdown without a flush")
-        self._stop_members()
-        if has_ended and deletes_data:
-            self._local = None
+        self.note("orderly end" if has_ended else "shutdown without a flush")
+        self._stop_group(keeps_disks=not (has_ended and deletes_data))
         return has_ended
 
     async def delete_archive(self) -> bool:
@@ -241,9 +279,9 @@ class Cluster:
         try:
             await delete_archive(self.connect(), wait=lambda _: asyncio.sleep(2), **options)
         except (BucketError, ArchiveRejected) as rejection:
-            self._note(f"deletion rejected: {type(rejection).__name__}")
+            self.note(f"deletion rejected: {type(rejection).__name__}")
             return False
-        self._note("archive deleted")
+        self.note("archive deleted")
         return True
 
     async def drill(self, before_reading: Callable[[], Awaitable[None]] | None = None) -> bool:
@@ -265,9 +303,9 @@ class Cluster:
             await _retried(partial(read_other_archive, bucket, None, read))
         except (BucketError, ArchiveRejected) as rejection:
             self.rejection = rejection
-            self._note(f"drill rejected: {type(rejection).__name__}")
+            self.note(f"drill rejected: {type(rejection).__name__}")
             return False
-        self._note("drill restored")
+        self.note("drill restored")
         return True
 
     # -- a running store ----------------------------------------------------------------------------------------------
@@ -278,7 +316,11 @@ class Cluster:
         if members is None or not self.is_serving:
             return False
         for _ in range(count):
-            if members.isolated is not None and self.world.rng.random() < 0.3:
+            if (
+                members.isolated is not None
+                and members.peers[members.isolated].engine
+                and self.world.rng.random() < 0.3
+            ):
                 self._propose(members, members.isolated)
             leader = members.leading()
             word = "" if leader is None else self._propose(members, leader.member_id)
@@ -303,7 +345,7 @@ class Cluster:
         covered, until_s = members.store.history, loop.time() + FLUSH_S
         index: LogIndex | None = None
         while self.members is members and loop.time() < until_s:
-            index = index or self._read_index(members)
+            index = index or members.read_index()
             answer: asyncio.Future[QueryAnswer] = loop.create_future()
             if index is not None and (leader := members.leading()) is not None:
                 flushes, archive, now_ms = leader.flushes, leader.running().archive, members.clock.time_ms
@@ -312,243 +354,166 @@ class Cluster:
                     await asyncio.wait([answer], timeout=HOLD_MS / 1000)
                     flushes.expire(members.clock.time_ms)
                 if isinstance(answer.result(), QueryDone):
-                    self._note("flush returned")
+                    self.note("flush returned")
                     self.world.checks.flushed(members.store, covered)
                     return True
                 if not isinstance(answer.result(), Uploading):
-                    self._note(f"flush rejected: {type(answer.result()).__name__}")
+                    self.note(f"flush rejected: {type(answer.result()).__name__}")
                     return False
             else:
                 await asyncio.sleep(POLL_S)
-        self._note("flush timed out")
+        self.note("flush timed out")
         return False
-
-    def _read_index(self, members: Members) -> LogIndex | None:
-        if (leader := members.leading()) is None:
-            return None
-        read = members.read(leader.member_id)
-        members.settle()
-        return read.answer.index if isinstance(read.answer, ReadAt) else None
 
     # -- starts -------------------------------------------------------------------------------------------------------
 
-    def start_without_path(self) -> None:
-        self._note("start without the path")
-        assert not self.has_minority, "it could elect no leader"
-        self._local = self._local or self._create()
-        self._run(self._local, None)
-        self.is_serving = True
+    async def start_without_path(self) -> bool:
+        self.note("start without the path")
+        return await self._start(_options(None), recovers=False)
 
     async def start(
-        self, *, take_over: bool = False, point: str | None = None, recovers: bool = False, by_keeper: bool = False
+        self,
+        *,
+        take_over: bool = False,
+        point: str | None = None,
+        recovers: bool = False,
+        recover_after_s: float | None = None,
     ) -> bool:
-        """Returns whether the store serves. If not, `rejection` says why. `recovers`: from the one remaining disk.
-        `by_keeper`: from that disk or from the archive, as the keeper chooses."""
+        """Returns whether the store serves. If not, `rejection` says why, and the group has been shut down.
+
+        `recovers`: from one of the remaining directories, as `kv.recover` does.
+        """
+        world = self.world
+        world.trace(f"{self.name}: starts, take_over={take_over} point={point} recovers={recovers}")
+        archive = ArchiveOptions(
+            storage_path=URI,
+            upload_every_s=world.options.upload_every_s,
+            retain_s=world.options.retain_s,
+            retain_bytes_max=world.options.retain_bytes_max,
+        )
+        options = _options(archive, take_over=take_over, restore_point=point, recover_after_s=recover_after_s)
+        if (has_started := await self._start(options, recovers=recovers)) and (point or recovers):
+            self.note("start: chosen point" if point else "start: recovery")
+        return has_started
+
+    async def _start(self, options: GroupOptions, *, recovers: bool) -> bool:
         assert self.members is None, f"{self.name} runs"
-        self.world.trace(f"{self.name}: starts, take_over={take_over} point={point} recovers={recovers}")
-        self.rejection, ownership = None, None
-        try:
-            self._options = self._new_options()
-            survivor = self._read_survivor() if recovers or by_keeper else None
-            plan = await self._plan(take_over, point, survivor, by_keeper=by_keeper)
-            if by_keeper:
-                survivor = survivor if plan.survivor else None
-                self._note(f"the keeper recovers from the {'survivor' if survivor else 'archive'}")
-            ownership = plan.ownership
-            await self._carry_out(plan, take_over, point, survivor)
-            await self._wait_until_restorable()
-        except (BucketError, RecoveryRejected, ArchiveRejected) as rejection:
-            # Only a chosen point may vanish under a start: its owner's clean-up may be under way.
-            has_cause = point or self.world.checks.has_seen_a_deletion or self.world.checks.loss_count
-            require(has_cause or not isinstance(rejection, ArchiveDamaged), "no damage without a cause", str(rejection))
-            self.rejection = rejection
-            case = error_cases.name_of(rejection, "ARCHIVE_FOREIGN", "MAYBE_A_CLONE", "NO_SUCH_POINT")
-            self._note(f"start rejected: {case}")
-            if case == "MAYBE_A_CLONE":
-                assert self._local is not None
-                self.world.checks.suspected(self._local.store)
-            self._stop_members()
-            if ownership is not None:
-                await ownership.release()
-            return False
+        self.request, self.is_starting = Request(options.take_over, options.restore_point), True
+        if recovers:
+            if (rejection := await self._restore_a_member(options)) is not None:
+                return self._fail(rejection)
+            options = replace(options, take_over=False)
+        self.ray.create_keeper(options)
+        progress = await self._wait_for_keeper()
+        if progress is not None and (recovers or progress["began"] == "restored"):
+            self._note_served_state()
+        return progress is not None
+
+    async def _restore_a_member(self, options: GroupOptions) -> Exception | None:
+        machine, found, _ = self.world.rng.choice(self._directories())
+
+        def restore() -> None:
+            restorer = ObservedRestorer(options, self)
+            restorer.open_member(found.member_id)
+            restorer.restore()
+
+        process = Process(self.ray, machine)
+        failure = await asyncio.shield(process.call(restore))
+        process.kill()
+        return getattr(failure, "cause", failure)
+
+    async def start_again(self) -> bool:
+        """A retried job starts the store, which has lost its majority. Returns what `start` returns."""
         assert self.members is not None
-        action = ("path unwritable" if plan.is_deferred else plan.action.value) if plan.survey else "path unreadable"
-        self._note("start: " + ("chosen point" if point else "recovery" if recovers else action))
-        store = self.members.store
-        self.is_serving = True
-        if plan.action is Action.RESTORE or recovers:  # what it serves must not be taken back
-            self.world.checks.flushed(store, store.history)
+        old, self.is_starting = self.members.store, True
+        await asyncio.sleep(2)  # the keeper notices the loss
+        if (progress := await self._wait_for_keeper()) is None:
+            return False
+        if self.members.store is old:
+            self.note("the lost majority resumes")
+        else:
+            require(progress["loss"], "a recovery says what may be lost", f"{self.members.store.name}: {progress}")
+            self._note_served_state()
         return True
 
-    async def _wait_until_restorable(self) -> None:
-        """Meanwhile clients that have connected by name write, and leaders restart."""
+    def _note_served_state(self) -> None:
+        """The state that a restored store serves must not be taken back."""
+        assert self.members is not None
+        if (leader := self.members.leading()) is not None and leader.flushes.rejection is None:
+            self.world.checks.flushed(self.members.store, self.members.store.first_history)
+
+    async def _wait_for_keeper(self) -> StartProgress | None:
+        """Returns the keeper's last report, or None if the start has failed."""
+        loop, progress = self.world.loop, None
+        self.rejection, until_s, excused_s = None, loop.time() + START_S, 0.0
+        while loop.time() < max(until_s, self.world.last_fault_s + START_S):
+            await asyncio.sleep(POLL_S)
+            if (keeper := self.ray.keeper) is None:
+                continue
+            progress = keeper.progress()
+            until_s, excused_s = until_s + max(0, progress["excused_s"] - excused_s), progress["excused_s"]
+            if progress["rejection"] is not None:
+                self._fail(progress["rejection"][1])
+                return None
+            if progress["started"] and self._is_superseded():
+                self._fail(ArchiveInUse("another cluster has superseded the store before its first write"))
+                return None
+            if progress["phase"] == phases.AWAITING_NODES:
+                keeper.request_recovery()
+            if self._takes_writes() and progress["started"] and self.members and self.members.read_index() is not None:
+                self.is_serving, self.is_starting, self.request = True, False, Request()
+                return progress
+        require(
+            False,
+            "a start ends",
+            f"{self.name}: { {k: progress[k] for k in ('started', 'phase', 'problem', 'waiting_for')} }",
+        )
+        return None
+
+    def _is_superseded(self) -> bool:
+        leader = self.members and self.members.leading()
+        return leader is not None and isinstance(leader.flushes.rejection, Superseded)
+
+    def _takes_writes(self) -> bool:
+        """While the generation is not restorable, clients that have connected by name write, and leaders restart."""
         members, world = self.members, self.world
-        assert members is not None
-        until_s = world.loop.time() + FLUSH_S
-        while True:
-            leader, before = members.leading(), members.store.history
-            rejection = None if leader is None else leader.flushes.rejection
-            if leader is not None and rejection is None:
-                return
-            if isinstance(rejection, Superseded) or world.loop.time() >= until_s:
-                raise BucketError("the first snapshot did not go up")
-            if leader is not None:
-                self._propose(members, leader.member_id)
-                require(
-                    members.store.history == before,
-                    "a generation is restorable before it serves",
-                    f"{self.name} took a write",
-                )
-                world.counts["pending generation rejects a write"] += 1
+        if members is None or (leader := members.leading()) is None or not leader.actor.is_reachable:
+            return False
+        if leader.flushes.rejection is None:
+            return True
+        if not isinstance(leader.flushes.rejection, Superseded):
+            members.settle()
+            before = members.store.history
+            self._propose(members, leader.member_id)
+            is_rejected = members.store.history == before
+            require(is_rejected, "a generation is restorable before it serves", f"{self.name} took a write")
+            world.counts["pending generation rejects a write"] += 1
             if world.rng.random() < 0.05:
                 world.counts["pending leader restarted"] += 1
                 members.restart_leader()
-            await asyncio.sleep(POLL_S)
+        return False
 
-    def _new_options(self) -> ArchiveOptions:
-        options = self.world.options
-        return ArchiveOptions(
-            storage_path=URI,
-            upload_every_s=options.upload_every_s,
-            retain_s=options.retain_s,
-            retain_bytes_max=options.retain_bytes_max,
-            start_id=self.world.rng.randbytes(8).hex(),
-            about={"cluster": f"{self.name}{self._session}"},
-        )
+    def _fail(self, rejection: Exception) -> bool:
+        checks = self.world.checks
+        if not isinstance(rejection, BucketError | RequestRejected | RayActorError):
+            raise rejection
+        # Only a chosen point may vanish under a start: its owner's clean-up may be under way.
+        has_cause = self.request.point or checks.has_seen_a_deletion or checks.loss_count
+        require(has_cause or not isinstance(rejection, ArchiveDamaged), "no damage without a cause", str(rejection))
+        self.rejection = rejection
+        case = error_cases.name_of(rejection, "ARCHIVE_FOREIGN", "MAYBE_A_CLONE", "NO_SUCH_POINT")
+        self.note(f"start rejected: {case}")
+        self.world.trace(f"  {rejection}")
+        self._stop_group()
+        if case == "MAYBE_A_CLONE":
+            checks.suspected([self.stores[data.cluster_id] for data in self._local_data()])
+        return False
 
-    async def _plan(self, take_over: bool, point: str | None, survivor: Seed | None, *, by_keeper: bool) -> StartPlan:
-        world, local = self.world, self._local
-        survivors = [local.as_survivor(survivor.last)] if local and survivor else []
-        kind = partial(RecoveryStarter, survivors=survivors) if by_keeper else Starter
-        starter = kind(
-            self.connect(),
-            self._options,
-            clock=world.loop.time,
-            wall_clock_us=self.now_us,
-            rng=world.rng,
-            local=[] if local is None else [local.as_found()],
-            take_over=take_over,
-            point=point,
-            replaces=None if survivor is None or by_keeper else Origin(survivor.genesis.cluster_id, survivor.last),
-            limits=world.options.limits,
-        )
-        if local is not None:
-            world.checks.starts[self._options.start_id] = local.store
-        try:
-            while isinstance(plan := await _retried(starter.poll), Waiting):
-                world.counts["start waited for an owner"] += 1
-                await asyncio.sleep(2)
-            if plan.ownership is not None and plan.action is Action.RESUME and plan.cluster_id is not None:
-                await _retried(partial(plan.begin_generation, plan.cluster_id))
-        except BucketError as error:
-            return starter.without_ownership(error)
-        return plan
 
-    async def _carry_out(self, plan: StartPlan, take_over: bool, point: str | None, survivor: Seed | None) -> None:
-        local, ownership = self._local, plan.ownership
-        if survivor is not None:
-            local = self._recover(plan, survivor)
-        elif plan.cluster_id is None:
-            assert ownership is not None
-            new = self._create() if plan.action is Action.CREATE else await self._restore(plan, ownership)
-            if local is not None and point is None:
-                self._note("minority set aside" if self.has_minority else "local data set aside")
-                assert plan.survey is not None
-                if not self.has_minority:
-                    self.world.checks.quarantine(local.store, plan.survey)
-            local = new
-        assert local is not None
-        self.world.checks.starts[self._options.start_id] = local.store
-        if ownership is not None and plan.action is not Action.RESUME:
-            if point is not None or (take_over and plan.action is Action.ADOPT and (survivor or self.has_foreign_data)):
-                local.store.replaces_before = ownership.owner.generation.number
-            await _retried(partial(plan.begin_generation, local.genesis.cluster_id))
-        self._local = local
-        self._run(local, plan)
-
-    def _run(self, local: Directories, plan: StartPlan | None) -> None:
-        options = replace(self._options, earlier_starts=local.starts)
-        self.members = Members(self, local.store, local.genesis, local.disks, plan, options)
-
-    def _new_store(self, genesis: Genesis) -> Store:
-        self._store_count += 1
-        store = Store(f"{self.name}#{self._store_count}", genesis.cluster_id)
-        self.world.checks.stores.append(store)
-        return store
-
-    def _create(self) -> Directories:
-        disks = FaultyDisks(seed=self.world.rng.getrandbits(32))
-        storages = {number: disks.open(number) for number in PLACES}
-        lines = tuple(
-            Line(member_id=number, directory_id=storage.recovered.incarnation.directory_id, voter=True)
-            for number, storage in storages.items()
-        )
-        for storage in storages.values():
-            storage.close()
-        genesis = Genesis(
-            cluster_id=cluster_id_of(GROUP, lines, SETTINGS),
-            group=GROUP,
-            configuration=Configuration(members=lines),
-            settings=SETTINGS,
-        )
-        return Directories(disks, genesis, self._new_store(genesis))
-
-    async def _restore(self, plan: StartPlan, ownership: Ownership) -> Directories:
-        world, found, point = self.world, plan.survey, plan.point
-        assert found is not None
-        assert point is not None
-        reader = PointReader(self.connect(), found, point, limits=world.options.limits)
-        header = await _retried(reader.header)
-        chunks, entries = await _retried(partial(read_point, reader))
-        await ownership.keep_alive()
-        world.counts["configuration restored"] += any(isinstance(entry.payload, Configuration) for entry in entries)
-        new = self._seed(Seed(header.genesis, header.meta, chunks, entries), ownership, point.generation.number)
-        world.checks.restored(new.store, found, point, replay(chunks, entries))
-        return new
-
-    def _read_survivor(self) -> Seed:
-        local = self._local
-        assert local is not None
-        assert local.survivor is not None
-        with closing(local.disks.open(local.survivor)) as storage:
-            old, chunks, covered = storage.recovered, [], 0
-            if old.snapshot is not None:
-                with closing(storage.open_snapshot(covered := old.snapshot.last.index)) as source:
-                    chunks = [bytes(chunk) for chunk in source.chunks()]
-        entries = [entry for entry in old.entries if entry.index > covered]
-        return Seed(local.genesis, old.snapshot, chunks, entries, old.hard_state.term)
-
-    def _recover(self, plan: StartPlan, survivor: Seed) -> Directories:
-        assert self._local is not None
-        assert plan.ownership is not None
-        old = self._local.store
-        record = self.world.checks.survey().listing.generation_of(old.cluster_id)
-        new = self._seed(
-            survivor,
-            plan.ownership,
-            plan.ownership.owner.generation.number - 1 if record is None else record.generation.number,
-        )
-        self.world.checks.recovered(new.store, old, replay(survivor.chunks or None, survivor.entries))
-        return new
-
-    def _seed(self, seed: Seed, ownership: Ownership, origin: int) -> Directories:
-        """`origin`: the number of the generation that the state is from."""
-        disks = FaultyDisks(seed=self.world.rng.getrandbits(32))
-        files = disks.files(PLACES[0])
-        place = RestoreTarget(
-            path=PATH,
-            group=GROUP,
-            member_id=PLACES[0],
-            segment_bytes_max=SEGMENT_BYTES_MAX,
-            allow_unsafe_data_dir=False,
-            suffix="",
-        )
-        restoring = RestoreWriter(place, seed.genesis, PLACES, seed.snapshot, files=files)
-        for chunk in seed.chunks:
-            restoring.write(chunk)
-        skips = encode_skips_beyond(ownership.owner.floor_us, ownership.owner.generation.number - origin, pause_ms=0)
-        restoring.finish(seed.entries, seed.term, Command(data=join_batches([raw_batch(skips)])))
-        return Directories(disks, restoring.genesis, self._new_store(restoring.genesis))
+def _options(archive: ArchiveOptions | None, **others: Any) -> GroupOptions:
+    storage = {"open_storage": FileStorage.open, "allow_unsafe_data_dir": True}
+    options = options_of(len(SLOTS), application=KVServer, settings=SETTINGS, archive=archive, **storage, **others)
+    return replace(options, group=GROUP)
 
 
 async def _retried(call: Callable[[], Awaitable[T]]) -> T:

@@ -22,7 +22,8 @@ SEEN_IN_A_SAMPLE: Final = (
     *(f"{kind} {how}" for kind in ("segment", "part", "manifest") for how in ("written", "deleted")),
     *(f"start: {how}" for how in ("create", "resume", "adopt", "restore", "chosen point", "recovery")),
     *(f"the keeper recovers from the {source}" for source in ("survivor", "archive")),
-    "minority set aside",
+    "minority quarantined",
+    "keeper crashed",
     "archive deleted",
     "start rejected: ArchiveInUse",
     "flush returned",
@@ -38,7 +39,7 @@ SEEN_IN_A_SAMPLE: Final = (
     "time of an earlier generation restored",
     "disks cloned",
     "start rejected: MAYBE_A_CLONE",
-    "local data set aside",
+    "local data quarantined",
     "start: path unreadable",
     "drill restored",
     "objects vanished",
@@ -51,10 +52,12 @@ SEEN_IN_A_CAMPAIGN: Final = (
     *SEEN_IN_A_SAMPLE,
     *(
         f"start rejected: {error}"
-        for error in ("BucketError", "RecoveryRejected", "ArchiveDamaged", "ARCHIVE_FOREIGN", "NO_SUCH_POINT")
+        for error in ("BucketUnreachable", "RecoveryRejected", "ArchiveDamaged", "ARCHIVE_FOREIGN", "NO_SUCH_POINT")
     ),
     "start: path unwritable",
     "cluster died in a start",
+    "node lost in a start",
+    "the lost majority resumes",
     "flush timed out",
     "process stalled before a call",
     "overlap restored",

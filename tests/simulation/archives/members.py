@@ -5,27 +5,33 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.application.flushes import Flushes
 from raft_actors.application.settings import SessionLimits
-from raft_actors.archive.starting import StartPlan
 from raft_actors.config import ArchiveOptions, RaftConfig
 from raft_actors.core.entries import Genesis
-from raft_actors.core.entries import Member as Line
-from raft_actors.core.events import AddMember, Promote
-from raft_actors.core.types import MemberId, Role
+from raft_actors.core.events import ChangeRequested
+from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.peer.archiving import SupersededNotice
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.leadership import OWN_QUESTION
+from raft_actors.peer.membership import Membership, membership_of
 from raft_actors.peer.snapshots import SaveAnswer
+from raft_actors.peer.status import PeerState
 from raft_actors.peer.uploads import Uploads
-from raft_actors.protocol.application_messages import ArchiveState, ProposeAnswer
+from raft_actors.protocol.application_messages import ArchiveState, ProposeAnswer, ReadAt
 from raft_actors.protocol.batches import join_batches, raw_batch
+from raft_actors.protocol.entries import decode_genesis, encode_configuration, encode_genesis
+from raft_actors.protocol.peer_messages import decode_join
+from raft_actors.storage.directory import exchange_archive_path, read_restorable_mark, write_restorable_mark
 from raft_actors.storage.interface import Storage
+from raft_actors.storage.starts import record_start
+from raft_actors.storage.wal import FileStorage
 from tests.simulation.archives.bucket import URI
 from tests.simulation.archives.history import history_of
-from tests.simulation.rig.disks import FaultyDisks
+from tests.simulation.rig.disks import GROUP, SEGMENT_BYTES_MAX, KillableFiles
 from tests.simulation.rig.member import Member
 from tests.simulation.rig.network import Flight
 from tests.simulation.rig.rig import Group
@@ -34,8 +40,9 @@ from tests.simulation.rig.waiting import ManualClock
 if TYPE_CHECKING:
     from tests.simulation.archives.checks import Store
     from tests.simulation.archives.cluster import Cluster
+    from tests.simulation.archives.ray_cluster import Machine
 
-PLACES: Final = (MemberId(1), MemberId(2), MemberId(3))
+SLOTS: Final = (MemberId(0), MemberId(1), MemberId(2))
 TICK_S: Final = 4.0
 
 
@@ -63,12 +70,107 @@ class _Clock(ManualClock):
         self._ahead_ms += time_ms - self.time_ms
 
 
+class MemberActor:
+    """A member as its keeper sees it: a process on a data directory, which may still be empty."""
+
+    def __init__(self, cluster: Cluster, machine: Machine, member_id: MemberId, archive: ArchiveOptions | None) -> None:
+        self._cluster, self.machine, self.member_id, self.archive = cluster, machine, member_id, archive
+        self.path = machine.path_of(member_id)
+        self.ran_on: list[str] = []
+        """The node ids of its processes."""
+        self.group: Members | None = None
+        """None unless it runs on a directory with a genesis."""
+        self.storage: Storage | None = None
+        self._files = KillableFiles()
+
+    @property
+    def is_reachable(self) -> bool:
+        return self.machine.node_id is not None
+
+    def start(self) -> None:
+        assert self.machine.node_id is not None
+        self.ran_on.append(self.machine.node_id)
+        self.storage = FileStorage.open(
+            self.path,
+            group=GROUP,
+            member_id=self.member_id,
+            segment_bytes_max=SEGMENT_BYTES_MAX,
+            allow_unsafe_data_dir=True,
+            files=self._files,
+        )
+        archive, found = self.archive, self.storage.recovered
+        if archive is None:
+            record_start(self.path, None, found.last, {})
+        else:
+            self._cluster.world.checks.starts[archive.start_id] = self._cluster.stores
+            self.earlier_starts = record_start(self.path, archive.start_id, found.last, archive.earlier_starts or {})
+        exchange_archive_path(self.path, None if archive is None else URI)
+        if found.genesis is not None:
+            self.join(found.genesis)
+
+    def stop(self) -> None:
+        if self.group is not None:
+            self.group.remove(self.member_id)
+        self._files.kill()
+        self.group = self.storage = None
+
+    def join(self, genesis: Genesis) -> None:
+        self.group = self._cluster.group_of(genesis)
+        self.group.add(self)
+
+    def is_empty_directory(self, directory_id: bytes) -> bool:
+        storage = self.storage
+        return self.group is None and storage is not None and storage.recovered.incarnation.directory_id == directory_id
+
+    # -- the keeper's calls -------------------------------------------------------------------------------------------
+
+    def bootstrap(self, record: bytes) -> None:
+        genesis = decode_genesis(record)
+        if any(self.is_empty_directory(line.directory_id) for line in genesis.configuration.members):
+            self.join(genesis)
+
+    def status(self) -> Any:
+        if self.storage is None or not self.is_reachable:
+            return None
+        row = {
+            **dict.fromkeys(("error", "goes_with", "genesis", "configuration", "configuration_index")),
+            "state": PeerState.UNINITIALISED.value,
+            "directory_id": self.storage.recovered.incarnation.directory_id,
+            "node": self.machine.address,
+            "node_id": self.machine.node_id,
+        }
+        if self.group is None:
+            return row
+        engine = self.group.peers[self.member_id].running()
+        return {
+            **row,
+            **({} if engine.archive is None else engine.archive.row(engine.now_ms())),
+            "state": PeerState.RUNNING.value,
+            "genesis": encode_genesis(self.group.genesis),
+            "configuration": encode_configuration(engine.state.configurations.in_force),
+            "configuration_index": engine.state.configurations.in_force_index,
+        }
+
+    def membership(self) -> Membership | None:
+        group = self.group
+        if group is None or not self.is_reachable or group.leader() != self.member_id:
+            return None
+        group.send_heartbeats()
+        return None if group.read_index() is None else membership_of(group.state(self.member_id), group.clock.time_ms)
+
+    def ask(self, question: Callable[..., ChangeRequested], timeout_s: float) -> object:
+        request = question(now_ms=0, question_id=0)
+        return None if self.group is None else self.group.change(self.member_id, request.change, request.made_for)
+
+
 class Peer(Member):
     """A member with the ports of the archive, and a task in the place of its upload thread."""
 
+    actor: MemberActor
+
     def __init__(self, member_id: MemberId, group: Members) -> None:
         super().__init__(member_id, group.network, group.tell, group.checks)
-        self._group = group
+        self.group = group
         self.flushes = Flushes()
         self._woken = asyncio.Event()
         self._uploading: asyncio.Task[None] | None = None
@@ -77,7 +179,7 @@ class Peer(Member):
         self.flushes = Flushes()
         if (archive := self.running().archive) is not None:
             self.report_archive(archive.report())
-            self._uploading = self._group.cluster.spawn(self._upload())
+            self._uploading = self.group.cluster.spawn(self._upload())
 
     def end(self) -> list[Flight]:
         if self._uploading is not None:
@@ -85,31 +187,35 @@ class Peer(Member):
         return super().end()
 
     async def _upload(self) -> None:
-        engine, cluster = self.running(), self._group.cluster
+        engine, cluster = self.running(), self.group.cluster
         assert engine.archive is not None
         assert self.storage is not None
-        bucket = cluster.connect(self.member_id)
+        options = self.actor.archive
+        assert options is not None
+        bucket = cluster.connect(self)
         uploads = Uploads(
             engine,
             on_engine_thread=lambda job: job(),
             open_bucket=lambda: bucket,
             open_snapshot=self.storage.open_snapshot,
             supersede=engine.archive.supersede,
-            options=self._group.options,
+            options=replace(options, earlier_starts=self.actor.earlier_starts),
             wall_clock_us=cluster.now_us,
             rng=cluster.world.rng,
             limits=cluster.world.options.limits,
         )
         while True:
             self._woken.clear()
-            self.is_pending = engine.archive.is_pending  # the COUNTS file
+            if self.is_pending and not engine.archive.is_pending and options.pending_id is not None:
+                write_restorable_mark(self.actor.path, options.pending_id)
+                self.is_pending = False
             due_ms = await uploads.step()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if due_ms is None else max(1, due_ms - engine.now_ms()) / 1000):
                     await self._woken.wait()
 
     def tick_soon(self) -> None:
-        self._group.settle_soon()
+        self.group.settle_soon()
 
     def save_ended(self, number: int, answer: SaveAnswer) -> None:
         """The uploader polls for its snapshot."""
@@ -120,14 +226,14 @@ class Peer(Member):
     def report_archive(self, archive: ArchiveState) -> None:
         self.flushes.update(archive)
         if archive.rejection is None:
-            self._group.note_serving()
+            self.group.note_serving()
 
     def proposal_ended(self, proposal_id: int, answer: ProposeAnswer) -> None:
         if proposal_id != OWN_QUESTION:
             super().proposal_ended(proposal_id, answer)
 
     def ask_is_restorable(self, to: MemberId, ended: Callable[[bool], None]) -> None:
-        group, asker = self._group, self.running()
+        group, asker = self.group, self.running()
 
         def arrive() -> None:
             engine = None if group.isolated in (to, self.member_id) else group.members[to].engine
@@ -142,56 +248,71 @@ class Peer(Member):
 
     def announce_superseded(self, to: MemberId, notice: SupersededNotice, ended: Callable[[bool], None]) -> None:
         def arrive() -> None:
-            engine = self._group.members[to].engine
+            engine = None if self.group.is_cut(self.member_id, to) else self.group.members[to].engine
             if engine is not None and engine.archive is not None:
                 engine.archive.supersede(notice.why)
             ended(engine is not None)
 
-        self._group.cluster.world.loop.call_later(0.01, arrive)
+        self.group.cluster.world.loop.call_later(0.01, arrive)
 
 
 class Members(Group):
-    """Starts the members that have a directory. `plan`: that of their start; None: they run without the path."""
+    """The members of one Raft cluster that run on the machines of `cluster`. The keeper starts and stops them."""
 
-    def __init__(
-        self,
-        cluster: Cluster,
-        store: Store,
-        genesis: Genesis,
-        disks: FaultyDisks,
-        plan: StartPlan | None,
-        archive: ArchiveOptions,
-    ) -> None:
+    def __init__(self, cluster: Cluster, store: Store, genesis: Genesis) -> None:
         options = cluster.world.options
         config = RaftConfig(
             check_quorum_ms=10**9,  # a leader that is cut off continues uploading
             snapshot_log_bytes=options.snapshot_log_bytes,
             snapshot_slice_bytes_max=options.part_bytes,
         )
-        super().__init__(len(PLACES), seed=cluster.world.rng.getrandbits(32), disks=disks, config=config)
-        self.cluster, self.store, self.genesis, self.has_path = cluster, store, genesis, plan is not None
-        self.options, self.is_deferred = archive, plan is not None and plan.is_deferred
-        self._must_become_restorable = plan is not None and (plan.ownership is not None or plan.needs_flush)
+        super().__init__(len(SLOTS), seed=cluster.world.rng.getrandbits(32), config=config)
+        self.cluster, self.store, self.genesis = cluster, store, genesis
         self.clock = _Clock(cluster.world.loop)
         unchecked: Any = _Unchecked()
         self.checks = unchecked
-        self.peers = {number: Peer(number, self) for number in PLACES}
+        self.peers = {number: Peer(number, self) for number in SLOTS}
         self.members = dict(self.peers)
-        self._is_settling_due = False
+        self.has_path = self.is_deferred = self._must_become_restorable = self._is_settling_due = False
+        self._generation: str | None = None
         self.isolated: MemberId | None = None
-        for number, peer in self.peers.items():
-            peer.archive_uri, peer.is_pending = (None, False) if plan is None else (URI, plan.needs_flush)
-            if disks.files(number).exists:
-                self.restart(number)
-        self._ticking = cluster.spawn(self._tick_for_ever())
-        self.elect_one()
+        self.ticking = cluster.spawn(self._tick_for_ever())
 
     def _bootstrap(self, listed: dict[MemberId, bool], sessions: SessionLimits | None) -> None:
-        """The start has written the genesis."""
+        """The keeper sends the genesis."""
 
-    def _begin(self, member: Member, storage: Storage) -> None:
-        super()._begin(member, storage)
-        self.peers[member.member_id].start_uploads()
+    def add(self, actor: MemberActor) -> None:
+        peer, archive = self.peers[actor.member_id], actor.archive
+        assert actor.storage is not None
+        assert peer.engine is None, f"member {actor.member_id} runs twice"
+        if not self.is_running:
+            generation = None if archive is None else archive.generation
+            self.has_path, self.is_deferred = archive is not None, archive is not None and generation is None
+            self._must_become_restorable |= generation not in (None, self._generation)
+            self._generation = generation
+        peer.actor, peer.application, peer.archive_uri = actor, None, None if archive is None else URI
+        peer.is_pending = archive is not None and archive.pending_id not in (None, read_restorable_mark(actor.path))
+        self._begin(peer, actor.storage)
+        peer.start_uploads()
+        self.cluster.world.loop.call_later(0.05, self.elect_one)
+
+    def remove(self, member_id: MemberId) -> None:
+        self._end(member_id, "stops")
+        if not self.is_running:
+            self.isolated = None
+            self.heal()
+        self.cluster.world.loop.call_later(1, self.elect_one)
+
+    @property
+    def is_running(self) -> bool:
+        return any(self.running())
+
+    def _invited(self, member: Member, flight: Flight) -> None:
+        super()._invited(member, flight)
+        assert flight.data is not None
+        actor = self.cluster.ray.actors.get(member.member_id)
+        if actor is not None and actor.is_empty_directory(decode_join(flight.data).directory_id):
+            actor.join(self.genesis)
 
     def trace_flight(self, flight: Flight, what: str = "") -> None:
         """The trace leaves out messages between peers."""
@@ -212,12 +333,13 @@ class Members(Group):
             self._must_become_restorable = False
             self.cluster.world.checks.serves(self.store)
 
-    def stop(self) -> None:
-        self._ticking.cancel()
-        self._is_settling_due = False
-        for number, peer in self.peers.items():
-            if peer.engine is not None or peer.empty is not None:
-                self.crash(number)
+    def read_index(self) -> LogIndex | None:
+        """Returns the commit index, if a majority confirms a leader."""
+        if (leader := self.leading()) is None:
+            return None
+        read = self.read(leader.member_id)
+        self.settle()
+        return read.answer.index if isinstance(read.answer, ReadAt) else None
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -241,13 +363,13 @@ class Members(Group):
             await asyncio.sleep(TICK_S)
             self._tick()
 
-    def _beat(self) -> None:
+    def send_heartbeats(self) -> None:
         for peer, engine in self.running():
             if engine.state.role is Role.LEADER:
                 self.beat(peer.member_id)
         self.settle()
 
-    # -- leaders and places -------------------------------------------------------------------------------------------
+    # -- leaders ------------------------------------------------------------------------------------------------------
 
     def elect_one(self) -> None:
         """The members that are not isolated campaign in a random order, until one leads."""
@@ -264,50 +386,42 @@ class Members(Group):
         """Another member is elected, if one can be. The old leader does not learn of it before `reconnect`."""
         self.reconnect()
         if (leader := self.leading()) is not None and self.has_all_voters():
-            self.isolated = leader.member_id
-            self.isolate(leader.member_id)
-            self.elect_one()
+            self.cut_off(leader.member_id)
         return self.isolated is not None
+
+    def cut_off(self, member_id: MemberId) -> None:
+        self.isolated = member_id
+        self.isolate(member_id)
+        self.elect_one()
 
     def reconnect(self) -> None:
         self.isolated = None
         self.heal()
         for _ in range(2):
-            self._beat()
+            self.send_heartbeats()
         self.elect_one()
 
     def restart_leader(self) -> None:
         self.reconnect()
-        if (leader := self.leading()) is not None:
-            self.crash(leader.member_id)
-            self.restart(leader.member_id)
+        if (leader := self.leading()) is not None and leader.actor.is_reachable:
+            leader.actor.stop()
+            leader.actor.start()
             self.elect_one()
 
     def compact(self) -> None:
         """Each member takes a snapshot, and drops its log up to the one before."""
-        self._beat()
+        self.send_heartbeats()
         for peer, _ in self.running():
             self.save(peer.member_id)
         self.settle()
 
     def has_all_voters(self) -> bool:
+        """Whether three voters run, all on live nodes."""
         leader = self.leading()
-        return leader is not None and all(line.voter for line in self._lines(leader))
+        voters = () if leader is None else leader.running().state.configurations.in_force.voters()
+        running = {peer.directory_id for peer, _ in self.running() if peer.actor.is_reachable}
+        return sum(line.directory_id in running for line in voters) == len(SLOTS)
 
-    def fill_slots(self) -> None:
-        """Seats and promotes a directory in each place, as the keeper does after a restore."""
-        for number, peer in self.peers.items():
-            leader = self.leading()
-            if leader is None or self._lines(leader)[number - 1].voter:
-                continue
-            if peer.engine is None and peer.empty is None:
-                self.empty(number)
-            assert peer.directory_id is not None
-            line = Line(member_id=number, directory_id=peer.directory_id, voter=False)
-            for change in (AddMember(member=line), Promote(directory_id=peer.directory_id)):
-                self.change(leader.member_id, change)
-                for _ in range(3):
-                    self._beat()
-
-    def _lines(self, leader: Peer) -> tuple[Line, ...]:
-        return leader.running().state.configurations.in_force.members
+    def is_cut(self, one: MemberId, other: MemberId) -> bool:
+        """Whether only one of these members is on a machine that Ray can reach."""
+        return len({peer.actor.is_reachable for peer, _ in self.running() if peer.member_id in (one, other)}) > 1

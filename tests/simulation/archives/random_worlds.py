@@ -44,11 +44,15 @@ async def act_at_random(world: World) -> None:
     rng = world.rng
     end_s = world.loop.time() + FAULTS_S
     stall_rate = rng.choice((0, 0.005, 0.03))
+    crash_rate = rng.choice((0, 0.005, 0.02))
 
     async def stall(cluster: Cluster, member_id: MemberId | None) -> None:
+        if rng.random() < crash_rate:
+            world.loop.call_soon(cluster.ray.crash_keeper)
         if rng.random() < stall_rate:
             world.counts["process stalled before a call"] += 1
-            await asyncio.sleep(min(rng.choice((3, 20, 60)), end_s - world.loop.time()))
+            world.note_fault(stall_s := min(rng.choice((3, 20, 60)), end_s - world.loop.time()))
+            await asyncio.sleep(stall_s)
 
     world.on_call = stall
     users = [
@@ -59,9 +63,11 @@ async def act_at_random(world: World) -> None:
     await asyncio.sleep(FAULTS_S)
     for task in (weather, *users):
         task.cancel()
+    world.on_call, world.server.fault_rate = None, 0
     for cluster in world.clusters:
-        if not cluster.is_serving:  # its start may be under way
-            cluster.die(keeps_disks=True)
+        cluster.ray.stop_unreachable()
+    while any(cluster.is_starting for cluster in world.clusters):
+        await asyncio.sleep(1)
 
 
 async def _change_the_bucket(world: World) -> None:
@@ -90,9 +96,7 @@ async def _use(world: World, cluster: Cluster, first_s: float) -> None:
 async def _start(world: World, cluster: Cluster) -> None:
     rng = world.rng
     _set_the_clock(world, cluster)
-    originals = [
-        other for other in world.clusters if other is not cluster and other.has_disks and not other.has_minority
-    ]
+    originals = [other for other in world.clusters if other is not cluster and other.has_majority]
     if originals and rng.random() < 0.25:
         cluster.clone_from(rng.choice(originals))
         return
@@ -100,16 +104,26 @@ async def _start(world: World, cluster: Cluster) -> None:
         await cluster.drill()
         return
     if rng.random() < 0.06 and not cluster.has_minority:
-        cluster.start_without_path()
+        await asyncio.wait([cluster.spawn(cluster.start_without_path())])
         return
     points = world.checks.survey().points
     recovers = cluster.has_minority and rng.random() < 0.6
     point = None
     if points and not recovers and rng.random() < 0.15:
         point = rng.choice([rng.choice(points).name, format_time(world.now_us() - round(rng.uniform(0, 60e6)))])
-    starting = cluster.spawn(cluster.start(take_over=rng.random() < 0.6, point=point, recovers=recovers))
+    take_over, after_s = rng.random() < 0.6, rng.choice((None, 5))
+    starting = cluster.spawn(
+        cluster.start(take_over=take_over, point=point, recovers=recovers, recover_after_s=after_s)
+    )
     await asyncio.wait([starting], timeout=rng.choice((None, None, None, rng.uniform(0, 0.5), rng.uniform(0, 5))))
-    if not starting.done():
+    if not starting.done() and rng.random() < 0.4:
+        world.note(cluster, "node lost in a start")
+        cluster.ray.lose_node(machine := rng.choice(cluster.machines))
+        cluster.add_machine()
+        await asyncio.wait([starting], timeout=rng.uniform(0, 10))
+        cluster.bring_back(machine)
+        await asyncio.wait([starting])
+    elif not starting.done():
         world.counts["cluster died in a start"] += 1
         cluster.die(keeps_disks=rng.random() < 0.5)
 
@@ -123,8 +137,11 @@ async def _use_store(world: World, cluster: Cluster) -> None:
             cluster.die(keeps_disks=rng.random() < 0.5)
         elif cluster.has_path and rng.random() < 0.6:
             cluster.spawn(cluster.flush())
+    elif drawn < 0.7:
+        cluster.ray.crash_keeper()
     elif drawn < 0.75:
-        members.fill_slots()
+        if cluster.has_path and members.has_all_voters():
+            await _lose_majority(world, cluster)
     elif drawn < 0.85:
         members.isolate_leader()
     elif drawn < 0.89:
@@ -141,6 +158,23 @@ async def _use_store(world: World, cluster: Cluster) -> None:
         cluster.die(keeps_disks=rng.random() < 0.4)
     else:
         _set_the_clock(world, cluster)  # the members' clocks are not the starter's
+
+
+async def _lose_majority(world: World, cluster: Cluster) -> None:
+    """The lost members may continue to write and flush for a while, and their machines may return at any time."""
+    rng = world.rng
+    lost = cluster.lose_majority(keeps_running=rng.random() < 0.4)
+    starting = cluster.spawn(cluster.start_again())
+    for _ in range(rng.randrange(8)):
+        await asyncio.sleep(rng.choice(PAUSES_S))
+        if cluster.write():
+            cluster.spawn(cluster.flush())
+    cluster.ray.stop_unreachable()
+    await asyncio.wait([starting], timeout=rng.uniform(0, 60))
+    for machine in lost[: rng.choice((0, 1, 2, 2))]:
+        cluster.bring_back(machine)
+        await asyncio.sleep(rng.choice(PAUSES_S))
+    await asyncio.wait([starting])
 
 
 def _set_the_clock(world: World, cluster: Cluster) -> None:

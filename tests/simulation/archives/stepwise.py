@@ -1,4 +1,4 @@
-"""Worlds that interrupt an episode at one of its calls to the bucket: at each call in turn, and in each way.
+"""Worlds that interrupt an episode at a call to the bucket or a step of a keeper: at each in turn, and in each way.
 
 An episode prepares the bucket undisturbed, and returns the tasks whose calls are interrupted.
 """
@@ -11,6 +11,7 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.archive.layout import GENERATIONS, Name
 from raft_actors.archive.times import format_time
+from raft_actors.cluster.keeper.recovery import NODES_WAIT_S
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import CallEffect
@@ -43,8 +44,6 @@ async def _used(cluster: Cluster, rounds: int) -> None:
 
 async def _start_and_work(cluster: Cluster, **options: Any) -> None:
     if await cluster.start(**options):
-        assert cluster.members is not None
-        cluster.members.fill_slots()
         await _work(cluster)
 
 
@@ -106,9 +105,6 @@ async def restore(a: Cluster, b: Cluster) -> Tasks:
     await b.shut_down()
     b.die(keeps_disks=False)
     await _used(a, 0)
-    assert a.members is not None
-    a.members.fill_slots()
-    await a.flush()
     a.write()
     a.die(keeps_disks=False)
     await asyncio.sleep(a.world.options.limits.dead_after_s)
@@ -131,7 +127,7 @@ async def earlier_point(a: Cluster, b: Cluster) -> Tasks:
 async def first_path(a: Cluster, b: Cluster) -> Tasks:
     """A store that has had no path replaces another one's archive."""
     await _used(a, 1)
-    b.start_without_path()
+    await b.start_without_path()
     b.write(3)
     b.die(keeps_disks=True)
     return [b.spawn(_start_and_work(b, take_over=True))]
@@ -154,24 +150,31 @@ async def recovery(a: Cluster, b: Cluster) -> Tasks:
     return [a.spawn(_start_and_work(a, recovers=True))]
 
 
+async def _recover_and_work(cluster: Cluster) -> None:
+    if await cluster.start_again():
+        await _work(cluster)
+
+
 async def keeper_recovery(a: Cluster, b: Cluster) -> Tasks:
     """The survivor holds writes that the archive lacks."""
-    await _left_with_one_disk(a)
-    return [a.spawn(_start_and_work(a, by_keeper=True))]
+    await _used(a, 1)
+    a.write(2)
+    a.lose_majority()
+    return [a.spawn(_recover_and_work(a))]
 
 
 async def keeper_recovery_behind_a_cut(a: Cluster, b: Cluster) -> Tasks:
-    """The lost majority, `a`, still runs for a while. Its flushes overtake the survivor, which `b` has."""
+    """The lost majority still runs when the recovery begins. Its flushes overtake the survivor."""
     await _used(a, 1)
     a.write(2)
-    b.clone_from(a)
-    b.keep_one_disk(MemberId(0))
+    a.lose_majority(keeps_running=True)
 
     async def work_and_die() -> None:
+        await asyncio.sleep(NODES_WAIT_S + 5)
         await _work(a)
-        a.world.loop.call_soon(partial(a.die, keeps_disks=False))
+        a.ray.stop_unreachable()
 
-    return [a.spawn(work_and_die()), b.spawn(_start_and_work(b, by_keeper=True))]
+    return [a.spawn(work_and_die()), a.spawn(_recover_and_work(a))]
 
 
 async def deletion(a: Cluster, b: Cluster) -> Tasks:
@@ -208,12 +211,12 @@ async def _forked(original: Cluster, clone: Cluster) -> None:
     clone.clone_from(original)
     await _work(original)
     await original.shut_down(deletes_data=True)
-    _outgrow(clone)
+    await _outgrow(clone)
 
 
-def _outgrow(clone: Cluster) -> None:
+async def _outgrow(clone: Cluster) -> None:
     """Without the path, the clone gets a long, compacted log with late terms."""
-    clone.start_without_path()
+    await clone.start_without_path()
     assert clone.members is not None
     for _ in range(3):
         clone.write(4)
@@ -236,13 +239,13 @@ async def clone_unchecked(a: Cluster, b: Cluster) -> Tasks:
 
 async def clone_before_the_path(a: Cluster, b: Cluster) -> Tasks:
     """The disks are cloned before the store has a path, so the clone's directories have no record of any start."""
-    a.start_without_path()
+    await a.start_without_path()
     a.write()
     b.clone_from(a)
     a.die(keeps_disks=True)
     await _used(a, 1)
     await a.shut_down(deletes_data=True)
-    _outgrow(b)
+    await _outgrow(b)
     await _start_and_work(b)
     require(error_cases.MAYBE_A_CLONE.matches(b.rejection), "one owner", f"the clone's start gave {b.rejection!r}")
     return await _start_while_away(b)
@@ -377,6 +380,12 @@ async def power_cut(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
     return await death(cluster, member_id, keeps_disks=True)
 
 
+async def keeper_crash(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
+    """Ray restarts the keeper, whose restorer dies with it. A request that has left for the bucket takes effect."""
+    cluster.world.loop.call_soon(cluster.ray.crash_keeper)
+    return CallEffect.ANSWERED
+
+
 async def lost_answer(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
     return CallEffect.ANSWER_LOST
 
@@ -400,12 +409,12 @@ async def _rival(cluster: Cluster, *, take_over: bool) -> None:
         await _work(cluster, cluster.world.rng.choice((0, ROUNDS_TO_CLEAN)))
 
 
-INTERRUPTIONS: Final = (death, power_cut, lost_answer, other_cluster, other_leader)
+INTERRUPTIONS: Final = (death, power_cut, lost_answer, other_cluster, other_leader, keeper_crash)
 CALLS: Final = "calls of an episode"
 
 
 async def interrupt_episode(episode: str, number: int, world: World) -> None:
-    """The number chooses the call and the interruption. The first call has the numbers 1 to 5; 0 interrupts nothing."""
+    """The number chooses the call and the interruption. The first call has the numbers 1 to 6; 0 interrupts nothing."""
     call, kind = divmod(number - 1, len(INTERRUPTIONS))
     interruption = INTERRUPTIONS[kind]
     tasks = await EPISODES[episode](*world.clusters[:2])

@@ -8,10 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import tempfile
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
+from unittest import mock
+
+from ray.exceptions import RayError
 
 from raft_actors.archive.layout import ManifestName, PartName, RecordName, SegmentName, parse
 from raft_actors.archive.limits import ArchiveLimits
@@ -20,6 +26,8 @@ from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import EPOCH_S, CallEffect, Server
 from tests.simulation.archives.checks import Checks, require
 from tests.simulation.archives.cluster import Cluster
+from tests.simulation.archives.members import Peer
+from tests.simulation.archives.substitutes import substituted
 from tests.simulation.callers.stepped import VirtualLoop
 from tests.simulation.sim.checks.violation import Violation
 from tests.support import error_cases
@@ -28,9 +36,11 @@ T = TypeVar("T")
 
 Script: TypeAlias = "Callable[[World], Coroutine[Any, Any, None]]"
 OnCall: TypeAlias = Callable[[Cluster, MemberId | None], Awaitable[CallEffect | None]]
-"""Learns of a call to the bucket before it is sent, by a member or by a start. It may delay it, and choose its
-outcome."""
+"""Learns of each call to the bucket, and of each step of a keeper, before it begins. It may delay either, and choose
+the outcome of a call to the bucket."""
 
+MEMORY: Final = Path("/dev/shm")
+"""Holds the data directories. The worlds kill processes, but never lose a write that the kernel has accepted."""
 LINES_SHOWN: Final = 60
 WORLD_S_MAX: Final = 3000
 DAMAGES: Final = 6
@@ -79,7 +89,10 @@ class World:
         self.server = Server(self.loop, self.rng, self.counts)
         self.server.on_change = self._changed
         self.checks = Checks(self.server.objects, self.options, self.now_us, self.counts)
-        self.clusters = [Cluster(self, name) for name in "abc"]
+        self.clusters: list[Cluster] = []
+        self.at_end = ExitStack()
+        """Unwinds the threads of killed processes, and closes their files."""
+        self.last_fault_s = 0.0
         self.on_call: OnCall | None = None
         self.sequels: list[asyncio.Task[None]] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -87,21 +100,34 @@ class World:
 
     def play(self, script: Script) -> None:
         """Raises `WorldFailed`."""
-        loop, logger = self.loop, logging.getLogger("raft_actors.peer")
+        handler = logging.Handler()
+        handler.addFilter(self._logged)
+        with (
+            tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as root,
+            mock.patch.multiple(logging.getLogger("raft_actors"), handlers=[handler], propagate=False),
+            substituted(self),
+        ):
+            self.root = Path(root)
+            self.clusters = [Cluster(self, name) for name in "abc"]
+            self._run(script)
+
+    def _run(self, script: Script) -> None:
+        loop = self.loop
         loop.set_exception_handler(lambda _, context: self._fail(context.get("exception") or OSError(context)))
-        logger.addFilter(self._logged)
         try:
             self.spawn(self._play(script)).add_done_callback(lambda _: loop.stop())
             loop.call_later(WORLD_S_MAX, self._fail, Violation("nothing waits for ever", "the world has not ended"))
             loop.run_forever()
             failure, shown = self._failure, list(self.lines)[-LINES_SHOWN:]
+            for cluster in self.clusters:
+                cluster.ray.kill_all()
             while self._tasks:
                 for task in self._tasks:
                     task.cancel()
                 loop.call_soon(loop.stop)
                 loop.run_forever()
         finally:
-            logger.removeFilter(self._logged)
+            self.at_end.close()
             loop.close()
         if failure is not None:
             rule = getattr(failure, "rule", type(failure).__name__)
@@ -141,6 +167,10 @@ class World:
         self.counts[what] += 1
         self.trace(f"{cluster.name}: {what}")
 
+    def note_fault(self, lasts_s: float = 0) -> None:
+        """Something happens that may delay a start."""
+        self.last_fault_s = max(self.last_fault_s, self.loop.time() + lasts_s)
+
     def trace(self, line: str) -> None:
         self.lines.append(f"{self.loop.time():9.2f} {line}")
 
@@ -149,21 +179,33 @@ class World:
         self.loop.stop()
 
     def _logged(self, record: logging.LogRecord) -> bool:
-        """The product logs a bug of the upload and continues."""
-        if record.exc_info is not None and record.exc_info[1] is not None:
-            self._fail(record.exc_info[1])
+        """The uploader and the keeper log a bug and continue."""
+        failure = record.exc_info and record.exc_info[1]
+        if record.name != "raft_actors.peer":
+            self.trace(f"  log: {record.getMessage().replace(str(self.root), '')}")
+        if failure and not isinstance(failure, RayError):
+            self._fail(failure)
         return False
 
     # -- the bucket ---------------------------------------------------------------------------------------------------
 
-    async def before_call(self, cluster: Cluster, member_id: MemberId | None, what: str) -> CallEffect:
+    async def before_step(self, cluster: Cluster, what: str) -> None:
+        if self.on_call is not None:
+            await self.on_call(cluster, None)
+        self.trace(f"{cluster.name} keeper: {what}")
+
+    async def before_call(self, cluster: Cluster, peer: Peer | None, what: str) -> CallEffect:
+        member_id = None if peer is None else peer.member_id
         outcome = None if self.on_call is None else await self.on_call(cluster, member_id)
         outcome = outcome or self.server.draw_outcome()
+        if outcome is not CallEffect.ANSWERED:
+            self.note_fault()
         self.trace(
-            f"{cluster.name}{member_id or ''}: {what}"
+            f"{cluster.name}{'' if member_id is None else member_id}: {what}"
             + ("" if outcome is CallEffect.ANSWERED else f" [{outcome.value}]")
         )
-        if what.startswith("create") and (members := cluster.members) is not None and member_id is not None:
+        if what.startswith("create") and peer is not None:
+            members = peer.group
             self.counts["upload by a replaced leader"] += members.leader() != member_id
             if isinstance(name := parse(what.removeprefix("create ")), SegmentName | PartName):
                 self.checks.uploads(

@@ -99,14 +99,6 @@ class FaultyDisks:
     def wipe(self, member_id: MemberId) -> None:
         del self._files[member_id]
 
-    def cloned(self) -> FaultyDisks:
-        """Returns a volume snapshot of all disks: what a power cut would leave now."""
-        clone = FaultyDisks(segment_bytes_max=self._segment_bytes_max, seed=self._drawn + 1000)
-        clone._files = {member_id: files.copy() for member_id, files in self._files.items()}
-        for member_id in clone._files:
-            clone.power_cut(member_id)
-        return clone
-
     def stop_before_sync(self, member_id: MemberId) -> None:
         """The next write reaches the page cache; the process ends before its sync."""
         files = self.files(member_id)
@@ -124,10 +116,10 @@ class RealDisks:
     def __init__(self, root: Path) -> None:
         self._root = root
         self._wipes: Counter[MemberId] = Counter()
-        self._files: dict[MemberId, _KillableFiles] = {}
+        self._files: dict[MemberId, KillableFiles] = {}
 
     def open(self, member_id: MemberId) -> Storage:
-        self._files[member_id] = files = _KillableFiles()
+        self._files[member_id] = files = KillableFiles()
         return FileStorage.open(
             str(self._root / f"{member_id}-{self._wipes[member_id]}"),
             group=GROUP,
@@ -148,7 +140,7 @@ class RealDisks:
         self._wipes[member_id] += 1
 
 
-class _KillableFiles(Files):
+class KillableFiles(Files):
     """Closes everything at once, as the end of a process does; the lock goes with it."""
 
     def __init__(self) -> None:

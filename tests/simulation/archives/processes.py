@@ -1,0 +1,154 @@
+"""Processes whose blocking code runs in virtual time.
+
+The keeper and the restorer sleep, wait for events and start threads. Here each of their threads is a greenlet. To wait,
+the greenlet hands an awaitable to a task of the world's event loop, so the seed decides every interleaving.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from greenlet import GreenletExit, getcurrent, greenlet
+from ray.exceptions import RayActorError, RayTaskError
+
+from raft_actors.errors import RaftActorsError
+
+if TYPE_CHECKING:
+    from tests.simulation.archives.ray_cluster import Machine, RayCluster
+
+T = TypeVar("T")
+
+
+class _Greenlet(greenlet):
+    process: Process
+
+
+class Process:
+    """A process of a Ray cluster. It dies with its machine and with its `owner`."""
+
+    def __init__(self, ray: RayCluster, machine: Machine | None = None, owner: Process | None = None) -> None:
+        """`machine` is None for the head, which runs no member."""
+        self.ray, self.machine, self.owner = ray, machine, owner
+        self.is_dead = False
+        self.locked_files: set[int] = set()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._calls: list[asyncio.Future[Any]] = []
+        ray.processes[self] = None
+
+    def start_thread(self, function: Callable[[], object]) -> None:
+        """An exception of `function` fails the world."""
+        self._tasks = [*(task for task in self._tasks if not task.done()), self.ray.world.spawn(self._drive(function))]
+
+    async def _drive(self, function: Callable[[], object]) -> None:
+        thread = _Greenlet(function)
+        thread.process = self
+        try:
+            awaitable = thread.switch()
+            while not thread.dead:
+                try:
+                    result = await awaitable
+                except Exception as failure:
+                    awaitable = thread.throw(failure)
+                else:
+                    awaitable = thread.switch(result)
+        except asyncio.CancelledError:
+            # A killed process runs no `finally` block, so the thread is unwound only when the world is over.
+            self.is_dead = True
+            self.ray.world.at_end.callback(thread.throw)
+            raise
+
+    def call(self, function: Callable[[], object]) -> asyncio.Future[Any]:
+        """Returns what stands for an object reference: a future of the result, or of the `RayError` to raise."""
+        reference = self.ray.world.loop.create_future()
+
+        def run() -> None:
+            try:
+                reference.set_result(function())
+            except (RaftActorsError, OSError) as failure:  # any other exception is a bug
+                reference.set_result(RayTaskError("call", repr(failure), failure, "worker", 1, "node"))
+
+        if self.is_dead:
+            reference.set_result(RayActorError())
+        else:
+            self._calls = [*(call for call in self._calls if not call.done()), reference]
+            self.start_thread(run)
+        return reference
+
+    def kill(self) -> None:
+        """Stops all threads where they are, as SIGKILL does."""
+        self.is_dead = True
+        self.ray.processes.pop(self, None)
+        for task in self._tasks:
+            task.cancel()
+        for call in self._calls:
+            if not call.done():
+                call.set_result(RayActorError())
+        while self.locked_files:
+            fcntl.flock(self.locked_files.pop(), fcntl.LOCK_UN)
+        for process in [each for each in self.ray.processes if each.owner is self]:
+            process.kill()
+
+
+def current_process() -> Process:
+    thread = getcurrent()
+    assert isinstance(thread, _Greenlet), "blocking code runs outside a simulated process"
+    return thread.process
+
+
+def is_in_a_process() -> bool:
+    return isinstance(getcurrent(), _Greenlet)
+
+
+def block_on(function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    """Suspends the current thread until the awaitable that `function` returns is done."""
+    if current_process().is_dead:
+        raise GreenletExit
+    loop_thread = getcurrent().parent
+    assert loop_thread is not None
+    result: T = loop_thread.switch(function(*arguments))
+    return result
+
+
+def sleep(seconds: float) -> None:
+    block_on(asyncio.sleep, seconds)
+
+
+# -- what the product uses of `threading` ------------------------------------------------------------------------------
+
+
+class Thread:
+    def __init__(self, target: Callable[..., object], args: tuple[Any, ...] = (), **_: object) -> None:
+        self._target, self._arguments = target, args
+
+    def start(self) -> None:
+        current_process().start_thread(lambda: self._target(*self._arguments))
+
+
+class Event:
+    def __init__(self) -> None:
+        self._event = asyncio.Event()
+        self.set, self.clear, self.is_set = self._event.set, self._event.clear, self._event.is_set
+
+    def wait(self, timeout_s: float) -> bool:
+        block_on(self._wait, timeout_s)
+        return self.is_set()
+
+    async def _wait(self, timeout_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max(timeout_s, 0.001)):
+                await self._event.wait()
+
+
+class Lock:
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    def __enter__(self) -> None:
+        block_on(self._lock.acquire)
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()

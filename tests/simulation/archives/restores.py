@@ -1,0 +1,76 @@
+"""Tells the checks what the product's restorer has written, and which losses its user has asked for."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import closing
+from typing import TYPE_CHECKING, Any
+
+from raft_actors.archive.bucket import Bucket
+from raft_actors.archive.starting import Action, LocalData, StartPlan
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.restore.restorer import Decision, Restorer
+from raft_actors.core.entries import Configuration, Entry
+from raft_actors.storage.restoring import RestoreSource, member_source
+from tests.simulation.archives.history import History, replay
+
+if TYPE_CHECKING:
+    from tests.simulation.archives.cluster import Cluster
+
+
+class ObservedRestorer(Restorer):
+    def __init__(self, options: GroupOptions, cluster: Cluster) -> None:
+        super().__init__(options)
+        assert options.archive is not None
+        self._cluster, self._checks = cluster, cluster.world.checks
+        self._local: Sequence[LocalData] = ()
+        self._checks.starts[options.archive.start_id] = cluster.stores
+        cluster.world.at_end.callback(lambda: self._old and self._old.close())
+
+    def preview(self, local: Sequence[LocalData], *others: Any, **keywords: Any) -> Decision:
+        self._local = local
+        return super().preview(local, *others, **keywords)
+
+    def acquire_ownership(self) -> Decision:
+        decision = super().acquire_ownership()
+        deferral = "path unwritable" if decision.is_checked else "path unreadable"
+        self._cluster.note(f"start: {decision.action.value if decision.generation else deferral}")
+        return decision
+
+    def stage(self) -> bytes:
+        cluster_id = super().stage()
+        cluster, plan, store = self._cluster, self._plan, self._cluster.store_of(cluster_id)
+        assert plan is not None
+        assert plan.survey is not None
+        if self._source is None:
+            self._checks.restored(store, *plan.restored(), self._staged_history())
+        else:
+            self._checks.recovered(store, cluster.stores[self._source.genesis.cluster_id], self._staged_history())
+        if self._is_recovery:
+            cluster.note(f"the keeper recovers from the {'survivor' if plan.survivor else 'archive'}")
+        for data in () if cluster.request.point else self._local:
+            cluster.note("local data quarantined" if data.has_majority else "minority quarantined")
+            if data.has_majority:
+                self._checks.quarantine(cluster.stores[data.cluster_id], plan.survey)
+        return cluster_id
+
+    def begin(self, cluster_id: bytes) -> None:
+        assert self._plan is not None
+        request, store = self._cluster.request, self._cluster.store_of(cluster_id)
+        is_asked_for = {Action.RESTORE: request.point is not None, Action.ADOPT: request.take_over}
+        if is_asked_for.get(self._plan.action):
+            store.replaces_before = self._owner_number
+        super().begin(cluster_id)
+
+    def _open_point(self, bucket: Bucket, plan: StartPlan) -> RestoreSource:
+        def counted(entry: Entry) -> Entry:
+            self._cluster.world.counts["configuration restored"] += isinstance(entry.payload, Configuration)
+            return entry
+
+        source = super()._open_point(bucket, plan)
+        return source._replace(entries=map(counted, source.entries))
+
+    def _staged_history(self) -> History:
+        with closing(self._target.open(self._target.beside)) as storage:
+            staged = member_source(self._target, storage)
+            return replay([bytes(chunk) for chunk in staged.chunks] or None, list(staged.entries))
