@@ -56,6 +56,8 @@ class LocalData:
 
     Starts may be missing if `last` is None, and up to the end that is listed for `UNNAMED_STARTS`.
     """
+    is_abandoned: bool = False
+    """Whether a recovery restored this cluster, and stopped it because the lost majority had returned."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -489,8 +491,11 @@ class RecoveryStarter(Starter):
     def _decide(self, found: Survey) -> StartPlan:
         _reject_a_deletion(found)
         ahead = [each for each in self._survivors if _holds_more(found, each)]
-        has_returned = any(data.has_majority and not _is_behind(found, data) for data in self._local)
-        if ahead and not has_returned:
+        current = [data for data in self._local if data.has_majority and not _is_behind(found, data)]
+        # An abandoned cluster that has served is restorable, and then the cluster that it replaced is behind.
+        if returned := [data for data in current if not data.is_abandoned]:
+            return decide(found, returned)
+        if ahead and not current:
             survivor = max(ahead, key=lambda each: (_number_of(found, each.cluster_id), each.last))
             return StartPlan(action=Action.RESTORE, survey=found, survivor=survivor)
         plan = super()._decide(found)

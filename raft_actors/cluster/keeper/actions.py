@@ -17,7 +17,7 @@ from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
-from raft_actors.core.entries import Configuration
+from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import DirectoryId, MemberId
 
 # -- questions, which change nothing ----------------------------------------------------------------------------------
@@ -207,6 +207,15 @@ class AskForQuorum:
 
 
 @dataclass(frozen=True, slots=True)
+class SearchForLostMajority:
+    """Ask the recovered member whether it awaits its first snapshot. If so, search the nodes for the directories of the
+    cluster that it replaces: `LostMajoritySearched`."""
+
+    recovered: Member
+    replaced_cluster: str
+
+
+@dataclass(frozen=True, slots=True)
 class RecordRecovery:
     """Store this record with Ray's head. Every later `ActorsListed` holds it, also after the keeper has crashed."""
 
@@ -281,6 +290,7 @@ Action: TypeAlias = (
     | PollGeneration
     | UpdateArchiveOptions
     | AskForQuorum
+    | SearchForLostMajority
     | RecordRecovery
     | RecordSettings
     | ReportRestart

@@ -340,6 +340,8 @@ class Keeper:
                 self._learn_the_earlier_starts(descriptions)
             case do.AskForQuorum():
                 return seen.QuorumKnown(ask_membership(self._actors.peers) is not None)
+            case do.SearchForLostMajority(recovered, replaced_cluster):
+                return self._archive_start.search_for_lost_majority(recovered, replaced_cluster)
             case do.RecordRecovery(record):
                 records.write_recovery(options, record)
             case do.RecordSettings(settings):
@@ -390,6 +392,7 @@ class Keeper:
             cluster=records.read_cluster(self._options),
             settings=records.read_settings(self._options),
             is_start_recorded=self._state.actors.is_start_recorded or records.has_start(self._options.group),
+            is_restorable=actors.archive is not None and actors.archive.pending_id is None,
             is_recovery_requested=time.monotonic() < self._requested_until_s,
         )
 
@@ -397,9 +400,7 @@ class Keeper:
         record = records.read_recovery(self._options)
         if record is not None and record.number != self._recovery_number:
             self._archive_start.release()
-            self._begin_start(
-                keeper.ArchiveStart(records.options_after(record, self._options), self._stop, is_recovery=True)
-            )
+            self._begin_start(keeper.ArchiveStart(records.options_after(record, self._options), self._stop, record))
             self._recovery_number = record.number
         return record
 

@@ -28,8 +28,9 @@ from raft_actors.cluster import placement
 from raft_actors.cluster.actors import ask_members
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
-from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed
+from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed, LostMajoritySearched
 from raft_actors.cluster.keeper.plan import Undecided
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import (
     NOT_READ,
     TASK,
@@ -48,7 +49,7 @@ from raft_actors.cluster.restore import probing
 from raft_actors.cluster.restore.restorer import Decision, RayRestorer, about_this_cluster
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
-from raft_actors.core.entries import Configuration
+from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
 from raft_actors.network.actors import answer_of, begin, wait_for_all
@@ -84,7 +85,9 @@ class LocalState(NamedTuple):
     survivors: list[Survivor]
 
 
-def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: int) -> LocalState:
+def local_state(
+    held: Sequence[Held], contents: Sequence[Holds | str], members: int, abandoned_cluster: str | None = None
+) -> LocalState:
     """Groups directories by cluster. `contents` has, for each directory, its content or the reason it is unreadable."""
     directories: dict[bytes | None, list[Held]] = {}
     readable: dict[bytes, dict[DirectoryId | None, Holds]] = {}
@@ -98,6 +101,7 @@ def local_state(held: Sequence[Held], contents: Sequence[Holds | str], members: 
             directories.setdefault(None, []).append(each)
     unreadable = {found.directory_id for _, found in directories.get(None, [])}
     clusters = [_local_data(cluster_id, logs, unreadable) for cluster_id, logs in readable.items()]
+    clusters = [replace(data, is_abandoned=data.cluster_id.hex() == abandoned_cluster) for data in clusters]
     is_opaque = len(directories.get(None, [])) >= majority(members) and not any(each.has_majority for each in clusters)
     return LocalState(directories, clusters, is_opaque, list(_survivors(held, contents)))
 
@@ -183,11 +187,14 @@ class ArchiveStart:
     three raises `Undecided` if the keeper should try again, or the error that rejects the start.
     """
 
-    def __init__(self, options: GroupOptions, stop: threading.Event, *, is_recovery: bool = False) -> None:
+    def __init__(self, options: GroupOptions, stop: threading.Event, recovery: RecoveryRecord | None = None) -> None:
         location = options.archive or options.restore_from
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
-        self._is_recovery = is_recovery
+        self._is_recovery = recovery is not None
+        self._abandoned_cluster = None if recovery is None else recovery.abandoned_cluster
+        self._searched: set[str] = set()
+        """Ids of the nodes that were alive when the lost majority was last found to be missing."""
         # `restore_from` may name another group's archive, so only the restorer knows that archive's full path.
         self._uri = location.storage_path if options.archive is None else location.uri(options.group)
         self._earlier_starts: Mapping[str, EntryId] = {}
@@ -260,7 +267,7 @@ class ArchiveStart:
         for (node, found), holds in zip(held, contents, strict=True):
             if isinstance(holds, str) and holds.startswith(NOT_READ):
                 raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
-        local = local_state(held, contents, options.members)
+        local = local_state(held, contents, options.members, self._abandoned_cluster)
         if local.is_opaque and options.own_point is None:
             self._warn(
                 "most of the local data cannot be read, so it is opened without a check of the archive's owner: see "
@@ -543,6 +550,23 @@ class ArchiveStart:
         """Whether one of the `running` members knows that the generation is restorable."""
         rows = [each.peer for each in ask_members(self._options.group, list(running), ASK_S) if each.peer]
         return any(row.get("archive_pending") is False and not row.get("superseded") for row in rows)
+
+    def search_for_lost_majority(self, recovered: Member, replaced_cluster: str) -> LostMajoritySearched:
+        """Reads the nodes' directories again only after a node has joined, or has failed to answer."""
+        options, nodes = self._options, [node for node in live_nodes() if not node.draining]
+        rows = [each.peer for each in ask_members(options.group, [recovered.member_id], ASK_S) if each.peer]
+        awaits_snapshot = any(row.get("archive_pending") and not row.get("superseded") for row in rows)
+        if not awaits_snapshot or self._searched.issuperset(node.node_id for node in nodes):
+            return LostMajoritySearched(awaits_snapshot=awaits_snapshot)
+        reports = survey(nodes, options.data_dir, options.group)
+        held = [
+            each for each in placement.directories_with_data(reports) if each[1].directory_id != recovered.directory_id
+        ]
+        local = local_state(held, contents_of(held, options.group, READ_S), options.members)
+        has_returned = any(data.has_majority and data.cluster_id.hex() == replaced_cluster for data in local.clusters)
+        if not has_returned and None not in local.directories:
+            self._searched = {report.node.node_id for report in reports if report.answered}
+        return LostMajoritySearched(awaits_snapshot=True, has_returned=has_returned)
 
     def why_unfit(self, node: RayNode, members_nodes: Sequence[RayNode]) -> str | None:
         """Returns why `node` cannot host a member, or None if it can. The other members run on `members_nodes`.

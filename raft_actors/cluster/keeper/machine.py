@@ -40,7 +40,7 @@ from raft_actors.cluster.keeper import admission, plan, recovery, searching
 from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.keeper.state import NEVER, Check, Health, KeeperState, Stage
-from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
+from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words, pin_to_address
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.core.configuration import majority
@@ -79,12 +79,20 @@ def step(state: KeeperState, observation: seen.Observation, now_s: float) -> tup
 
 
 def has_lost_restored_member(state: KeeperState) -> bool:
-    """Whether a restored group lost its only voter before any start returned. If so, it is restored again."""
-    voters = () if state.configuration is None else state.configuration.voters()
-    if not (state.is_pending and state.is_restoring and len(voters) == 1):
+    """Whether a restored group lost a voter that it cannot do without, before any start returned. If so, it is restored
+    again."""
+    if not (state.is_pending and state.is_restoring):
         return False
-    line = voters[0]
-    return line.member_id in state.actors.displaced or plan.is_stray(line, state.check.descriptions.get(line.member_id))
+    displaced, descriptions = state.actors.displaced, state.check.descriptions
+    if state.configuration is None:  # the restored member has not answered yet, and all other members are newcomers
+        return bool(displaced) and all(map(plan.is_empty, descriptions.values()))
+    voters = state.configuration.voters()
+    if len(voters) > 1 and (state.recovery is not None or state.actors.is_restorable):
+        return False  # another voter may hold acknowledged writes, which only a recovery keeps
+    lost = [
+        line for line in voters if line.member_id in displaced or plan.is_stray(line, descriptions.get(line.member_id))
+    ]
+    return len(voters) - len(lost) < majority(len(voters))
 
 
 class _Transition:
@@ -183,6 +191,12 @@ class _Transition:
                 member_id, *waiting = self.state.check.recipients
                 self._wait_for(member_id, plan.RECEIVING if rejection is None else rejection)
                 self._send_to(waiting)
+            case Stage.SEARCHING_FOR_LOST_MAJORITY, seen.LostMajoritySearched(has_returned=True):
+                self._abandon_recovery()
+            case Stage.SEARCHING_FOR_LOST_MAJORITY, seen.LostMajoritySearched(awaits_snapshot=True):
+                self._poll_generation()  # to fill an empty slot now could quarantine a directory that has returned
+            case Stage.SEARCHING_FOR_LOST_MAJORITY, seen.LostMajoritySearched():
+                self._reconcile()
             case Stage.RECONCILING, seen.Reconciled(leaving):
                 self._set(leaving=leaving)
                 self._poll_generation()
@@ -319,9 +333,9 @@ class _Transition:
     def _find_missing_members(self) -> None:
         outdated = [member_id for member_id, each in self.state.check.descriptions.items() if plan.is_superseded(each)]
         if has_lost_restored_member(self.state) and self.state.recovery is not None:
-            self._begin_recovery("the recovered group has lost its only voter before the other members had joined")
+            self._begin_recovery("the recovered group has lost its majority before all members had joined")
         elif has_lost_restored_member(self.state):
-            self.actions.append(do.ReportRestart("the group is restored again, because it has lost its only voter"))
+            self.actions.append(do.ReportRestart("the group is restored again, because it has lost its majority"))
             self._begin_again(sorted(self.state.actors.members))
         elif self.state.configuration is None and self.state.actors.cluster is not None and outdated:
             self._end(outdated)  # Ray has restarted them on old directories, and no reconciler runs yet to end them
@@ -334,12 +348,17 @@ class _Transition:
             self._locate()
 
     def _finish(self) -> None:
-        state = self.state
-        if state.has_run:
-            spread = 0 if state.recovery is None else state.recovery.spread
-            self._enter(Stage.RECONCILING, do.Reconcile(state.options, state.check.descriptions, self._gone(), spread))
-        else:
+        if not self.state.has_run:
             self._poll_generation()
+        elif search := recovery.search_for_lost_majority(self.state):
+            self._enter(Stage.SEARCHING_FOR_LOST_MAJORITY, search)
+        else:
+            self._reconcile()
+
+    def _reconcile(self) -> None:
+        state = self.state
+        spread = 0 if state.recovery is None else state.recovery.spread
+        self._enter(Stage.RECONCILING, do.Reconcile(state.options, state.check.descriptions, self._gone(), spread))
 
     def _gone(self) -> frozenset[MemberId]:
         """Returns the members whose node is dead, and whose directory is on no live node.
@@ -406,6 +425,18 @@ class _Transition:
         self._record(RecoveryRecord(number=number, reason=reason, spread=spread))
         self._set(lost=(), has_run=False)
         self._enter(Stage.FINISHING, do.Warn(f"a recovery begins, because {reason}"))
+
+    def _abandon_recovery(self) -> None:
+        """Starts the group once more, so that the archive's owner chooses between the two clusters.
+
+        The record keeps its loss, because the recovered cluster may become restorable before its member is killed.
+        """
+        before, reason = self.state.recovery, "the lost majority has returned before the recovered group has served"
+        assert before is not None, "only a recovery is abandoned"
+        record = replace(before, number=before.number + 1, reason=reason, has_old_members=True)
+        self._record(replace(record, abandoned_cluster=self.state.actors.cluster))
+        self._set(has_run=False)
+        self._enter(Stage.FINISHING, do.Warn(f"the recovery begins again, because {reason}"))
 
     def _end_old_members(self, record: RecoveryRecord) -> None:
         self._set(lost=(), is_pending=False, waiting_for={}, doubted={}, placement_risks=())
@@ -501,6 +532,8 @@ class _Transition:
         plan.require_enough_answers(reports)
         checked = [report.node for report in self.state.check.reports]
         self._note(reports=[report for report in reports if report.node in checked])
+        if len(self.state.check.reports) < len(checked):  # the reconciler can also use a dead node's replacement
+            self._note(restored=None)
         self._choose_directories()
 
     @property
@@ -576,8 +609,10 @@ class _Transition:
         check = self.state.check
         one, several = placement.directories_by_member(check.reports)
         found = {**one, **check.newest}
+        has_data = any(each.directory_id is not None and not each.empty for _, each in found.values())
         for member_id, (node, directory) in sorted(found.items()):
-            if member_id not in self.state.actors.complete:
+            # An interrupted start leaves empty directories anywhere. The data's configuration says which are needed.
+            if member_id not in self.state.actors.complete and not (directory.empty and has_data):
                 self._note_creation(member_id, is_empty=directory.empty)
                 self._create_at(member_id, self._doubt(member_id) or node)
         # A recovery may leave the first member on any node, so the reconciler places the others around it.
@@ -591,8 +626,19 @@ class _Transition:
             for member_id in self.state.slots:
                 if member_id not in self.state.actors.complete:
                     self._note_creation(member_id, is_empty=True)
-                    self._create(member_id, placement.first_pin(member_id, self._options.placement, check.reports))
+                    self._create(member_id, self._pin_of_new_member(member_id))
         self._enter(Stage.CREATING)
+
+    def _pin_of_new_member(self, member_id: MemberId) -> Mapping[str, Any]:
+        """Prefers a machine without a member, because nodes may have come or gone since the others were created."""
+        check = self.state.check
+        pins = [*check.created.values(), *(actor.pin for actor in check.actor_states.values() if actor is not None)]
+        free = [
+            each for each in check.reports if each.answered and not any(placement.takes(each.node, pin) for pin in pins)
+        ]
+        if free and self._options.placement is None:
+            return pin_to_address(min((each.node for each in free), key=placement.preference).address)
+        return placement.first_pin(member_id, self._options.placement, check.reports)
 
     def _note_creation(self, member_id: MemberId, *, is_empty: bool) -> None:
         """Remembers a new member without data, so that the start does not wait for its node if that node dies."""

@@ -55,6 +55,8 @@ class ActorsListed:
     """What `RecordSettings` has stored last."""
     is_start_recorded: bool = False
     """Whether any process of this keeper has executed `RecordStart`."""
+    is_restorable: bool = False
+    """Whether this keeper knows that the members no longer wait for their generation's first snapshot."""
     is_recovery_requested: bool = False
     """Whether a start is waiting for a group that has lost its majority."""
 
@@ -219,6 +221,16 @@ class QuorumKnown:
     has_quorum: bool
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LostMajoritySearched:
+    """Whether a recovery can still be abandoned, and whether it should be."""
+
+    awaits_snapshot: bool
+    """Whether the recovered member says that its generation is not restorable, so that it has served no caller."""
+    has_returned: bool = False
+    """Whether live nodes hold a majority of the replaced cluster's directories. False unless `awaits_snapshot`."""
+
+
 Observation: TypeAlias = (
     ActionsDone
     | Failed
@@ -239,4 +251,5 @@ Observation: TypeAlias = (
     | GenerationRecorded
     | GenerationPolled
     | QuorumKnown
+    | LostMajoritySearched
 )

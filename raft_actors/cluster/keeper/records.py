@@ -38,6 +38,8 @@ class RecoveryRecord:
     """What the recovery continues from, and what may be lost. None if the group's own data has not been replaced."""
     replaced_cluster: str | None = None
     """The id of the cluster that `loss` concerns, in hexadecimal."""
+    abandoned_cluster: str | None = None
+    """The cluster that the previous recovery had restored, if the lost majority returned before that cluster served."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

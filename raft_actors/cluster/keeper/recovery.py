@@ -10,9 +10,10 @@ from collections.abc import Collection
 from typing import Final
 
 from raft_actors.cluster.keeper import plan
+from raft_actors.cluster.keeper.actions import SearchForLostMajority
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import pin_in_words
-from raft_actors.cluster.placement import members_named
+from raft_actors.cluster.placement import is_draining, members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 
@@ -25,13 +26,14 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
     group. Otherwise returns an empty list.
 
     `gone` holds the configured members whose directory is on no live node, and that have no peer on a node that they
-    have always run on. If none of them has an actor, no node has died: someone has removed the members by hand.
+    have always run on. If none of them has an actor in a group that has started, no node has died: someone has removed
+    the members by hand.
     """
     options = state.options
     if options.archive is None or (options.placement is not None and not options.recovers_by_itself):
         return []
-    if state.is_pending and state.recovery is None:  # the first start's request may not be in the archive yet
-        return []
+    if state.is_pending and state.recovery is None and state.began != "created" and not state.actors.is_restorable:
+        return []  # the data that the first start has chosen may not be in the archive yet
     if state.configuration is None:  # no member that holds a configuration has answered this keeper
         voters = sorted({*plan.presumed_members(state.actors.members, options.members), *state.actors.members})
         lost = [member_id for member_id in voters if _has_no_data_running(state, member_id)]
@@ -44,8 +46,15 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
             away = (line.member_id for line in state.configuration.voters() if line.directory_id in state.not_found)
             gone = {*gone, *(each for each in away if plan.is_empty(state.check.descriptions.get(each)))}
         lost = [member_id for member_id in voters if member_id in gone]
-    has_dead_node = not state.actors.members.isdisjoint(lost)
+    has_dead_node = not state.actors.members.isdisjoint(lost) or _has_found_a_majority(state)
     return lost if has_dead_node and len(voters) - len(lost) < majority(len(voters)) else []
+
+
+def _has_found_a_majority(state: KeeperState) -> bool:
+    """Whether a start is under way that has found a majority's directories. Their nodes may die before the keeper has
+    created the members."""
+    is_starting = not state.has_run and (state.recovery is not None or not state.actors.is_start_recorded)
+    return is_starting and state.configuration is not None and state.actors.cluster is not None
 
 
 def _has_no_data_running(state: KeeperState, member_id: MemberId) -> bool:
@@ -74,6 +83,22 @@ def reason_to_begin(state: KeeperState, lost_for_s: float) -> str | None:
     if is_requested(state) and lost_for_s >= NODES_WAIT_S:
         return f"{lost}, and a start has asked for the group"
     return None
+
+
+def search_for_lost_majority(state: KeeperState) -> SearchForLostMajority | None:
+    """Returns the search that must precede any change of a recovered group that still has only its first member.
+
+    A cluster is abandoned at most once. And a member on a draining node needs its successor at once.
+    """
+    record, served = state.recovery, () if state.configuration is None else state.configuration.served()
+    if record is None or record.replaced_cluster is None:
+        return None
+    if state.actors.is_restorable or record.abandoned_cluster == state.actors.cluster:
+        return None
+    description = state.check.descriptions.get(served[0].member_id) if len(served) == 1 else None
+    if description is None or is_draining(description["node"], state.actors.nodes):
+        return None
+    return SearchForLostMajority(served[0], record.replaced_cluster)
 
 
 def is_requested(state: KeeperState) -> bool:

@@ -55,6 +55,7 @@ class Stage(Enum):
     CONFIRMING_NO_DATA = auto()
     RECORDING_GENERATION = auto()
     SENDING_GENESIS = auto()
+    SEARCHING_FOR_LOST_MAJORITY = auto()
     RECONCILING = auto()
     FINISHING = auto()
     REJECTING = auto()
@@ -72,7 +73,7 @@ class Check:
     candidate: ArchiveReviewed | None = None
     """The start that is being admitted. Without an archive, it consists of the whole survey."""
     restored: GroupOptions | None = None
-    """The options of the group, if this check has restored it."""
+    """The options of the group, if this check has restored it and is to create all of its members."""
     newest: Mapping[MemberId, Held] = field(default_factory=dict)
     """For members with several directories: the directory with the newest log."""
     acknowledged: Mapping[DirectoryId, int] = field(default_factory=dict)

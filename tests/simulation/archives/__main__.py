@@ -77,7 +77,7 @@ def main() -> int:
     commands = parser.add_subparsers(required=True)
     run = commands.add_parser("run", help="the campaign; it goes on where it was interrupted")
     run.add_argument("--seeds", type=int, default=SEEDS, metavar="N", help=f"random worlds (default {SEEDS})")
-    run.add_argument("--every", type=int, default=1, metavar="N", help="only each Nth interruption; coprime to 6")
+    run.add_argument("--every", type=int, default=1, metavar="N", help="only each Nth interruption; no multiple of 7")
     Options.add_to(run)
     run.set_defaults(act=_run)
     search = commands.add_parser("search", help="worlds of one kind, until one fails")

@@ -51,6 +51,7 @@ from tests.simulation.archives.processes import Process
 from tests.simulation.archives.ray_cluster import Machine, RayCluster
 from tests.simulation.archives.restores import ObservedRestorer
 from tests.simulation.rig.disks import GROUP
+from tests.simulation.sim.checks.violation import Violation
 from tests.support import error_cases
 from tests.unit.cluster.options import options_of
 
@@ -89,6 +90,7 @@ class Cluster:
         self.clock_ahead_s = 0.0
         self._groups: dict[bytes, Members] = {}
         self._tasks: dict[asyncio.Task[Any], None] = {}
+        self._lost_store: Store | None = None
         self._word_count = 0
         self._numbers = count(1)
         """For the names of machines, stores and Ray's sessions."""
@@ -189,6 +191,7 @@ class Cluster:
         assert members is not None
         assert members.has_all_voters()
         members.settle()
+        self._lost_store = members.store
         survivor = self.world.rng.choice(SLOTS) if members.isolated is None else members.isolated
         self.note("majority cut off" if keeps_running else "majority lost")
         lost = [peer.actor.machine for peer, _ in members.running() if peer.member_id != survivor]
@@ -424,11 +427,11 @@ class Cluster:
 
     async def start_again(self) -> bool:
         """A retried job starts the store, which has lost its majority. Returns what `start` returns."""
-        assert self.members is not None
-        old, self.is_starting = self.members.store, True
+        old, self.is_starting = self._lost_store, True
         await asyncio.sleep(2)  # the keeper notices the loss
         if (progress := await self._wait_for_keeper()) is None:
             return False
+        assert self.members is not None
         if self.members.store is old:
             self.note("the lost majority resumes")
         else:
@@ -437,9 +440,9 @@ class Cluster:
         return True
 
     def _note_served_state(self) -> None:
-        """The state that a restored store serves must not be taken back."""
+        """The state that a restored store serves must not be taken back, unless the bucket was away at its start."""
         assert self.members is not None
-        if (leader := self.members.leading()) is not None and leader.flushes.rejection is None:
+        if not self.members.is_deferred:
             self.world.checks.flushed(self.members.store, self.members.store.first_history)
 
     async def _wait_for_keeper(self) -> StartProgress | None:
@@ -463,12 +466,7 @@ class Cluster:
             if self._takes_writes() and progress["started"] and self.members and self.members.read_index() is not None:
                 self.is_serving, self.is_starting, self.request = True, False, Request()
                 return progress
-        require(
-            False,
-            "a start ends",
-            f"{self.name}: { {k: progress[k] for k in ('started', 'phase', 'problem', 'waiting_for')} }",
-        )
-        return None
+        raise Violation("a start ends", f"{self.name}: {progress}")
 
     def _is_superseded(self) -> bool:
         leader = self.members and self.members.leading()
@@ -488,7 +486,8 @@ class Cluster:
             is_rejected = members.store.history == before
             require(is_rejected, "a generation is restorable before it serves", f"{self.name} took a write")
             world.counts["pending generation rejects a write"] += 1
-            if world.rng.random() < 0.05:
+            if world.rng.random() < 0.05 / (1 + world.first_snapshot_s):
+                world.note_fault()
                 world.counts["pending leader restarted"] += 1
                 members.restart_leader()
         return False

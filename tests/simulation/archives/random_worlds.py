@@ -44,6 +44,7 @@ async def act_at_random(world: World) -> None:
     rng = world.rng
     end_s = world.loop.time() + FAULTS_S
     stall_rate = rng.choice((0, 0.005, 0.03))
+    world.first_snapshot_s = rng.choice((0, 0, 3, 15))
     crash_rate = rng.choice((0, 0.005, 0.02))
 
     async def stall(cluster: Cluster, member_id: MemberId | None) -> None:

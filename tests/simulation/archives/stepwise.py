@@ -177,6 +177,35 @@ async def keeper_recovery_behind_a_cut(a: Cluster, b: Cluster) -> Tasks:
     return [a.spawn(work_and_die()), a.spawn(_recover_and_work(a))]
 
 
+async def majority_returns(a: Cluster, b: Cluster, upload_s: float = 12) -> Tasks:
+    """The lost machines return one by one, while the recovered member takes `upload_s` for its first snapshot.
+
+    Only they hold the last write.
+    """
+    await _used(a, 1)
+    world, old = a.world, a.members
+    assert old is not None
+    a.write(2)
+    old.isolate_leader()
+    a.write()
+    lost = a.lose_majority()
+    recovering = a.spawn(_recover_and_work(a))
+    world.first_snapshot_s = upload_s
+    while a.members in (old, None):
+        await asyncio.sleep(0.1)
+
+    async def come_back() -> None:
+        for machine in lost:
+            await asyncio.sleep(2)
+            a.bring_back(machine)
+        await asyncio.wait([recovering])
+        world.first_snapshot_s = 0
+        is_disturbed = world.sequels or world.counts["interrupted by node_loss"] or upload_s < 10
+        require(a.members is old or is_disturbed, "a majority that returns in time resumes", "its last write is lost")
+
+    return [a.spawn(come_back())]
+
+
 async def deletion(a: Cluster, b: Cluster) -> Tasks:
     """A new store follows on the same path."""
     await _used(a, 1)
@@ -359,6 +388,7 @@ EPISODES: Final = {
         clone_before_the_path,
         keeper_recovery,
         keeper_recovery_behind_a_cut,
+        majority_returns,
     )
 }
 
@@ -386,6 +416,19 @@ async def keeper_crash(cluster: Cluster, member_id: MemberId | None) -> CallEffe
     return CallEffect.ANSWERED
 
 
+async def node_loss(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
+    """A machine is lost permanently, and an empty one joins. If a restorer runs, its machine is the likeliest."""
+
+    def replace_a_machine() -> None:
+        live = [machine for machine in cluster.machines if machine.node_id is not None]
+        busy = [process.machine for process in cluster.ray.processes if process.machine is not None]
+        cluster.ray.lose_node(cluster.world.rng.choice(live + 3 * busy))
+        cluster.add_machine()
+
+    cluster.world.loop.call_soon(replace_a_machine)
+    return CallEffect.ANSWERED
+
+
 async def lost_answer(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
     return CallEffect.ANSWER_LOST
 
@@ -409,12 +452,12 @@ async def _rival(cluster: Cluster, *, take_over: bool) -> None:
         await _work(cluster, cluster.world.rng.choice((0, ROUNDS_TO_CLEAN)))
 
 
-INTERRUPTIONS: Final = (death, power_cut, lost_answer, other_cluster, other_leader, keeper_crash)
+INTERRUPTIONS: Final = (death, power_cut, lost_answer, other_cluster, other_leader, keeper_crash, node_loss)
 CALLS: Final = "calls of an episode"
 
 
 async def interrupt_episode(episode: str, number: int, world: World) -> None:
-    """The number chooses the call and the interruption. The first call has the numbers 1 to 6; 0 interrupts nothing."""
+    """The number chooses the call and the interruption. The first call has the numbers 1 to 7; 0 interrupts nothing."""
     call, kind = divmod(number - 1, len(INTERRUPTIONS))
     interruption = INTERRUPTIONS[kind]
     tasks = await EPISODES[episode](*world.clusters[:2])

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
 from unittest import mock
 
-from ray.exceptions import RayError
+from ray.exceptions import RayActorError, RayError
 
 from raft_actors.archive.layout import ManifestName, PartName, RecordName, SegmentName, parse
 from raft_actors.archive.limits import ArchiveLimits
@@ -26,7 +26,7 @@ from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import EPOCH_S, CallEffect, Server
 from tests.simulation.archives.checks import Checks, require
 from tests.simulation.archives.cluster import Cluster
-from tests.simulation.archives.members import Peer
+from tests.simulation.archives.members import SLOTS, Peer
 from tests.simulation.archives.substitutes import substituted
 from tests.simulation.callers.stepped import VirtualLoop
 from tests.simulation.sim.checks.violation import Violation
@@ -93,6 +93,8 @@ class World:
         self.at_end = ExitStack()
         """Unwinds the threads of killed processes, and closes their files."""
         self.last_fault_s = 0.0
+        self.first_snapshot_s = 0.0
+        """The time that a generation's first snapshot takes to upload. A large state takes long."""
         self.on_call: OnCall | None = None
         self.sequels: list[asyncio.Task[None]] = []
         self._tasks: dict[asyncio.Task[Any], None] = {}
@@ -183,7 +185,9 @@ class World:
         failure = record.exc_info and record.exc_info[1]
         if record.name != "raft_actors.peer":
             self.trace(f"  log: {record.getMessage().replace(str(self.root), '')}")
-        if failure and not isinstance(failure, RayError):
+        if (
+            failure and not isinstance(failure, RayError) and str(RayActorError()) not in str(failure)
+        ):  # a node has died
             self._fail(failure)
         return False
 
@@ -196,6 +200,8 @@ class World:
 
     async def before_call(self, cluster: Cluster, peer: Peer | None, what: str) -> CallEffect:
         member_id = None if peer is None else peer.member_id
+        if peer is not None and peer.is_pending and isinstance(parse(what.removeprefix("create ")), ManifestName):
+            await asyncio.sleep(self.first_snapshot_s)
         outcome = None if self.on_call is None else await self.on_call(cluster, member_id)
         outcome = outcome or self.server.draw_outcome()
         if outcome is not CallEffect.ANSWERED:
@@ -233,6 +239,7 @@ class World:
     async def _come_to_rest(self) -> None:
         self.trace("the faults end")
         self.on_call, self.server.fault_rate, self.server.latencies_s = None, 0, (0.01,)
+        self.first_snapshot_s = 0
         await self.server.land_all()
         if self.checks.is_deleting:
             require(await self.clusters[0].delete_archive(), "a deletion can be completed", "without any fault")
@@ -314,5 +321,8 @@ class World:
         names = None
         while names != (names := set(self.checks.survey().listing.objects)):  # a clean-up may be under way
             await asyncio.sleep(1)
+        machines = {peer.actor.machine for peer, _ in members.running()}
+        require(members.has_all_voters(), "a store becomes whole", f"{owner.name} lacks a voter")
+        require(len(machines) == len(SLOTS), "a store becomes whole", f"members of {owner.name} share a machine")
         self.checks.require_bounded()
         self.checks.require_damage_is_noticed(self.rng, DAMAGES)

@@ -26,7 +26,14 @@ from tests.simulation.keeper.cluster import Actor
 from tests.simulation.keeper.shell import Shell
 from tests.simulation.keeper.world import Process, World
 
-ONLY_HERE = {"AskForQuorum", "RecordRecovery", "RecordSettings", "CONFIRMING_NO_QUORUM"}
+ONLY_HERE = {
+    "AskForQuorum",
+    "RecordRecovery",
+    "RecordSettings",
+    "CONFIRMING_NO_QUORUM",
+    "SearchForLostMajority",
+    "SEARCHING_FOR_LOST_MAJORITY",
+}
 """The actions and stages that the other worlds never reach."""
 RECOVERED_S = 200.0
 """Seconds within which a group must serve again once the faults have stopped."""
@@ -56,6 +63,8 @@ class RecoveryShell(Shell):
         match action:
             case do.AskForQuorum():
                 return seen.QuorumKnown(around.has_unknown_majority or self.cluster.serving() is not None)
+            case do.SearchForLostMajority():  # the model restores only the archive, which needs no first snapshot
+                return seen.LostMajoritySearched(awaits_snapshot=False)
             case do.RecordRecovery(record):
                 around.record = record
                 return None

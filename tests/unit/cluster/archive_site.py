@@ -17,6 +17,7 @@ from raft_actors.cluster import nodes
 from raft_actors.cluster.keeper import archive_start, machine
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
 from raft_actors.cluster.keeper.observations import ActorsListed
+from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
@@ -126,7 +127,7 @@ class InProcess(ArchiveStart):
         super().__init__(
             replace(options, archive=options.archive and replace(options.archive, start_id=maker)),
             threading.Event(),
-            is_recovery=is_recovery,
+            RecoveryRecord(number=1, reason="a test") if is_recovery else None,
         )
         self.site, site.keeper = site, maker
         self.waits: list[bool] = []
@@ -144,6 +145,8 @@ class InProcess(ArchiveStart):
         """Asks the state machine of a keeper that has taken these steps."""
         waiting = ActorState(state="RESTARTING", node_id="gone", pin={})
         actors = ActorsListed(misplaced={line.member_id: [waiting] for line in configuration.members if is_gone(line)})
+        archive = self.for_peers()
+        actors = replace(actors, is_restorable=archive is not None and archive.pending_id is None)
         state = KeeperState(
             options=self._options, actors=actors, configuration=configuration, is_pending=self.is_pending
         )
