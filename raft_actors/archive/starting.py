@@ -56,8 +56,8 @@ class LocalData:
 
     Starts may be missing if `last` is None, and up to the end that is listed for `UNNAMED_STARTS`.
     """
-    is_abandoned: bool = False
-    """Whether a recovery restored this cluster, and stopped it because the lost majority had returned."""
+    is_being_replaced: bool = False
+    """Whether this cluster has lost its majority, and a recovery has begun to replace it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -461,6 +461,8 @@ class Starter:
         )
 
     def _decide(self, found: Survey) -> StartPlan:
+        if self._point is not None and found.generation is not None and found.own.start_id == self._owner.start_id:
+            return decide(found)  # this start has gone back already, and to do so again would undo flushed writes
         return decide(found, self._local, take_over=self._take_over, point=self._point, replaces=self._replaces)
 
 
@@ -492,8 +494,8 @@ class RecoveryStarter(Starter):
         _reject_a_deletion(found)
         ahead = [each for each in self._survivors if _holds_more(found, each)]
         current = [data for data in self._local if data.has_majority and not _is_behind(found, data)]
-        # An abandoned cluster that has served is restorable, and then the cluster that it replaced is behind.
-        if returned := [data for data in current if not data.is_abandoned]:
+        # A recovered cluster serves only once it is restorable, and from then on the replaced cluster is behind.
+        if returned := [data for data in current if data.is_being_replaced]:
             return decide(found, returned)
         if ahead and not current:
             survivor = max(ahead, key=lambda each: (_number_of(found, each.cluster_id), each.last))

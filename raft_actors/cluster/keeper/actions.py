@@ -148,6 +148,8 @@ class ReviewArchive:
     """Compare the surveyed directories with the archive, and change neither: `ArchiveReviewed`."""
 
     reports: Sequence[NodeReport]
+    replaced_cluster: str | None = None
+    """The cluster that an incomplete recovery has begun to replace."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -317,8 +317,8 @@ class Keeper:
                 make_leave(self._actors, going, successors)
             case do.Reconcile(current, descriptions, gone, spread):
                 return seen.Reconciled(self._reconciler.reconcile(current, descriptions, gone, spread))
-            case do.ReviewArchive(reports):
-                return self._archive_start.review(reports)
+            case do.ReviewArchive(reports, replaced_cluster):
+                return self._archive_start.review(reports, replaced_cluster)
             case do.AcquireArchive():
                 return self._archive_start.acquire()
             case do.ApplyArchive():
@@ -400,7 +400,9 @@ class Keeper:
         record = records.read_recovery(self._options)
         if record is not None and record.number != self._recovery_number:
             self._archive_start.release()
-            self._begin_start(keeper.ArchiveStart(records.options_after(record, self._options), self._stop, record))
+            self._begin_start(
+                keeper.ArchiveStart(records.options_after(record, self._options), self._stop, is_recovery=True)
+            )
             self._recovery_number = record.number
         return record
 

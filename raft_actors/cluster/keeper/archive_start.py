@@ -30,7 +30,6 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
 from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed, LostMajoritySearched
 from raft_actors.cluster.keeper.plan import Undecided
-from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.nodes import (
     NOT_READ,
     TASK,
@@ -86,7 +85,7 @@ class LocalState(NamedTuple):
 
 
 def local_state(
-    held: Sequence[Held], contents: Sequence[Holds | str], members: int, abandoned_cluster: str | None = None
+    held: Sequence[Held], contents: Sequence[Holds | str], members: int, replaced_cluster: str | None = None
 ) -> LocalState:
     """Groups directories by cluster. `contents` has, for each directory, its content or the reason it is unreadable."""
     directories: dict[bytes | None, list[Held]] = {}
@@ -101,7 +100,7 @@ def local_state(
             directories.setdefault(None, []).append(each)
     unreadable = {found.directory_id for _, found in directories.get(None, [])}
     clusters = [_local_data(cluster_id, logs, unreadable) for cluster_id, logs in readable.items()]
-    clusters = [replace(data, is_abandoned=data.cluster_id.hex() == abandoned_cluster) for data in clusters]
+    clusters = [replace(data, is_being_replaced=data.cluster_id.hex() == replaced_cluster) for data in clusters]
     is_opaque = len(directories.get(None, [])) >= majority(members) and not any(each.has_majority for each in clusters)
     return LocalState(directories, clusters, is_opaque, list(_survivors(held, contents)))
 
@@ -187,12 +186,11 @@ class ArchiveStart:
     three raises `Undecided` if the keeper should try again, or the error that rejects the start.
     """
 
-    def __init__(self, options: GroupOptions, stop: threading.Event, recovery: RecoveryRecord | None = None) -> None:
+    def __init__(self, options: GroupOptions, stop: threading.Event, *, is_recovery: bool = False) -> None:
         location = options.archive or options.restore_from
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
-        self._is_recovery = recovery is not None
-        self._abandoned_cluster = None if recovery is None else recovery.abandoned_cluster
+        self._is_recovery = is_recovery
         self._searched: set[str] = set()
         """Ids of the nodes that were alive when the lost majority was last found to be missing."""
         # `restore_from` may name another group's archive, so only the restorer knows that archive's full path.
@@ -248,16 +246,16 @@ class ArchiveStart:
 
     # -- before the members exist -------------------------------------------------------------------------------------
 
-    def review(self, reports: Sequence[NodeReport]) -> ArchiveReviewed:
+    def review(self, reports: Sequence[NodeReport], replaced_cluster: str | None = None) -> ArchiveReviewed:
         """Compares the local data with the archive, and changes neither."""
         self.abandon()
         self.decision, self.cluster, self.is_pending, self._findings = None, None, False, None
         self.progress = self._waited_for or f"reading {self._uri}"
         self._waited_for = None
         with self._released_on_failure():
-            return self._review(reports)
+            return self._review(reports, replaced_cluster)
 
-    def _review(self, reports: Sequence[NodeReport]) -> ArchiveReviewed:
+    def _review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> ArchiveReviewed:
         options = self._options
         held = placement.directories_with_data(reports)
         if held and self._archive is None:  # `restore_from` never replaces a group that exists
@@ -267,7 +265,7 @@ class ArchiveStart:
         for (node, found), holds in zip(held, contents, strict=True):
             if isinstance(holds, str) and holds.startswith(NOT_READ):
                 raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
-        local = local_state(held, contents, options.members, self._abandoned_cluster)
+        local = local_state(held, contents, options.members, replaced_cluster)
         if local.is_opaque and options.own_point is None:
             self._warn(
                 "most of the local data cannot be read, so it is opened without a check of the archive's owner: see "
@@ -555,15 +553,15 @@ class ArchiveStart:
         """Reads the nodes' directories again only after a node has joined, or has failed to answer."""
         options, nodes = self._options, [node for node in live_nodes() if not node.draining]
         rows = [each.peer for each in ask_members(options.group, [recovered.member_id], ASK_S) if each.peer]
-        awaits_snapshot = any(row.get("archive_pending") and not row.get("superseded") for row in rows)
-        if not awaits_snapshot or self._searched.issuperset(node.node_id for node in nodes):
+        awaits_snapshot = all(row.get("archive_pending") and not row.get("superseded") for row in rows)
+        if not (rows and awaits_snapshot) or self._searched.issuperset(node.node_id for node in nodes):
             return LostMajoritySearched(awaits_snapshot=awaits_snapshot)
         reports = survey(nodes, options.data_dir, options.group)
         held = [
             each for each in placement.directories_with_data(reports) if each[1].directory_id != recovered.directory_id
         ]
-        local = local_state(held, contents_of(held, options.group, READ_S), options.members)
-        has_returned = any(data.has_majority and data.cluster_id.hex() == replaced_cluster for data in local.clusters)
+        local = local_state(held, contents_of(held, options.group, READ_S), options.members, replaced_cluster)
+        has_returned = any(data.has_majority and data.is_being_replaced for data in local.clusters)
         if not has_returned and None not in local.directories:
             self._searched = {report.node.node_id for report in reports if report.answered}
         return LostMajoritySearched(awaits_snapshot=True, has_returned=has_returned)

@@ -192,7 +192,7 @@ class _Transition:
                 self._wait_for(member_id, plan.RECEIVING if rejection is None else rejection)
                 self._send_to(waiting)
             case Stage.SEARCHING_FOR_LOST_MAJORITY, seen.LostMajoritySearched(has_returned=True):
-                self._abandon_recovery()
+                self._begin_recovery(recovery.HAS_RETURNED, abandoned_cluster=self.state.actors.cluster)
             case Stage.SEARCHING_FOR_LOST_MAJORITY, seen.LostMajoritySearched(awaits_snapshot=True):
                 self._poll_generation()  # to fill an empty slot now could quarantine a directory that has returned
             case Stage.SEARCHING_FOR_LOST_MAJORITY, seen.LostMajoritySearched():
@@ -386,6 +386,9 @@ class _Transition:
     def _end_check(self) -> None:
         if self.state.has_started and not self.state.actors.is_start_recorded:
             self.actions.append(do.RecordStart())
+        record = self.state.recovery
+        if record is not None and not record.is_complete and self.state.has_started and self.state.actors.is_restorable:
+            self._record(replace(record, is_complete=True))
         self._set(problem=None)
         self._enter(Stage.IDLE, do.FinishCheck())
 
@@ -418,25 +421,16 @@ class _Transition:
                 return
         self._bootstrap()
 
-    def _begin_recovery(self, reason: str) -> None:
+    def _begin_recovery(self, reason: str, abandoned_cluster: str | None = None) -> None:
         """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
         before = self.state.recovery
         number, spread = 1 if before is None else before.number + 1, recovery.spread_before_the_loss(self.state)
-        self._record(RecoveryRecord(number=number, reason=reason, spread=spread))
+        record = RecoveryRecord(number=number, reason=reason, spread=spread, abandoned_cluster=abandoned_cluster)
+        if before is not None and not before.is_complete:  # the cluster that it has restored may still be resumed
+            record = replace(record, loss=before.loss, replaced_cluster=before.replaced_cluster)
+        self._record(record)
         self._set(lost=(), has_run=False)
         self._enter(Stage.FINISHING, do.Warn(f"a recovery begins, because {reason}"))
-
-    def _abandon_recovery(self) -> None:
-        """Starts the group once more, so that the archive's owner chooses between the two clusters.
-
-        The record keeps its loss, because the recovered cluster may become restorable before its member is killed.
-        """
-        before, reason = self.state.recovery, "the lost majority has returned before the recovered group has served"
-        assert before is not None, "only a recovery is abandoned"
-        record = replace(before, number=before.number + 1, reason=reason, has_old_members=True)
-        self._record(replace(record, abandoned_cluster=self.state.actors.cluster))
-        self._set(has_run=False)
-        self._enter(Stage.FINISHING, do.Warn(f"the recovery begins again, because {reason}"))
 
     def _end_old_members(self, record: RecoveryRecord) -> None:
         self._set(lost=(), is_pending=False, waiting_for={}, doubted={}, placement_risks=())
@@ -453,6 +447,8 @@ class _Transition:
             self._record(replace(record, loss=acquired.loss, replaced_cluster=first))
         elif acquired.cluster is not None and acquired.cluster == record.replaced_cluster:
             self._record(replace(record, loss=None, replaced_cluster=None))
+            self._set(began="resumed")
+            self.actions.append(do.Warn(recovery.majority_resumes(self._options.group)))
 
     def _record(self, record: RecoveryRecord) -> None:
         self._set(actors=replace(self.state.actors, recovery=record))
@@ -479,7 +475,7 @@ class _Transition:
             self._identify_directories()
         elif self.state.has_archive:
             self._set(is_pending=False, is_restoring=False)
-            self._enter(Stage.REVIEWING_ARCHIVE, do.ReviewArchive(reports))
+            self._enter(Stage.REVIEWING_ARCHIVE, do.ReviewArchive(reports, recovery.cluster_being_replaced(self.state)))
         else:
             self._admit(seen.ArchiveReviewed(reports))
 
@@ -532,6 +528,8 @@ class _Transition:
         plan.require_enough_answers(reports)
         checked = [report.node for report in self.state.check.reports]
         self._note(reports=[report for report in reports if report.node in checked])
+        if not self.state.check.reports:
+            raise plan.Undecided("all nodes that were compared with the archive have left; checking the new nodes")
         if len(self.state.check.reports) < len(checked):  # the reconciler can also use a dead node's replacement
             self._note(restored=None)
         self._choose_directories()
@@ -700,6 +698,7 @@ class _Transition:
 
     def _note_missing_directories(self) -> None:
         self._set(not_found=frozenset(line.directory_id for line in self._served if not self._directories_of(line)))
+        self._set(has_silent_node=not all(report.answered for report in self.state.check.reports))
         self._end_strays(self._strays())
 
     def _end_strays(self, strays: Sequence[Member]) -> None:

@@ -226,7 +226,7 @@ class LostMajoritySearched:
     """Whether a recovery can still be abandoned, and whether it should be."""
 
     awaits_snapshot: bool
-    """Whether the recovered member says that its generation is not restorable, so that it has served no caller."""
+    """False once the recovered member says that its generation is restorable, or superseded."""
     has_returned: bool = False
     """Whether live nodes hold a majority of the replaced cluster's directories. False unless `awaits_snapshot`."""
 

@@ -40,6 +40,8 @@ class RecoveryRecord:
     """The id of the cluster that `loss` concerns, in hexadecimal."""
     abandoned_cluster: str | None = None
     """The cluster that the previous recovery had restored, if the lost majority returned before that cluster served."""
+    is_complete: bool = False
+    """Whether the group has served again. Until then, a further recovery inherits `loss` and `replaced_cluster`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,9 +16,11 @@ from raft_actors.cluster.nodes import pin_in_words
 from raft_actors.cluster.placement import is_draining, members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
+from raft_actors.network.names import shell_command
 
 NODES_WAIT_S: Final = 30.0
 """Seconds that the lost nodes get to return before a start recovers the group."""
+HAS_RETURNED: Final = "the lost majority has returned before the previous recovery was complete"
 
 
 def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[MemberId]:
@@ -46,15 +48,16 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
             away = (line.member_id for line in state.configuration.voters() if line.directory_id in state.not_found)
             gone = {*gone, *(each for each in away if plan.is_empty(state.check.descriptions.get(each)))}
         lost = [member_id for member_id in voters if member_id in gone]
-    has_dead_node = not state.actors.members.isdisjoint(lost) or _has_found_a_majority(state)
+    has_dead_node = not state.actors.members.isdisjoint(lost) or _have_nodes_died_in_the_start(state)
     return lost if has_dead_node and len(voters) - len(lost) < majority(len(voters)) else []
 
 
-def _has_found_a_majority(state: KeeperState) -> bool:
-    """Whether a start is under way that has found a majority's directories. Their nodes may die before the keeper has
-    created the members."""
-    is_starting = not state.has_run and (state.recovery is not None or not state.actors.is_start_recorded)
-    return is_starting and state.configuration is not None and state.actors.cluster is not None
+def _have_nodes_died_in_the_start(state: KeeperState) -> bool:
+    """Whether the directories that are missing now were found by the start that is under way, on nodes that have died
+    before the keeper could create their members."""
+    is_complete = state.actors.is_start_recorded if state.recovery is None else state.recovery.is_complete
+    has_found_a_majority = state.configuration is not None and state.actors.cluster is not None
+    return has_found_a_majority and not (is_complete or state.has_run or state.has_silent_node)
 
 
 def _has_no_data_running(state: KeeperState, member_id: MemberId) -> bool:
@@ -85,20 +88,31 @@ def reason_to_begin(state: KeeperState, lost_for_s: float) -> str | None:
     return None
 
 
+def cluster_being_replaced(state: KeeperState) -> str | None:
+    return None if state.recovery is None or state.recovery.is_complete else state.recovery.replaced_cluster
+
+
+def majority_resumes(group: str) -> str:
+    return (
+        "the lost majority resumes, and no write is lost; if the recovery has quarantined a surviving member's "
+        f"directory, that member counts as lost, and {shell_command(group, 'member replace')} replaces it at once"
+    )
+
+
 def search_for_lost_majority(state: KeeperState) -> SearchForLostMajority | None:
     """Returns the search that must precede any change of a recovered group that still has only its first member.
 
     A cluster is abandoned at most once. And a member on a draining node needs its successor at once.
     """
     record, served = state.recovery, () if state.configuration is None else state.configuration.served()
-    if record is None or record.replaced_cluster is None:
+    if record is None or (replaced := cluster_being_replaced(state)) is None:
         return None
     if state.actors.is_restorable or record.abandoned_cluster == state.actors.cluster:
         return None
     description = state.check.descriptions.get(served[0].member_id) if len(served) == 1 else None
     if description is None or is_draining(description["node"], state.actors.nodes):
         return None
-    return SearchForLostMajority(served[0], record.replaced_cluster)
+    return SearchForLostMajority(served[0], replaced)
 
 
 def is_requested(state: KeeperState) -> bool:

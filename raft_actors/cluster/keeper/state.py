@@ -154,6 +154,8 @@ class KeeperState:
     """For each member whose start is delayed by nodes that do not answer, the time at which the delay began."""
     not_found: frozenset[DirectoryId] = frozenset()
     """The members' directories that the last survey looked for, and found on no node."""
+    has_silent_node: bool = False
+    """Whether a live node did not answer that survey."""
     leaving: frozenset[MemberId] = frozenset()
     """`Reconciled.leaving` of the previous check."""
 

@@ -97,9 +97,9 @@ class Checks:
         """A generation's record has been written."""
         record = decode_record(name, self._objects[str(name)][0])
         store = self.starts[record.start_id][name.cluster_id]
-        if record.base and (writer := self._writers[record.base.upload.generation]).cluster_id == store.cluster_id:
-            # A clone may be older than its original's take-over, which has replaced the archive for both.
-            store.replaces_before = max(store.replaces_before, writer.replaces_before)
+        # A clone may be older than its original's take-over, which has replaced the archive for both.
+        twins = (each for each in (store, *self._writers.values()) if each.cluster_id == store.cluster_id)
+        store.replaces_before = max(each.replaces_before for each in twins)
         require(
             self._writers.setdefault(name.generation, store) is store,
             "one cluster for each generation",

@@ -57,8 +57,14 @@ class ObservedRestorer(Restorer):
     def begin(self, cluster_id: bytes) -> None:
         assert self._plan is not None
         request, store = self._cluster.request, self._cluster.store_of(cluster_id)
-        is_asked_for = {Action.RESTORE: request.point is not None, Action.ADOPT: request.take_over}
-        if is_asked_for.get(self._plan.action):
+        found, checks = self._plan.survey, self._checks
+        assert found is not None
+        assert self._archive is not None
+        goes_back = request.point is not None and not (
+            found.generation and found.own.start_id == self._archive.start_id
+        )
+        replaces = request.take_over and self._plan.action is Action.ADOPT and not checks.knows(store)
+        if replaces or (goes_back and self._plan.action is Action.RESTORE and not self._is_recovery):
             store.replaces_before = self._owner_number
         super().begin(cluster_id)
 

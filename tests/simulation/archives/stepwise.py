@@ -17,6 +17,7 @@ from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import CallEffect
 from tests.simulation.archives.checks import require
 from tests.simulation.archives.cluster import Cluster
+from tests.simulation.archives.ray_cluster import Machine
 from tests.simulation.archives.world import Options, World
 from tests.support import error_cases
 
@@ -177,20 +178,22 @@ async def keeper_recovery_behind_a_cut(a: Cluster, b: Cluster) -> Tasks:
     return [a.spawn(work_and_die()), a.spawn(_recover_and_work(a))]
 
 
-async def majority_returns(a: Cluster, b: Cluster, upload_s: float = 12) -> Tasks:
-    """The lost machines return one by one, while the recovered member takes `upload_s` for its first snapshot.
+async def lose_the_last_write(cluster: Cluster, upload_s: float = 12) -> list[Machine]:
+    """Returns the lost machines, which alone hold the last write. The survivor holds more than the archive, so the
+    recovered group needs a first snapshot, which takes `upload_s`."""
+    await _used(cluster, 1)
+    assert cluster.members is not None
+    cluster.write(2)
+    cluster.members.isolate_leader()
+    cluster.write()
+    cluster.world.first_snapshot_s = upload_s
+    return cluster.lose_majority()
 
-    Only they hold the last write.
-    """
-    await _used(a, 1)
-    world, old = a.world, a.members
-    assert old is not None
-    a.write(2)
-    old.isolate_leader()
-    a.write()
-    lost = a.lose_majority()
+
+async def majority_returns(a: Cluster, b: Cluster) -> Tasks:
+    """The lost machines return one by one, while the recovered member uploads its first snapshot."""
+    lost, world, old = await lose_the_last_write(a), a.world, a.members
     recovering = a.spawn(_recover_and_work(a))
-    world.first_snapshot_s = upload_s
     while a.members in (old, None):
         await asyncio.sleep(0.1)
 
@@ -200,7 +203,7 @@ async def majority_returns(a: Cluster, b: Cluster, upload_s: float = 12) -> Task
             a.bring_back(machine)
         await asyncio.wait([recovering])
         world.first_snapshot_s = 0
-        is_disturbed = world.sequels or world.counts["interrupted by node_loss"] or upload_s < 10
+        is_disturbed = world.sequels or world.counts["interrupted by node_loss"]
         require(a.members is old or is_disturbed, "a majority that returns in time resumes", "its last write is lost")
 
     return [a.spawn(come_back())]
@@ -417,13 +420,15 @@ async def keeper_crash(cluster: Cluster, member_id: MemberId | None) -> CallEffe
 
 
 async def node_loss(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
-    """A machine is lost permanently, and an empty one joins. If a restorer runs, its machine is the likeliest."""
+    """A machine is lost, perhaps only for a while, and an empty one joins. A restorer's is the likeliest."""
 
     def replace_a_machine() -> None:
         live = [machine for machine in cluster.machines if machine.node_id is not None]
         busy = [process.machine for process in cluster.ray.processes if process.machine is not None]
-        cluster.ray.lose_node(cluster.world.rng.choice(live + 3 * busy))
+        cluster.ray.lose_node(machine := cluster.world.rng.choice(live + 3 * busy))
         cluster.add_machine()
+        if away_s := cluster.world.rng.choice((0, 0, 1, 5)):
+            cluster.world.loop.call_later(away_s, cluster.bring_back, machine)
 
     cluster.world.loop.call_soon(replace_a_machine)
     return CallEffect.ANSWERED

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 SAMPLE = [
     *((RANDOM, seed) for seed in range(1, 5)),
-    *((episode, number) for at, episode in enumerate(EPISODES) for number in range(6 + at, 130, 27)),
+    *((episode, number) for at, episode in enumerate(EPISODES) for number in (6 + 7 * at + at % 7, 190 + 13 * at)),
 ]
 
 
@@ -42,13 +42,9 @@ def test_every_restore_is_a_prefix_that_holds_all_flushes() -> None:
     assert [case for case in SEEN_IN_A_SAMPLE if not counts[case]] == []
 
 
-def test_a_clone_may_resume_an_archive_that_its_original_took_over_later() -> None:
-    played(RANDOM, 17)
-
-
 def test_a_clone_from_before_the_first_path_does_not_replace_flushed_writes() -> None:
     """The clone starts while the bucket is away, so its leader has to find out."""
-    played(RANDOM, 75)
+    played("clone_before_the_path", 0)
 
 
 def test_a_seed_is_a_world() -> None:

@@ -129,6 +129,7 @@ class Shell:
             misplaced=misplaced,
             is_start_recorded=self.cluster.is_start_recorded,
             cluster=self.cluster.recorded_cluster,
+            is_restorable=self.cluster.archive.generations[-1:] == [self.cluster.archive.restorable],
         )
 
     def _probe(self, nodes: Sequence[RayNode]) -> list[NodeReport]:

@@ -17,7 +17,6 @@ from raft_actors.cluster import nodes
 from raft_actors.cluster.keeper import archive_start, machine
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
 from raft_actors.cluster.keeper.observations import ActorsListed
-from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
@@ -127,7 +126,7 @@ class InProcess(ArchiveStart):
         super().__init__(
             replace(options, archive=options.archive and replace(options.archive, start_id=maker)),
             threading.Event(),
-            RecoveryRecord(number=1, reason="a test") if is_recovery else None,
+            is_recovery=is_recovery,
         )
         self.site, site.keeper = site, maker
         self.waits: list[bool] = []
