@@ -101,7 +101,8 @@ class ArchiveReport:
     size_bytes: int
     retain_s: float
     retain_bytes_max: int
-    """`retain_s` and `retain_bytes_max` are the last start's settings. The next start keeps them by default."""
+    upload_every_s: float
+    """`retain_s`, `retain_bytes_max` and `upload_every_s` are the settings in force, which the next start inherits."""
 
 
 def inspect_archive(
@@ -224,7 +225,7 @@ def _report(bucket: Bucket, found: Survey, flaws: Sequence[Flaw]) -> ArchiveRepo
     intact, points = found.best(without=damaged), found.points
     if intact is not None and intact not in points:
         points = sorted([*points, intact], key=lambda point: (point.generation, point.last.index), reverse=True)
-    newest, retention = found.newest, found.retention
+    newest, settings = found.newest, found.settings
     if found.is_being_deleted:  # a start rejects a partly deleted archive
         flaws = [
             Flaw(str(OwnerMarkerName(listing.highest_owner)), "marks an unfinished deletion: delete the archive again"),
@@ -242,8 +243,9 @@ def _report(bucket: Bucket, found: Survey, flaws: Sequence[Flaw]) -> ArchiveRepo
         newest=None if newest is None or _point(found, newest, damaged).is_damaged else newest.name,
         latest_intact=None if intact is None else intact.name,
         size_bytes=listing.size_bytes(listing.objects),
-        retain_s=retention.duration_s,
-        retain_bytes_max=retention.bytes_max,
+        retain_s=settings.retain_s,
+        retain_bytes_max=settings.retain_bytes_max,
+        upload_every_s=settings.upload_every_s,
     )
 
 

@@ -6,10 +6,12 @@ Never:  limits of sessions and values. Every setting that `apply` reads is part 
 
 from __future__ import annotations
 
+import json
 import math
 import os
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any
 
 from raft_actors.core.types import CoreSettings, EntryId
@@ -188,15 +190,17 @@ class ArchiveOptions:
 
     storage_path: str
     storage_options: Mapping[str, str] = field(default_factory=dict)
-    upload_every_s: float = UPLOAD_EVERY_S
+    upload_every_s: float | None = None
     retain_s: float | None = None
     retain_bytes_max: int | None = None
-    """For this field and `retain_s`, None means the value used at the archive's last start. A new archive uses
+    """For these three fields, None means the value that the archive stores. A new archive uses `UPLOAD_EVERY_S`,
     `RETAIN_S` and `RETAIN_BYTES_MAX`."""
     start_id: str = field(default_factory=lambda: os.urandom(8).hex(), compare=False)
     """Identifies one start of a stopped group. Only members with this id upload under the owner number that this start
     acquires. Ray passes the id to a keeper or peer that it restarts, but a member started from a cloned disk does not
     have it (hazards.md#cloned-disks)."""
+    recovers: str | None = field(default=None, compare=False)
+    """In a recovery by the keeper: the id of the start whose arguments these options repeat."""
     about: Mapping[str, str] = field(default_factory=dict, compare=False)
     """The description of this Ray cluster that is written into the ownership marker."""
     earlier_starts: Mapping[str, EntryId] | None = field(default=None, compare=False)
@@ -210,16 +214,79 @@ class ArchiveOptions:
     generation is restorable. The id is random, so that a member can store that fact for this start only."""
 
     def __post_init__(self) -> None:
-        if type(self.upload_every_s) not in (int, float) or not 0 < self.upload_every_s < math.inf:
-            raise ConfigError(f"upload_every_s={self.upload_every_s!r} must be a number of seconds above 0")
-        retain_s, bytes_max = self.retain_s, self.retain_bytes_max
-        if retain_s is not None and (type(retain_s) not in (int, float) or not 0 <= retain_s <= RETAIN_S_MAX):
-            raise ConfigError(
-                f"retain_s={retain_s!r} must be a number of seconds from 0 to a year ({RETAIN_S_MAX:.0f})"
-            )
-        if bytes_max is not None and (type(bytes_max) is not int or bytes_max < 0):
-            raise ConfigError(f"retain_bytes_max={bytes_max!r} must be a whole number of bytes, 0 or more")
+        check_archive_settings(self.retain_s, self.retain_bytes_max, self.upload_every_s)
 
     def uri(self, group: str) -> str:
         """The path of this group's archive."""
         return f"{self.storage_path}/{group}"
+
+
+def check_archive_settings(retain_s: float | None, bytes_max: int | None, every_s: float | None) -> None:
+    """Raises `ConfigError` for an invalid `retain_s`, `retain_bytes_max` or `upload_every_s`."""
+    if every_s is not None and (type(every_s) not in (int, float) or not 0 < every_s < math.inf):
+        raise ConfigError(f"upload_every_s={every_s!r} must be a number of seconds above 0")
+    if retain_s is not None and (type(retain_s) not in (int, float) or not 0 <= retain_s <= RETAIN_S_MAX):
+        raise ConfigError(f"retain_s={retain_s!r} must be a number of seconds from 0 to a year ({RETAIN_S_MAX:.0f})")
+    if bytes_max is not None and (type(bytes_max) is not int or bytes_max < 0):
+        raise ConfigError(f"retain_bytes_max={bytes_max!r} must be a whole number of bytes, 0 or more")
+
+
+ARCHIVE_SETTINGS = ("retain_s", "retain_bytes_max", "upload_every_s")
+"""The arguments of `start` that the archive stores."""
+ARCHIVE_ANNOTATION = "archive"
+"""The field of a configuration's annotations that holds the latest change."""
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiveSettings:
+    """The values of `ARCHIVE_SETTINGS`, and their place in the order of changes (docs/internals/adr/0045).
+
+    The archive holds the settings in force. The group's log only carries a change from the caller to the leader.
+    """
+
+    retain_s: float = RETAIN_S
+    retain_bytes_max: int = RETAIN_BYTES_MAX
+    upload_every_s: float = UPLOAD_EVERY_S
+    given_by: str = ""
+    """The id of the last start whose arguments were applied."""
+    revision: int = 0
+    """The number of changes since that start."""
+
+    def started_with(self, options: ArchiveOptions) -> ArchiveSettings:
+        """Returns the settings after a start of the stopped group. An omitted argument changes nothing."""
+        given = {name: value for name in ARCHIVE_SETTINGS if (value := getattr(options, name)) is not None}
+        return replace(self, **given, given_by=options.recovers or options.start_id, revision=0)
+
+    def changed(self, given: Mapping[str, Any]) -> ArchiveSettings:
+        """Returns the next revision, with the `given` values; or this revision if it has those values."""
+        return self if replace(self, **given) == self else replace(self, **given, revision=self.revision + 1)
+
+    def updated_by(self, change: ArchiveSettings | None) -> ArchiveSettings:
+        """Returns `change` if it is a later revision. A change from before the last start is never later."""
+        if change is not None and change.given_by == self.given_by and change.revision > self.revision:
+            return change
+        return self
+
+    def fields(self) -> dict[str, Any]:
+        """Returns the fields of a JSON object."""
+        return {**asdict(self), "retain_s": float(self.retain_s), "upload_every_s": float(self.upload_every_s)}
+
+    @classmethod
+    def from_fields(cls, fields: Mapping[str, Any]) -> ArchiveSettings:
+        """Reverses `fields`, and ignores unknown fields. Raises `KeyError`, `TypeError`, `ValueError`."""
+        optional = fields.get("upload_every_s", UPLOAD_EVERY_S), fields.get("given_by", ""), fields.get("revision", 0)
+        values = [fields["retain_s"], fields["retain_bytes_max"], *optional]
+        if list(map(type, values)) != [float, int, float, str, int]:
+            raise TypeError("a setting of the wrong type")
+        try:
+            check_archive_settings(*values[:3])
+        except ConfigError as rejection:
+            raise ValueError(f"an invalid setting ({rejection})") from rejection
+        return cls(*values)
+
+    @classmethod
+    def from_annotations(cls, annotations: bytes) -> ArchiveSettings | None:
+        """Returns the change that a configuration's annotations hold; None if they hold none, or are malformed."""
+        with suppress(KeyError, TypeError, ValueError):
+            return cls.from_fields(dict(json.loads(annotations)[ARCHIVE_ANNOTATION]))
+        return None

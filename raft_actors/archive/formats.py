@@ -29,11 +29,12 @@ from raft_actors.archive.layout import (
     OwnerMarkerName,
     PartName,
     RecordName,
+    RevisionName,
     SegmentName,
     end_of,
     parse,
 )
-from raft_actors.config import RETAIN_BYTES_MAX, RETAIN_S, RETAIN_S_MAX
+from raft_actors.config import ArchiveSettings
 from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ArchiveTooNew
@@ -104,27 +105,17 @@ def decode_owner(name: OwnerMarkerName, data: bytes | None) -> Owner:
         )
 
 
-@dataclass(frozen=True, slots=True)
-class Retention:
-    """How long a state is kept after a newer state has replaced it, and how many bytes such states may occupy."""
-
-    duration_s: float = RETAIN_S
-    bytes_max: int = RETAIN_BYTES_MAX
+def encode_settings(name: RevisionName, settings: ArchiveSettings) -> bytes:
+    return _seal(name, settings.fields())
 
 
-def _retention_fields(retention: Retention | None) -> dict[str, object]:
-    return (
-        {} if retention is None else {"retain_s": float(retention.duration_s), "retain_bytes_max": retention.bytes_max}
-    )
+def decode_settings(name: RevisionName, data: bytes | None) -> ArchiveSettings:
+    with _opened(name, data) as (fields, _):
+        return ArchiveSettings.from_fields(fields)
 
 
-def _decode_retention(fields: Mapping[str, object]) -> Retention | None:
-    if "retain_s" not in fields:
-        return None
-    retention = Retention(_typed(fields["retain_s"], float), _typed(fields["retain_bytes_max"], int))
-    if not 0 <= retention.duration_s <= RETAIN_S_MAX:
-        raise ValueError(f"a retention of {retention.duration_s} s")
-    return retention
+def _settings_in(fields: Mapping[str, object]) -> ArchiveSettings | None:
+    return ArchiveSettings.from_fields(fields) if "retain_s" in fields else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,8 +132,8 @@ class Record:
     """`ArchiveOptions.start_id` of the only start that writes this generation. Empty in format 1."""
     began_us: int = 0
     """When the generation began, in microseconds since 1970. 0 in format 1."""
-    retention: Retention = Retention()
-    """The next generation inherits these settings, unless its start specifies others."""
+    settings: ArchiveSettings = field(default_factory=ArchiveSettings)
+    """The settings with which the generation began."""
 
 
 def encode_record(name: RecordName, record: Record) -> bytes:
@@ -152,7 +143,7 @@ def encode_record(name: RecordName, record: Record) -> bytes:
         "continues": record.continues,
         "start_id": record.start_id,
         "began_us": record.began_us,
-        **_retention_fields(record.retention),
+        **record.settings.fields(),
     }
     return _seal(name, fields)
 
@@ -165,7 +156,7 @@ def decode_record(name: RecordName, data: bytes | None) -> Record:
             continues=_typed(fields["continues"], bool),
             start_id=_typed(fields.get("start_id", ""), str),
             began_us=_typed(fields.get("began_us", 0), int),
-            retention=_decode_retention(fields) or Retention(),
+            settings=_settings_in(fields) or ArchiveSettings(),
         )
         if record.base is None and (record.continues or record.segments):
             raise ValueError("a point without a snapshot")
@@ -198,9 +189,9 @@ class Heartbeat:
     ended: bool = False
     """Whether the owner has shut down cleanly, so that the next start does not need to wait."""
     start_id: str = ""
-    retention: Retention | None = None
-    """`start_id` and `retention` repeat the generation's record, because a bucket's expiry rule may delete the old
-    record but never a recent heartbeat."""
+    settings: ArchiveSettings | None = None
+    """`start_id` and `settings` repeat the generation's record and its latest change, because a bucket's expiry rule
+    may delete those old objects but never a recent heartbeat."""
     horizon: Horizon = NO_HORIZON
 
 
@@ -217,7 +208,7 @@ def encode_heartbeat(name: HeartbeatName, heartbeat: Heartbeat) -> bytes:
             **fields,
             "start_id": heartbeat.start_id,
             "horizon": heartbeat.horizon,
-            **_retention_fields(heartbeat.retention),
+            **({} if heartbeat.settings is None else heartbeat.settings.fields()),
         },
     )
 
@@ -230,7 +221,7 @@ def decode_heartbeat(name: HeartbeatName, data: bytes | None) -> Heartbeat:
             snapshot_index=_typed(fields["snapshot_index"], int),
             ended=_typed(fields["ended"], bool),
             start_id=_typed(fields.get("start_id", ""), str),
-            retention=_decode_retention(fields),
+            settings=_settings_in(fields),
             horizon=Horizon(*(_typed(each, int) for each in fields.get("horizon", NO_HORIZON))),
         )
 
@@ -320,6 +311,8 @@ def decode_object(name: Name, data: bytes | None) -> object:
             return decode_record(name, data)
         case HeartbeatName():
             return decode_heartbeat(name, data)
+        case RevisionName():
+            return decode_settings(name, data)
         case SegmentName():
             return decode_segment(name, data)
         case PartName():

@@ -73,6 +73,17 @@ class HeartbeatName:
 
 
 @dataclass(frozen=True, slots=True, order=True)
+class RevisionName:
+    """The name of the settings after a change that was made while the generation ran."""
+
+    generation: Generation
+    revision: int
+
+    def __str__(self) -> str:
+        return f"{OWNERS}/{self.generation}.settings-{self.revision:06d}"
+
+
+@dataclass(frozen=True, slots=True, order=True)
 class SegmentName:
     """The name of a segment with the committed entries from `first` to `index`. `term` is the last entry's term."""
 
@@ -141,7 +152,7 @@ class ManifestName:
         return [PartName(self.upload, number) for number in range(1, self.part_count + 1)]
 
 
-Name: TypeAlias = OwnerMarkerName | RecordName | HeartbeatName | SegmentName | PartName | ManifestName
+Name: TypeAlias = OwnerMarkerName | RecordName | HeartbeatName | RevisionName | SegmentName | PartName | ManifestName
 
 
 def log_from(generation: Generation, first: int) -> str:
@@ -162,6 +173,7 @@ _NUMBER: Final = r"(\d{1,19})"
 _GENERATION: Final = rf"{_NUMBER}-([0-9a-f]{{16}})"
 _OWNER_MARKER: Final = re.compile(rf"{OWNERS}/{_NUMBER}")
 _RECORD_OR_HEARTBEAT: Final = re.compile(rf"{OWNERS}/{_GENERATION}(?:-([0-9a-f]{{32}})\.life|\.sign)")
+_SETTINGS: Final = re.compile(rf"{OWNERS}/{_GENERATION}\.settings-{_NUMBER}")
 _SUFFIX: Final = rf"(?:-{_NUMBER})?"
 _SEGMENT: Final = re.compile(rf"{GENERATIONS}/{_GENERATION}/log-{_NUMBER}-{_NUMBER}-{_NUMBER}{_SUFFIX}")
 _SNAPSHOT: Final = re.compile(
@@ -183,6 +195,8 @@ def parse(text: str) -> Name | None:
     elif found := _RECORD_OR_HEARTBEAT.fullmatch(text):
         generation = Generation(int(found[1]), found[2])
         name = RecordName(generation, bytes.fromhex(found[3])) if found[3] else HeartbeatName(generation)
+    elif found := _SETTINGS.fullmatch(text):
+        name = RevisionName(Generation(int(found[1]), found[2]), int(found[3]))
     elif found := _OWNER_MARKER.fullmatch(text):
         name = OwnerMarkerName(int(found[1]))
     return name if str(name) == text else None  # accept only the canonical spelling
@@ -199,6 +213,7 @@ class Listing:
         self.owner_markers: Final = [name for name in names if isinstance(name, OwnerMarkerName)]
         self.records: Final = [name for name in names if isinstance(name, RecordName)]
         self.heartbeats: Final = [name for name in names if isinstance(name, HeartbeatName)]
+        self.settings: Final = [name for name in names if isinstance(name, RevisionName)]
         self.segments: Final = [name for name in names if isinstance(name, SegmentName)]
         self.parts: Final = [name for name in names if isinstance(name, PartName)]
         self.manifests: Final = sorted(name for name in names if isinstance(name, ManifestName))
@@ -241,6 +256,10 @@ class Listing:
     def generation_of(self, cluster_id: bytes) -> RecordName | None:
         """Returns the record of the highest generation that this cluster wrote, or None."""
         return next((record for record in reversed(self.records) if record.cluster_id == cluster_id), None)
+
+    def last_change(self, generation: Generation) -> RevisionName | None:
+        """Returns the generation's latest change of the settings, or None."""
+        return max((name for name in self.settings if name.generation == generation), default=None)
 
     def is_complete(self, snapshot: ManifestName) -> bool:
         """Whether the manifest and all its parts are listed."""

@@ -172,6 +172,13 @@ async def cluster_of(bucket: Bucket, generation: Generation) -> bytes | None:
     return next((name.cluster_id for name in listing.records if name.generation == generation), None)
 
 
+async def settings_revision(bucket: Bucket, generation: Generation) -> int:
+    """Returns the revision of the generation's latest change of the settings, or 0. Raises `BucketError`."""
+    listing = Listing(await bucket.list(OWNERS, start_after=str(OwnerMarkerName(generation.number))))
+    change = listing.last_change(generation)
+    return 0 if change is None else change.revision
+
+
 async def find_generation(bucket: Bucket, cluster_id: bytes, options: ArchiveOptions) -> RecordName | None:
     """Returns the record of the generation that this start began, or None. Raises `ArchiveTooNew`, `BucketError`.
 

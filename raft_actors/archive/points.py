@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple
 
-from raft_actors.archive.formats import Heartbeat, Record, Retention
+from raft_actors.archive.formats import Heartbeat, Record
 from raft_actors.archive.layout import Generation, Listing, ManifestName, Name, SegmentName, Upload, end_of
+from raft_actors.config import ArchiveSettings
 from raft_actors.core.types import EntryId
 
 
@@ -80,12 +81,14 @@ class GenerationObjects:
     record: Record | None = None
     heartbeat: Heartbeat | None = None
     """`record` and `heartbeat` are each None if the object is missing or damaged."""
+    changed_settings: ArchiveSettings | None = None
+    """The settings after the latest change, if one was made while the generation ran."""
     snapshots: Sequence[ManifestName] = ()
     """The oldest first. Their parts may be missing."""
     segments: Sequence[SegmentName] = ()
     """Sorted by their first index."""
     unreadable: tuple[Flaw, ...] = ()
-    """Flaws in the record and the heartbeat."""
+    """Flaws in the record, the heartbeat and the changed settings."""
 
     @property
     def start_id(self) -> str | None:
@@ -93,9 +96,10 @@ class GenerationObjects:
         return self.record.start_id if self.record is not None else (self.heartbeat and self.heartbeat.start_id) or None
 
     @property
-    def retention(self) -> Retention | None:
-        source = self.record or self.heartbeat
-        return None if source is None else source.retention
+    def settings(self) -> ArchiveSettings | None:
+        """The highest revision of the settings. A delayed heartbeat may hold a lower one."""
+        known = [*(each.settings for each in (self.record, self.heartbeat) if each is not None), self.changed_settings]
+        return max(filter(None, known), key=lambda settings: settings.revision, default=None)
 
     @property
     def predecessor(self) -> Point | None:

@@ -144,7 +144,8 @@ async def verify(
     needed.update(
         state.source for state in found.timeline.states() if state.parent and isinstance(state.source, SegmentName)
     )
-    names: list[Name] = [*listing.owner_markers, *listing.records, *listing.heartbeats, *sorted(needed, key=str)]
+    names: list[Name] = [*listing.owner_markers, *listing.records, *listing.heartbeats, *listing.settings]
+    names += sorted(needed, key=str)
     flaws = await _flaws_in(bucket, _Fetcher(bucket, listing, names, on_progress, limits), names, found.best())
     return list(dict.fromkeys([*flaws, *found.flaws]))
 

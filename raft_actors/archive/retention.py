@@ -72,13 +72,13 @@ def horizon_after(found: Survey, batches: Sequence[Sequence[Name]]) -> Horizon:
 
 def why_thinned(found: Survey, batches: Sequence[Sequence[Name]], now_us: int, limits: ArchiveLimits) -> str | None:
     """Returns a warning if deleting these objects removes a state that is younger than `retain_s`."""
-    horizon, retention = horizon_after(found, batches), found.retention
-    if horizon == found.timeline.horizon or horizon.time_us <= now_us - retention.duration_s * 1e6:
+    horizon, settings = horizon_after(found, batches), found.settings
+    if horizon == found.timeline.horizon or horizon.time_us <= now_us - settings.retain_s * 1e6:
         return None
     return (
-        f"the history in the archive at {found.uri} has exceeded retain_bytes_max={retention.bytes_max} or "
+        f"the history in the archive at {found.uri} has exceeded retain_bytes_max={settings.retain_bytes_max} or "
         f"{limits.retained_segments_max:,} uploads, so its oldest part is thinned to one restore point per hour, and "
-        f"not every time within retain_s={retention.duration_s:g} can be restored: start the store with a higher "
+        f"not every time within retain_s={settings.retain_s:g} can be restored: call start with a higher "
         "retain_bytes_max or upload_every_s, or with a lower retain_s"
     )
 
@@ -86,13 +86,13 @@ def why_thinned(found: Survey, batches: Sequence[Sequence[Name]], now_us: int, l
 def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name]]:
     """Returns the objects to delete, in batches. Manifests come first, so that no listed snapshot lacks a part."""
     listing, own, newest = found.listing, found.own, found.newest
-    if newest is None or found.losses or own.retention is None:
+    if newest is None or found.losses or own.settings is None:
         return []
-    retention, states = own.retention, found.timeline.states()
+    settings, states = own.settings, found.timeline.states()
     kept = _Kept(listing)
     kept.add(_essential(found, states, limits))
-    recent = [state for state in states if state.until_us > now_us - retention.duration_s * 1e6]
-    thinned = kept.add_within(recent, retention.bytes_max, limits.retained_segments_max)
+    recent = [state for state in states if state.until_us > now_us - settings.retain_s * 1e6]
+    thinned = kept.add_within(recent, settings.retain_bytes_max, limits.retained_segments_max)
     kept.add({*_hourly(thinned, limits), *set(thinned).intersection(found.timeline.ends())})
 
     def is_overtaken(upload: Upload) -> bool:

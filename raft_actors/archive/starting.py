@@ -11,13 +11,14 @@ See also: the table of decisions (ADR 37), the code that carries out the plan (r
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from enum import Enum
 from random import Random
 from typing import Any, Final, TypeVar
 
 from raft_actors.archive.bucket import Bucket
-from raft_actors.archive.formats import Owner, Record, Retention
+from raft_actors.archive.formats import BadObject, Owner, Record, decode_record
 from raft_actors.archive.layout import OWNERS, Generation, Listing, random_id
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
 from raft_actors.archive.owners import (
@@ -32,7 +33,7 @@ from raft_actors.archive.owners import (
 from raft_actors.archive.points import Point
 from raft_actors.archive.reading import OnProgress, require_intact
 from raft_actors.archive.survey import Survey, survey
-from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
+from raft_actors.config import UNNAMED_STARTS, ArchiveOptions, ArchiveSettings
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, BucketError, RecoveryRejected
 
@@ -443,10 +444,11 @@ class Starter:
         except (ArchiveRejected, RecoveryRejected):
             await ownership.release()
             raise
-        return replace(plan, ownership=ownership, record=self._record_after(found, continues=plan.continues))
+        record = self._record_after(found, await self._settings_after(found), continues=plan.continues)
+        return replace(plan, ownership=ownership, record=record)
 
-    def _record_after(self, found: Survey, *, continues: bool) -> Record:
-        options, latest, before = self._options, found.own.latest(found.listing), found.retention
+    def _record_after(self, found: Survey, settings: ArchiveSettings, *, continues: bool) -> Record:
+        options, latest = self._options, found.own.latest(found.listing)
         return Record(
             base=None if latest is None else latest.snapshot,
             segments=() if latest is None else latest.segments,
@@ -454,11 +456,24 @@ class Starter:
             start_id=options.start_id,
             # Read after the listing, so everything that the generation inherits was committed earlier.
             began_us=self._wall_clock_us(),
-            retention=Retention(
-                before.duration_s if options.retain_s is None else options.retain_s,
-                before.bytes_max if options.retain_bytes_max is None else options.retain_bytes_max,
-            ),
+            settings=settings,
         )
+
+    async def _settings_after(self, found: Survey) -> ArchiveSettings:
+        """Applies the start's arguments only to the start's first generation.
+
+        A restarted keeper, a recovery and a leader that has lost its record all begin a generation with the original
+        arguments, which must not undo a later change.
+        """
+        started = found.settings.started_with(self._options)
+        earlier = [each.settings for each in found.generations.values() if each.settings is not None]
+        if self._options.recovers and found.settings.given_by != started.given_by:
+            # Another cluster may have run for so long that the survey omits the recovered start's generations.
+            names = found.listing.records
+            for name, data in zip(names, await self._bucket.get_many(list(map(str, names))), strict=True):
+                with suppress(BadObject):
+                    earlier.append(decode_record(name, data).settings)
+        return found.settings if any(each.given_by == started.given_by for each in earlier) else started
 
     def _decide(self, found: Survey) -> StartPlan:
         if self._point is not None and found.generation is not None and found.own.start_id == self._owner.start_id:

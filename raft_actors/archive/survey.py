@@ -20,11 +20,11 @@ from raft_actors.archive.formats import (
     BadObject,
     Heartbeat,
     Owner,
-    Retention,
     decode_heartbeat,
     decode_manifest,
     decode_owner,
     decode_record,
+    decode_settings,
 )
 from raft_actors.archive.layout import (
     GENERATIONS,
@@ -43,6 +43,7 @@ from raft_actors.archive.layout import (
 from raft_actors.archive.points import Flaw, GenerationObjects, Point
 from raft_actors.archive.timeline import Timeline, TimeSpan
 from raft_actors.archive.times import format_time, parse_time_us
+from raft_actors.config import ArchiveSettings
 from raft_actors.core.types import EntryId
 from raft_actors.errors import ArchiveDamaged, ArchiveRejected
 
@@ -69,7 +70,7 @@ class Survey:
     required_index: int = 0
     """The log index that the surveyed generation is known to have archived. A complete restore must reach it."""
     unreadable: tuple[Flaw, ...] = ()
-    """Flaws in the highest ownership marker, and in the surveyed generation's record and heartbeat."""
+    """Flaws in the highest ownership marker, and in the surveyed generation's record, heartbeat and settings."""
 
     @property
     def own(self) -> GenerationObjects:
@@ -133,9 +134,10 @@ class Survey:
         return list(dict.fromkeys([*lost_record, *self.losses, *older, *self.unreadable]))
 
     @property
-    def retention(self) -> Retention:
-        """The retention settings of the most recent start."""
-        return next(filter(None, (each.retention for each in reversed(list(self.generations.values())))), Retention())
+    def settings(self) -> ArchiveSettings:
+        """The settings in force, which the next start inherits."""
+        newest_first = (each.settings for each in reversed(list(self.generations.values())))
+        return next(filter(None, newest_first), ArchiveSettings())
 
     def written_us(self, point: Point) -> int:
         """Returns when a point's last object was uploaded, in microseconds since 1970."""
@@ -322,7 +324,8 @@ async def _read_generation(
     bucket: Bucket, listing: Listing, generation: Generation, name: RecordName | None
 ) -> GenerationObjects:
     heartbeat_name, record, heartbeat, flaws = HeartbeatName(generation), None, None, []
-    wanted = [str(each) for each in (name, heartbeat_name) if each is not None and each in listing]
+    change, changed = listing.last_change(generation), None
+    wanted = [str(each) for each in (name, heartbeat_name, change) if each is not None and each in listing]
     contents = dict(zip(wanted, await bucket.get_many(wanted) if wanted else (), strict=True))
     try:
         if name is None:
@@ -335,7 +338,14 @@ async def _read_generation(
             heartbeat = decode_heartbeat(heartbeat_name, contents[str(heartbeat_name)])
         except BadObject as why:
             flaws.append(Flaw(str(heartbeat_name), str(why)))
-    return GenerationObjects(generation=generation, record=record, heartbeat=heartbeat, unreadable=tuple(flaws))
+    if change is not None:
+        try:
+            changed = decode_settings(change, contents[str(change)])
+        except BadObject as why:
+            flaws.append(Flaw(str(change), str(why)))
+    return GenerationObjects(
+        generation=generation, record=record, heartbeat=heartbeat, changed_settings=changed, unreadable=tuple(flaws)
+    )
 
 
 async def _cluster_of(bucket: Bucket, listing: Listing, objects: GenerationObjects) -> bytes | None:

@@ -8,6 +8,7 @@ The caller runs `Uploader.step` repeatedly. Each step runs at most one short tas
     log        uploads one segment, then runs the check                  every `upload_every_s`, or for a flush
     check      looks for a successor; only this moves `flushed_index`    after any other progress, and every 8 s
     snapshot   uploads one part, or finally the manifest                 when the log is long, old or has a gap
+    settings   writes a change of the settings, and asks for a survey    when the log holds a later revision
     clean      runs the check, then deletes one batch of old objects     while there are objects to delete
     inspect    lists the objects of the newest restore point             every 50 s, and before a clean shutdown
     verify     reads one batch of the newest restore point               before the members' data is deleted
@@ -39,6 +40,7 @@ from raft_actors.archive.formats import (
     encode_manifest,
     encode_part,
     encode_segment,
+    encode_settings,
 )
 from raft_actors.archive.layout import (
     Generation,
@@ -48,19 +50,20 @@ from raft_actors.archive.layout import (
     Name,
     PartName,
     RecordName,
+    RevisionName,
     SegmentName,
     Upload,
     random_id,
 )
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
-from raft_actors.archive.owners import Waiting, check_owner, cluster_of, find_generation, read_owner
+from raft_actors.archive.owners import Waiting, check_owner, cluster_of, find_generation, read_owner, settings_revision
 from raft_actors.archive.points import Flaw
 from raft_actors.archive.retention import garbage, horizon_after, why_thinned
 from raft_actors.archive.source import OpenSnapshot, Source, joins
 from raft_actors.archive.starting import LeaderStarter
 from raft_actors.archive.survey import MISSING, Survey, survey
 from raft_actors.archive.tail import Tail
-from raft_actors.config import ArchiveOptions
+from raft_actors.config import ArchiveOptions, ArchiveSettings
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import LogIndex, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, ArchiveTooNew, BucketError, StorageError
@@ -92,6 +95,8 @@ class UploadStatus:
     """The last object that this leader found missing or damaged. It stays set after the archive is repaired."""
     thinned: str | None = None
     """A warning, from the first clean-up of this leader that removes states younger than `retain_s`."""
+    settings: ArchiveSettings | None = None
+    """The settings in force, once they are known. Every later owner inherits them."""
     successor: Owner | None = None
     """The owner with a higher number, once one is found. The group is then superseded, and the uploader stops."""
     ended: bool = False
@@ -166,7 +171,9 @@ class Uploader:
         `clock` is monotonic, in seconds. `wall_clock_us` returns the microseconds since 1970.
         """
         self._bucket, self._source, self._genesis, self._term = bucket, source, genesis, term
-        self._options, self._upload_every_s, self._limits = options, options.upload_every_s, limits
+        self._options, self._limits = options, limits
+        self._settings = ArchiveSettings().started_with(options)  # each survey replaces them with the archive's
+        self._change: ArchiveSettings | None = None
         self._clock, self._wall_clock_us, self._rng = clock, wall_clock_us, rng
         self.status = UploadStatus(current_at_s=clock())
         self._committed = source.committed()
@@ -185,6 +192,7 @@ class Uploader:
                 (self._log_due_s, self._upload_log),
                 (self._check_due_s, self._check),
                 (self._snapshot_due_s, self._upload_snapshot),
+                (self._settings_due_s, self._write_settings),
                 (self._clean_due_s, self._clean),
                 (self._inspect_due_s, self._inspect),
                 (self._verify_due_s, self._verify),
@@ -208,7 +216,11 @@ class Uploader:
         if due := [task for task in self._tasks if self._ready_s(task) <= now_s]:
             await self._run(min(due, key=lambda task: task.last_run))
         self._publish(now_s)
-        return max(0.0, min(now_s + self._upload_every_s, *map(self._ready_s, self._tasks)) - self._clock())
+        return max(0.0, min(now_s + self._settings.upload_every_s, *map(self._ready_s, self._tasks)) - self._clock())
+
+    def note_change(self, change: ArchiveSettings | None) -> None:
+        """Takes the latest change of the settings that the member knows to be committed."""
+        self._change = change
 
     def close(self) -> None:
         """Abandons the snapshot upload in progress, if any. A later clean-up deletes its parts."""
@@ -280,6 +292,7 @@ class Uploader:
         record = self._record or await self._find_generation()
         if record is None:
             return
+        now_us = self._wall_clock_us()  # read first: the retention may be raised after the listing
         began_s, known = self._clock(), self._found
         if known is None or began_s >= self._listed_all_s + self._limits.full_survey_every_s:
             known = None
@@ -292,15 +305,15 @@ class Uploader:
             self._note_loss(found.flaws[0])
             assert self._loss is not None, "a missing record was not noted as a loss"
             raise self._loss
-        self._reached = replace(self._reached, start_id=found.own.record.start_id, retention=found.own.retention)
+        self._settings, self._garbage = found.settings, []  # the garbage was chosen under the previous settings
+        self._reached = replace(self._reached, start_id=found.own.record.start_id, settings=self._settings)
         self._found, self._deleted = found, set()
         self._listed_all_s = began_s if known is None else self._listed_all_s
         self._record, self.status = record, replace(self.status, owner=record.generation.number)
         self._reach(found.required_index, 0 if found.heartbeat is None else found.heartbeat.snapshot_index)
         self._time_us = max(self._time_us, found.own.latest_time_us)
         await self._continue_from(found, record)
-        now_us = self._wall_clock_us()
-        self._garbage = [] if self._loss else garbage(found, now_us, self._limits)
+        self._garbage = [] if self._loss or self._is_changing() else garbage(found, now_us, self._limits)
         if self.status.thinned is None:
             self.status = replace(self.status, thinned=why_thinned(found, self._garbage, now_us, self._limits))
         self._reached = replace(self._reached, horizon=max(self._reached.horizon, horizon_after(found, self._garbage)))
@@ -428,7 +441,7 @@ class Uploader:
             return inf
         snapshot_index = 0 if self._snapshot is None else self._snapshot.upload.index
         is_wanted = self._tail.index < max(self._flush_index, self._backlog_index, snapshot_index)
-        return -inf if is_wanted else self._backlog_s + self._upload_every_s
+        return -inf if is_wanted else self._backlog_s + self._settings.upload_every_s
 
     async def _upload_log(self) -> None:
         tail, record = self._tail, self._record
@@ -465,7 +478,7 @@ class Uploader:
     def _check_due_s(self) -> float:
         if self._record is None:
             return inf
-        has_news = self._archived_index > self.status.flushed_index
+        has_news = self._archived_index > self.status.flushed_index or self._settings != self.status.settings
         return -inf if has_news else self._checked_s + self._limits.heartbeat_every_s
 
     async def _check(self) -> None:
@@ -486,7 +499,7 @@ class Uploader:
         if successor is not None:
             await self._give_way_to(successor)
         else:
-            self.status = replace(self.status, flushed_index=self._archived_index)
+            self.status = replace(self.status, flushed_index=self._archived_index, settings=self._settings)
 
     async def _give_way_to(self, number: int) -> None:
         """Handles an ownership marker with a higher number: the group is superseded, unless the marker is its own.
@@ -572,6 +585,22 @@ class Uploader:
             self._snapshot, self._snapshot_floor = _SnapshotUpload(snapshot, upload, self._genesis, self._clock()), None
         return self._snapshot
 
+    # -- settings -------------------------------------------------------------------------------------------------
+
+    def _is_changing(self) -> bool:
+        return self._settings.updated_by(self._change) != self._settings
+
+    def _settings_due_s(self) -> float:
+        return -inf if self._is_surveyed and self._is_changing() else inf
+
+    async def _write_settings(self) -> None:
+        """Like an upload, a change is reported only after a later check has found no successor."""
+        assert self._record is not None, "settings of no generation"
+        settings = self._settings.updated_by(self._change)
+        name = RevisionName(self._record.generation, settings.revision)
+        await self._bucket.put(str(name), encode_settings(name, settings))  # all leaders write the same content
+        self._is_surveyed, self._surveyed_s = False, -inf
+
     # -- clean ----------------------------------------------------------------------------------------------------
 
     def _clean_due_s(self) -> float:
@@ -579,6 +608,11 @@ class Uploader:
         return -inf if self._garbage and is_announced else inf
 
     async def _clean(self) -> None:
+        assert self._record is not None, "a clean-up of no generation"
+        # A deposed leader does not find a later change in its log.
+        revision = await settings_revision(self._bucket, self._record.generation)
+        if self._is_changing() or revision > self._settings.revision:
+            self._garbage = []
         await self._check()  # the check must come after the survey that chose these objects (retention.py)
         if self.status.successor is None and self._garbage:
             await self._bucket.delete([str(name) for name in self._garbage[0]])

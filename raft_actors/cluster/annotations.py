@@ -12,10 +12,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
+from raft_actors.config import ARCHIVE_ANNOTATION, ArchiveSettings
 from raft_actors.core.events import Annotate
 
 DYNAMIC_SETTINGS: Final[tuple[str, ...]] = ("replace_after_s", "recover_after_s")
-"""The options of a start that a later start can change while the group runs."""
+"""The keeper's options that a later start can change while the group runs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,6 +27,8 @@ class Annotations:
     """The `DYNAMIC_SETTINGS` that any start has given."""
     target_spread: int = 0
     """The number of machines that the keeper is to spread the members over; 0 once it has done so."""
+    archive: ArchiveSettings | None = None
+    """The latest change of the archive's settings. It is read by the leader, not by the keeper."""
 
     @classmethod
     def decode(cls, data: bytes) -> Annotations:
@@ -33,10 +36,13 @@ class Annotations:
         with suppress(ValueError, TypeError, KeyError, OverflowError):
             fields = json.loads(data)
             settings = {name: float(fields[name]) for name in DYNAMIC_SETTINGS if name in fields}
-            return cls(settings=settings, target_spread=int(fields["target_spread"]))
+            archive = ArchiveSettings.from_annotations(data)
+            return cls(settings=settings, target_spread=int(fields["target_spread"]), archive=archive)
         return cls()
 
     def as_change(self) -> Annotate:
         """Returns the membership change that stores these annotations."""
-        fields = {**self.settings, "target_spread": self.target_spread}
+        fields: dict[str, object] = {**self.settings, "target_spread": self.target_spread}
+        if self.archive is not None:
+            fields[ARCHIVE_ANNOTATION] = self.archive.fields()
         return Annotate(annotations=b"" if self == Annotations() else json.dumps(fields, sort_keys=True).encode())

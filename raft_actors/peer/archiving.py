@@ -10,9 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol, TypedDict
+from typing import Any, Final, Protocol, TypedDict
 
-from raft_actors.config import MIB
+from raft_actors.config import MIB, ArchiveSettings
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role, Term
 from raft_actors.protocol.application_messages import (
@@ -57,6 +57,8 @@ class UploadOrder:
     """Whether to record a clean shutdown once everything is flushed."""
     verifies: bool = False
     """Whether the newest restore point must be read back before the clean shutdown is recorded."""
+    change: ArchiveSettings | None = None
+    """The latest committed change of the archive's settings."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +76,8 @@ class UploadProgress:
     """The last object that was found missing or damaged."""
     thinned: str | None = None
     """A warning that a size limit has removed restore points."""
+    settings: ArchiveSettings | None = None
+    """The settings in force, if the uploader knows them."""
     has_ended: bool = False
     needs_snapshot: bool = False
     snapshot_floor: int = 0
@@ -90,6 +94,11 @@ class ArchiveRow(TypedDict, total=False):
     archive_error: str | None
     archive_loss: str | None
     archive_thinned: str | None
+    archive_settings: dict[str, Any]
+    """The fields of the `ArchiveSettings` in force. The next three repeat the values for users."""
+    retain_s: float
+    retain_bytes_max: int
+    upload_every_s: float
     archive_pending: bool
     superseded: str | None
     dropped_archive: str
@@ -150,6 +159,9 @@ class ArchiveControl:
         self._verifies = False
         self._last_loss: str | None = None
         self._thinned: str | None = None
+        self._settings: ArchiveSettings | None = None
+        self._annotations = b""
+        """The committed annotations when the last step began."""
         self._closed_until_ms = 0
         self._due_ms: int | None = None
         """When the next step is due. None during a step, unless another step has been requested meanwhile."""
@@ -214,6 +226,9 @@ class ArchiveControl:
                 self.flushed_index,
                 self.error,
             )
+            if (settings := self._settings) is not None:
+                row["archive_settings"], row["upload_every_s"] = settings.fields(), settings.upload_every_s
+                row["retain_s"], row["retain_bytes_max"] = settings.retain_s, settings.retain_bytes_max
         return row
 
     # -- what happens -------------------------------------------------------------------------------------------------
@@ -264,6 +279,8 @@ class ArchiveControl:
             self._current_ms = now_ms
         elif self.error is None and self._leads and self._is_urgent():
             self.want(state.commit_index, now_ms)
+        if self._leads and self._committed_annotations() != self._annotations:
+            self._urge(now_ms)
         is_slow = self._step_began_ms is not None and now_ms - self._step_began_ms >= SLOW_MS
         if is_slow and self.term is not None and self.error is None:
             self._publish(
@@ -276,6 +293,9 @@ class ArchiveControl:
         """Whether a start or a shutdown is waiting for the upload, or a compaction could remove unarchived entries."""
         has_new_entry = self._wanted_index < self._state.commit_index
         return (self.is_pending and has_new_entry) or self.is_ending or self._backlog_bytes() >= BACKLOG_BYTES
+
+    def _committed_annotations(self) -> bytes:
+        return self._state.configurations.at(self._state.commit_index)[1].annotations
 
     def _backlog_bytes(self) -> int:
         log = self._state.log
@@ -313,12 +333,14 @@ class ArchiveControl:
         self._due_ms, self._step_began_ms = None, now_ms
         self.is_ending = self.is_ending and now_ms < self._closed_until_ms  # a shutdown is over once writes resume
         self.has_ended = self.has_ended and self.is_ending
+        self._annotations = self._committed_annotations()
         return UploadOrder(
             term=self.term,
             log_term=self._log_term,
             wanted_index=self._wanted_index,
             ends=self.is_ending,
             verifies=self._verifies,
+            change=ArchiveSettings.from_annotations(self._annotations),
         )
 
     def stepped(self, progress: UploadProgress, now_ms: int) -> None:
@@ -328,6 +350,7 @@ class ArchiveControl:
         if self.term is None:
             return
         self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
+        self._settings = progress.settings
         self._last_loss = progress.last_loss or self._last_loss
         if progress.thinned and self._thinned is None:
             self._thinned = progress.thinned

@@ -142,6 +142,7 @@ class Uploads:
 
     async def _work(self, order: UploadOrder) -> UploadProgress:
         uploader = self._uploader_of(order)
+        uploader.note_change(order.change)
         ending = EndCheck.VERIFIED if order.verifies else EndCheck.LISTED
         wait_s = await uploader.step(order.wanted_index, ending=ending if order.ends else None)
         status = uploader.status
@@ -159,6 +160,7 @@ class Uploads:
             error=None if status.error is None else str(status.error),
             last_loss=status.last_loss,
             thinned=status.thinned,
+            settings=status.settings,
             has_ended=status.ended,
             needs_snapshot=status.snapshot_pending,
             snapshot_floor=status.snapshot_floor,

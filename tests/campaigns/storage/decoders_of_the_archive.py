@@ -7,7 +7,8 @@ from functools import partial
 from typing import Final
 
 from raft_actors.archive import formats
-from raft_actors.archive.layout import Generation, HeartbeatName, parse
+from raft_actors.archive.layout import Generation, HeartbeatName, RevisionName, parse
+from raft_actors.config import ArchiveSettings
 from raft_actors.errors import ArchiveTooNew
 from tests.campaigns.storage.target import Decoder
 from tests.support.archive.samples import SAMPLES, resealed
@@ -22,6 +23,8 @@ _DECODE: Final[dict[str, Callable[..., object]]] = {
 }
 
 _HEARTBEAT: Final = HeartbeatName(Generation(7, "0123456789abcdef"))
+_SETTINGS: Final = ArchiveSettings(given_by="s", revision=1)
+_CHANGE: Final = RevisionName(_HEARTBEAT.generation, 1)
 _NAMES_WITH_TIMES: Final = (
     b"lives/00000007-0123456789abcdef/log-0000000000000041-0000000000000043-4-1800000000000000",
     b"lives/00000007-0123456789abcdef/snapshot-0000000000000040-3-fedcba9876543210-1800000000000000"
@@ -43,13 +46,17 @@ COPY: Final[tuple[Decoder, ...]] = (
     Decoder(
         name="archive: heartbeat with a retention",
         decode=partial(formats.decode_object, _HEARTBEAT),
-        samples=(
-            formats.encode_heartbeat(
-                _HEARTBEAT, formats.Heartbeat(nonce="n", start_id="s", retention=formats.Retention())
-            ),
-        ),
+        samples=(formats.encode_heartbeat(_HEARTBEAT, formats.Heartbeat(nonce="n", start_id="s", settings=_SETTINGS)),),
         errors=(formats.BadObject, ArchiveTooNew),
         encode=partial(formats.encode_heartbeat, _HEARTBEAT),
+        seal=resealed,
+    ),
+    Decoder(
+        name="archive: settings",
+        decode=partial(formats.decode_settings, _CHANGE),
+        samples=(formats.encode_settings(_CHANGE, _SETTINGS),),
+        errors=(formats.BadObject, ArchiveTooNew),
+        encode=partial(formats.encode_settings, _CHANGE),
         seal=resealed,
     ),
     Decoder(

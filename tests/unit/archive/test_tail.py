@@ -110,7 +110,7 @@ def test_a_lost_record_is_replaced_with_its_retention(harm: str, who: str) -> No
         leader.end()
         assert path.survey().newest is not None or not leader.uploader.status.ended
     leader.run(60)
-    assert (path.read(), path.survey().retention.duration_s) == (leader.history.entries, 30 * DAY_S)
+    assert (path.read(), path.survey().settings.retain_s) == (leader.history.entries, 30 * DAY_S)
 
 
 def test_local_data_resumes_after_its_record_has_expired() -> None:

@@ -8,6 +8,8 @@ from typing import Any
 
 import pytest
 
+from raft_actors.cluster.annotations import Annotations
+from raft_actors.config import ArchiveSettings
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Role, Term
 from raft_actors.peer.archiving import (
@@ -272,3 +274,20 @@ class TestSuperseded:
         failed(False)
         bench.pass_time(1_000)
         assert [to for to, _ in bench.notices[2:]] == [silent]
+
+
+def test_a_change_of_the_settings_reaches_the_uploader_as_soon_as_it_is_committed() -> None:
+    bench, change = Bench(), ArchiveSettings(retain_s=9, revision=1)
+    log, configurations = bench.state.log, bench.state.configurations
+    annotated = replace(configurations.in_force, annotations=Annotations(archive=change).as_change().annotations)
+    entry = Entry(id=EntryId(log.last.term, LogIndex(bench.first + 1)), payload=annotated, stamp_ms=log.last_stamp_ms)
+    log.append([entry])
+    configurations.appended([entry])
+    bench.archive.poll(0)
+    assert bench.archive.begin_step(0) is None
+    bench.state.commit_index = entry.index
+    bench.archive.poll(0)
+    order = bench.begin()
+    assert order.change == change
+    bench.upload(order, settings=change)
+    assert bench.archive.row(0)["retain_s"] == 9
