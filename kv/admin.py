@@ -113,12 +113,12 @@ def start(
             folder that the members' nodes share. The archive is stored under `<storage_path>/<name>`. If the nodes have
             no local data, the store is restored from the archive.
         storage_options: The bucket's `endpoint` and `region`. Do not pass secrets: each node uses its own credentials.
-        upload_every_s: Seconds between two uploads of the committed log. The default is 5.
-        retain_s: Seconds for which an older state can still be restored from the archive. The default is the value used
-            at the archive's last start, or 24 hours for a new archive.
-        retain_bytes_max: Bytes that older states may take in the archive. Above this size, or above 20,000 uploads, the
-            oldest restore points are thinned to one per hour. The default is the value used at the archive's last
-            start, or 10 GiB for a new archive.
+        upload_every_s: Seconds between two uploads of the committed log; 5 for a new archive. The archive stores this
+            setting and the next two. A start that omits one keeps its value. A start that gives one also changes a
+            running store, and then needs no `storage_path`.
+        retain_s: Seconds for which an older state can still be restored from the archive; 24 hours for a new archive.
+        retain_bytes_max: Bytes that older states may take in the archive; 10 GiB for a new archive. Above this size, or
+            above 20,000 uploads, the oldest restore points are thinned to one per hour.
         take_over: Whether to take over the archive from a cluster that is still running. The store on that cluster then
             stops serving requests.
         restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the

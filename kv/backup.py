@@ -144,7 +144,7 @@ def restore_snapshot(
         storage_path: Where the new store keeps its archive, as in `kv.start`. The file's state becomes the newest
             restore point in that archive.
         storage_options: The `endpoint` and `region` of the bucket that `path` or `storage_path` names.
-        upload_every_s: Seconds between two uploads; 5 by default.
+        upload_every_s: Seconds between two uploads. The default is the archive's setting, or 5 for a new archive.
         take_over: Whether to acquire the archive at `storage_path` even if a running store owns it, or if it holds a
             different store than the file does.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
@@ -404,7 +404,7 @@ def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
         recover_after_s=running["recover_after_s"],
         faults=running["faults"],
         runtime_env=running["runtime_env"],
-        archive=archive_options(running["storage_path"], running["storage_options"], running["upload_every_s"]),
+        archive=archive_options(running["storage_path"], running["storage_options"]),
     )
 
 

@@ -15,6 +15,7 @@ from typing import Any, Final
 import click
 
 from raft_actors import kv
+from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
 
 POINT_COLUMNS: Final = ("name", "owner", "index", "written", "size_bytes", "is_damaged")
@@ -51,6 +52,8 @@ def list_points(common: Common, **where: Any) -> None:
     _show_points(common, report)
     for span in report.spans:
         say(_describe(span))
+    if report.owners:
+        say(describe_settings(report))
     say(_outlook(report))
 
 
@@ -111,6 +114,14 @@ def delete(common: Common, yes: bool, **where: Any) -> None:
         f"Deleted the archive ({count:,} objects)."
         if count
         else f"Store {common.name!r} has no archive at that path, so nothing was deleted."
+    )
+
+
+def describe_settings(of: kv.ArchiveReport | MemberStatus) -> str:
+    """Returns the archive's settings in force, as the options of `raft-kv start`."""
+    return (
+        f"Archive settings: --retain {of.retain_s:.10g} --retain-bytes-max {of.retain_bytes_max} "
+        f"--upload-every {of.upload_every_s:.10g}"
     )
 
 

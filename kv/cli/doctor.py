@@ -77,7 +77,6 @@ class Findings:
     runs_installed_code: bool = False
     """Whether running members depend on the version that is installed on the nodes."""
     data_dir: str | None = None
-    upload_every_s: float | None = None
     nodes: list[dict[str, Any]] = field(default_factory=list)
     members: list[dict[str, Any]] = field(default_factory=list)
     data: list[dict[str, Any]] = field(default_factory=list)
@@ -149,7 +148,6 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
         return
     found.runs_installed_code = not options.get("has_own_packages")
     found.data_dir = options["data_dir"]
-    found.upload_every_s = options.get("upload_every_s")
 
 
 # -- nodes -----------------------------------------------------------------------------------------------------------
@@ -269,7 +267,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)
-    elif any((member.archive_lag_s or 0) > ARCHIVE_LAG_S_MAX + (found.upload_every_s or 0) for member in members):
+    elif any((member.archive_lag_s or 0) > ARCHIVE_LAG_S_MAX + (member.upload_every_s or 0) for member in members):
         found.risks.append(
             f"{archive_progress(members)}: the store accepts writes faster than it can upload them; check the bucket "
             "and the network"

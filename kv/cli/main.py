@@ -31,7 +31,7 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
 from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
 from raft_actors.kv.cli import actors, keys
-from raft_actors.kv.cli.archives import archive
+from raft_actors.kv.cli.archives import archive, describe_settings
 from raft_actors.kv.cli.backup import dump, recover, snapshot
 from raft_actors.kv.cli.bench import bench
 from raft_actors.kv.cli.demo import demo
@@ -184,16 +184,16 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     "retain_s",
     type=float,
     metavar="SECONDS",
-    help="Keep this many seconds of history in the archive, for restores with --restore-point. [default: the "
-    "archive's previous setting; 86400 (one day) for a new archive]",
+    help="Keep this many seconds of history in the archive, for restores with --restore-point. This also changes the "
+    "setting of a running store. [default: the archive's previous setting; 86400 (one day) for a new archive]",
 )
 @click.option(
     "--retain-bytes-max",
     type=int,
     metavar="BYTES",
     help="Number of bytes that older states may take in the archive, such as 5000000000. Above that, the oldest states "
-    "are thinned out to one per hour, which are kept even if they exceed the number. "
-    "[default: the archive's previous setting; 10 GiB for a new archive]",
+    "are thinned out to one per hour, which are kept even if they exceed the number. This also changes the setting of "
+    "a running store. [default: the archive's previous setting; 10 GiB for a new archive]",
 )
 @click.option(
     "--restore-point",
@@ -289,6 +289,8 @@ def status(common: Common) -> None:
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
+        if leaders := [member for member in found.members if member.retain_s is not None]:
+            say(describe_settings(max(leaders, key=lambda member: member.term or 0)))
         if thinned := archive_thinned(found.members):
             say(thinned)
     if superseded:

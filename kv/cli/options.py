@@ -296,8 +296,8 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
             "upload_every_s",
             type=float,
             metavar="SECONDS",
-            help="With --storage-path: seconds between uploads of new writes to that path. Writes since the last "
-            "upload are lost if the cluster is lost. [default: 5]",
+            help="Seconds between uploads of new writes to the archive at --storage-path. Writes since the last upload "
+            "are lost if the cluster is lost. [default: the archive's previous setting; 5 for a new archive]",
         ),
         click.option(
             "--take-over",

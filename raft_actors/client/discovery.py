@@ -40,11 +40,11 @@ class RunningOptions(TypedDict, total=False):
     runtime_env: dict[str, Any] | None
     storage_path: str | None
     storage_options: dict[str, str] | None
+    """`storage_path` and `storage_options` are None for a group without an archive."""
     upload_every_s: float | None
-    """`storage_path`, `storage_options` and `upload_every_s` are None for a group without an archive."""
     retain_s: float | None
     retain_bytes_max: int | None
-    """`retain_s` and `retain_bytes_max` are None unless they were passed to `start`."""
+    """The leader's status has the values in force. These three are only the arguments of the first `start`."""
     restore_point: str | None
     settings: str | None
     """Settings of the state machine in hexadecimal; None until a member reports them."""

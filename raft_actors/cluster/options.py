@@ -13,7 +13,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from typing import Any, Final, Literal, TypeAlias, TypedDict
 
@@ -24,7 +24,7 @@ from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
-from raft_actors.config import UPLOAD_EVERY_S, ArchiveOptions, RaftConfig
+from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
 from raft_actors.errors import ConfigError, RaftActorsError
 from raft_actors.network.actors import inherited_environment
 from raft_actors.storage.inspection import root_without
@@ -261,19 +261,16 @@ def archive_options(
     storage_options: Mapping[str, str] | None = None,
     upload_every_s: float | None = None,
     runtime_env: Mapping[str, Any] | None = None,
-    *,
-    retain_s: float | None = None,
-    retain_bytes_max: int | None = None,
 ) -> ArchiveOptions | None:
     """Builds `ArchiveOptions` from these arguments of `start`; None without a `storage_path`.
 
     A folder's path is expanded by `data_root`. Raises `ConfigError`.
     """
     if storage_path is None:
-        if any(each is not None for each in (storage_options, upload_every_s, retain_s, retain_bytes_max)):
+        if storage_options is not None or upload_every_s is not None:
             raise ConfigError(
-                "storage_options, upload_every_s, retain_s and retain_bytes_max apply only to an archive: give its "
-                "storage_path too, or leave them out"
+                "storage_options and upload_every_s apply only to an archive: give its storage_path too, or leave "
+                "them out"
             )
         return None
     if not isinstance(storage_path, str | os.PathLike):
@@ -285,9 +282,7 @@ def archive_options(
     return ArchiveOptions(
         storage_path=location.uri.rstrip("/") or "/",
         storage_options=location.options,
-        upload_every_s=UPLOAD_EVERY_S if upload_every_s is None else upload_every_s,
-        retain_s=retain_s,
-        retain_bytes_max=retain_bytes_max,
+        upload_every_s=upload_every_s,
     )
 
 
@@ -307,22 +302,19 @@ class ArchiveArguments:
     def group_options(self, runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
         """Returns the fields of `GroupOptions` that these arguments determine. Raises `ConfigError`."""
         own_options, source_options = self._options_of_each()
+        check_archive_settings(self.retain_s, self.retain_bytes_max, self.upload_every_s)
+        # Without a `storage_path`, the settings may be meant for the archive of a running group.
+        archive = archive_options(self.storage_path, own_options, None, runtime_env)
+        settings = {name: getattr(self, name) for name in ARCHIVE_SETTINGS}
         return {
-            "archive": archive_options(
-                self.storage_path,
-                own_options,
-                self.upload_every_s,
-                runtime_env,
-                retain_s=self.retain_s,
-                retain_bytes_max=self.retain_bytes_max,
-            ),
+            "archive": None if archive is None else replace(archive, **settings),
             "restore_from": archive_options(self.restore_from, source_options, None, runtime_env),
             "take_over": self.take_over,
             "restore_point": _point_text(self.restore_point),
         }
 
     def passed(self) -> dict[str, object]:
-        """Returns the arguments that must match if the group is already running.
+        """Returns the arguments that must match a running group, or that change its settings.
 
         `restore_from` is not among them, because it applies only to a group that does not exist yet.
         """
@@ -385,7 +377,7 @@ def run_root(record_dir: str | None) -> str | None:
 def differences(
     given: Mapping[str, Any], options: RunningOptions, application: type[Any], found_as: str = "running"
 ) -> list[str]:
-    """Returns one line for each option in `given` that has another value in `options`.
+    """Returns one line for each option in `given` that has another value in `options`, and cannot be changed.
 
     `found_as` says in each line where `options` came from: "running" or "stored". `application` determines which part
     of the settings is compared.
@@ -406,7 +398,7 @@ def differences(
         elif name == "runtime_env" and value != running[name]:
             names = ", ".join(_differing_names(value or {}, running[name] or {})) or "form"
             lines.append(f"runtime_env: the given and the {found_as} one differ in {names}")
-        elif value != running[name]:
+        elif name not in ARCHIVE_SETTINGS and value != running[name]:
             lines.append(f"{name}: given {value!r}, {found_as} {running[name]!r}")
     return lines
 

@@ -25,6 +25,7 @@ from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.annotations import DYNAMIC_SETTINGS
+from raft_actors.cluster.caller.archive_settings import change_archive_settings
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import (
     ASK_TIMEOUT_S,
@@ -58,7 +59,7 @@ from raft_actors.cluster.options import (
 from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
 from raft_actors.cluster.placement import members_named, shared_machines
 from raft_actors.cluster.recorder import start_recorder
-from raft_actors.config import RaftConfig
+from raft_actors.config import ARCHIVE_SETTINGS, RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId, WriteClass
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, Superseded, UnknownGroup
@@ -135,12 +136,12 @@ def start(
             folder that the members' nodes share. The archive is stored under `<storage_path>/<name>`. If the nodes have
             no local data, the group is restored from the archive.
         storage_options: The bucket's `endpoint` and `region`. Do not pass secrets: each node uses its own credentials.
-        upload_every_s: Seconds between two uploads of the committed log. The default is 5.
-        retain_s: Seconds for which an older state can still be restored from the archive. The default is the value used
-            at the archive's last start, or 24 hours for a new archive.
-        retain_bytes_max: Bytes that older states may take in the archive. Above this size, or above 20,000 uploads, the
-            oldest restore points are thinned to one per hour. The default is the value used at the archive's last
-            start, or 10 GiB for a new archive.
+        upload_every_s: Seconds between two uploads of the committed log; 5 for a new archive. The archive stores this
+            setting and the next two. A start that omits one keeps its value. A start that gives one also changes a
+            running group, and then needs no `storage_path`.
+        retain_s: Seconds for which an older state can still be restored from the archive; 24 hours for a new archive.
+        retain_bytes_max: Bytes that older states may take in the archive; 10 GiB for a new archive. Above this size, or
+            above 20,000 uploads, the oldest restore points are thinned to one per hour.
         take_over: Whether to take over the archive from a cluster that is still running. The group on that cluster then
             stops serving requests.
         restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the
@@ -610,6 +611,11 @@ class MemberStatus:
     archive_thinned: str | None = None
     """A warning that this member, as leader, has thinned restore points younger than `retain_s` because the archive's
     history exceeded a size limit. It stays set until the member restarts."""
+    retain_s: float | None = None
+    retain_bytes_max: int | None = None
+    upload_every_s: float | None = None
+    """`retain_s`, `retain_bytes_max` and `upload_every_s` are the archive's settings in force. Only the leader reports
+    them, once the bucket has answered."""
     archive_pending: bool | None = None
     """Whether the member is still waiting to learn that this generation's first snapshot is in the archive. Until then
     it serves no requests."""
@@ -870,6 +876,8 @@ def start_and_write(
         index = _committed_write(options.group, deadline.at_s, timeout_s, phases)
     if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
         change_settings(options.group, settings, deadline.at_s)
+    if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
+        change_archive_settings(options.group, of_archive, deadline.at_s)
     _warn(options.group, how)
     if options.record_dir is not None:
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())

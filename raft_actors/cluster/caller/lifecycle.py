@@ -53,6 +53,7 @@ from raft_actors.cluster.phases import (
     PhaseReporter,
 )
 from raft_actors.cluster.placement import members_named
+from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
 from raft_actors.failures import last_line
@@ -147,6 +148,8 @@ class _KeeperEnded(Exception):
 def _start_or_attach(
     options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, phases: PhaseReporter
 ) -> Began:
+    if options.archive is None and given.keys() & ARCHIVE_SETTINGS and find_actor(keeper_name(options.group)) is None:
+        raise _no_archive(given, f"group {options.group!r} is not running", "give its storage_path too")
     keeper, existed = _keeper(options, deadline.at_s, phases)
     running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
@@ -216,6 +219,9 @@ def _timed_out(group: str, deadline: Deadline, progress: StartProgress) -> Start
 def _check_options(options: GroupOptions, given: Mapping[str, Any], running: RunningOptions) -> None:
     if options.recovers_by_itself and running["storage_path"] is None:
         raise nothing_to_recover_from(options)
+    if given.keys() & ARCHIVE_SETTINGS and running["storage_path"] is None:
+        cure = "shut it down and start it with a storage_path"
+        raise _no_archive(given, f"group {options.group!r} runs without one", cure)
     lines = differences(given, running, options.application)
     if not lines:
         return
@@ -228,6 +234,11 @@ def _check_options(options: GroupOptions, given: Mapping[str, Any], running: Run
         f"group {options.group!r} runs with other options ({'; '.join(lines)}): {cure}",
         differences=lines,
     )
+
+
+def _no_archive(given: Mapping[str, Any], fact: str, cure: str) -> ConfigError:
+    names = " and ".join(name for name in ARCHIVE_SETTINGS if name in given)
+    return ConfigError(f"{names} can apply only to an archive, and {fact}: {cure}, or leave {names} out")
 
 
 def _keeper(options: GroupOptions, deadline_s: float, phases: PhaseReporter) -> tuple[Any, bool]:

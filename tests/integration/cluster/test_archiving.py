@@ -81,6 +81,8 @@ def test_flushes_across_a_leaders_death_and_then_a_successor(group_name: str, da
     kv.start(name, data_dir=data_dir, config=CONFIG, storage_path=tmp_path / "archive", upload_every_s=NEVER_S).close()
     with kv.connect(name, timeout_s=PATIENCE_S) as store, ThreadPoolExecutor(1) as thread:
         store.put("a", 1)
+        kv.start(name, retain_s=9e5).close()
+        assert kv.inspect_archive(name, tmp_path / "archive").retain_s == 9e5
         index = commit_index(name)
         kill_process(row_of(name, leader_of(name)).pid)
 
@@ -94,6 +96,13 @@ def test_flushes_across_a_leaders_death_and_then_a_successor(group_name: str, da
         eventually(
             lambda: f"the archive at {uri} (owner 1) is " in CliRunner().invoke(cli, [*address, "status"]).output
         )
+        kv.start(name, storage_path=tmp_path / "archive", retain_bytes_max=10**9).close()
+        assert CliRunner().invoke(cli, [*address, "start", "--upload-every", "1800"]).exit_code == 0
+        settings = "--retain 900000 --retain-bytes-max 1000000000 --upload-every 1800"
+        eventually(lambda: settings in CliRunner().invoke(cli, [*address, "status"]).output)
+        assert settings in CliRunner().invoke(cli, [*address, "archive", "list", str(tmp_path / "archive")]).output
+        with pytest.raises(kv.ConfigError, match=r"only to an archive.*is not running"):
+            kv.start(f"{name}-other", retain_s=9e5)
 
         watch = store.watch("none/")
         waiting = thread.submit(next, watch)

@@ -36,3 +36,7 @@ def test_the_keeper_recovers_by_itself_from_a_survivor_although_it_crashes(saw: 
 
 def test_the_survivors_old_directories_are_kept(saw: dict[str, Any]) -> None:
     assert saw["quarantined"] == 2
+
+
+def test_a_recovery_keeps_a_changed_setting_of_the_archive(saw: dict[str, Any]) -> None:
+    assert saw["upload intervals"] == [7200, 7200]

@@ -32,6 +32,7 @@ def started(root: Path, name: str, **options: Any) -> kv.Client:
     """Returns a client of a store whose members all hold one flushed write and one that is not in the archive."""
     archive: dict[str, Any] = {"storage_path": root / "archive", "upload_every_s": 3600}
     store = kv.start(name, start_timeout_s=PATIENT_S, **archive, **options)
+    kv.start(name, start_timeout_s=PATIENT_S, upload_every_s=7200).close()
     store.put("flushed", 1, timeout_s=PATIENT_S)
     store.flush(timeout_s=PATIENT_S)
     return store
@@ -83,6 +84,7 @@ def main(root: Path) -> dict[str, Any]:
     eventually(lambda: kv.status(BY_ITSELF).keeper_phase == phases.SUPERVISING, within_s=PATIENT_S)
     saw["loss"] = ray.get(keeper_of(BY_ITSELF).progress.remote(), timeout=PATIENT_S)["loss"]
     saw |= {name: outcome(store, versions[name]) for name, store in stores.items()}
+    saw["upload intervals"] = [kv.inspect_archive(name, root / "archive").upload_every_s for name in stores]
     saw["a later start"] = kv.start(BY_A_START).began
     stores[BY_ITSELF].put("last", 1, timeout_s=PATIENT_S)
     with contextlib.suppress(kv.GenerationChanged):  # reported once, for the write from before the recovery

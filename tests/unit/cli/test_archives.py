@@ -58,6 +58,7 @@ def test_the_points_and_the_owners_are_listed(tmp_path: Path) -> None:
     assert listed.stderr.splitlines() == [
         f"Restorable: any time from {newer.start.isoformat()} to now (owner 2).",
         f"Restorable: any time from {older.start.isoformat()} to {older.end.isoformat()} (owner 1).",
+        "Archive settings: --retain 86400 --retain-bytes-max 10737418240 --upload-every 5",
         f"A restore would use the restore point {found.choose(None).name}.",
     ]
     assert (rows(listed)[0]["span_start"], rows(listed)[0]["span_end"]) == (newer.start.isoformat(), None)

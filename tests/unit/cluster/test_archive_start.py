@@ -591,7 +591,7 @@ def test_a_time_means_the_same_on_every_node() -> None:
         {"restore_point": 1e99},
         {"retain_s": -1},
         {"retain_bytes_max": 1.5},
-        {"storage_path": None, "retain_s": 5},
+        {"storage_path": None, "retain_s": -5},
     ],
     ids=str,
 )
