@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.live import live_object_of
 STORE: Final = "durable"
 ACCOUNTS: Final = "abcdefgh"
 WINDOW: Final = 8
-"""The calls that one caller has open, for every two actors."""
+"""A caller of two actors keeps this many calls open at once. A caller of four keeps twice as many."""
 TIMEOUT_S: Final = 300.0
 PROGRESS_S: Final = 60.0
 ACTORS: Final = ("counter", "ledger", "threaded sharer", "async sharer")
