@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import islice
 from typing import Any
 from unittest import mock
 
@@ -35,12 +36,12 @@ def lose_nodes_when(cluster: Cluster, is_due: Callable[[], object], *positions: 
 
 def has_traced(world: World, text: str) -> Callable[[], bool]:
     first = len(world.lines)
-    return lambda: any(text in line for line in list(world.lines)[first:])
+    return lambda: text in "".join(islice(world.lines, first, None))
 
 
 async def until(is_due: Callable[[], object]) -> None:
     while not is_due():
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.005)
 
 
 def voter_count(cluster: Cluster) -> int:
@@ -62,11 +63,12 @@ async def start_under_the_loss(cluster: Cluster, point: str | None = None) -> No
 
 
 @pytest.mark.parametrize(("after", "position"), [("create member 0", 0), ("keeper: ask", 0), ("keeper: stage", 2)])
-def test_a_restore_survives_the_loss_of_a_node(after: str, position: int) -> None:
+@pytest.mark.parametrize("goes_back", [False, True])
+def test_a_restore_survives_the_loss_of_a_node(after: str, position: int, goes_back: bool) -> None:
     async def script(world: World) -> None:
         cluster = await stopped_store(world, keeps_disks=False)
         lose_nodes_when(cluster, has_traced(world, after), position)
-        await start_under_the_loss(cluster)
+        await start_under_the_loss(cluster, world.checks.survey().points[-1].name if goes_back else None)
 
     World(0).play(script)
 
@@ -145,6 +147,7 @@ def test_nodes_that_are_alive_but_silent_cause_no_recovery() -> None:
         world.note_fault(200)
         with mock.patch.object(cluster.ray, "run_on", run_only_on_the_first):
             await asyncio.sleep(200)
+        assert not starting.done()
         assert await starting
         assert not has_recovered()
 
