@@ -6,6 +6,7 @@ An episode prepares the bucket undisturbed, and returns the tasks whose calls ar
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, TypeAlias
 
@@ -18,7 +19,7 @@ from tests.simulation.archives.bucket import CallEffect
 from tests.simulation.archives.checks import require
 from tests.simulation.archives.cluster import Cluster
 from tests.simulation.archives.ray_cluster import Machine
-from tests.simulation.archives.world import Options, World
+from tests.simulation.archives.world import SMALL, Options, World
 from tests.support import error_cases
 
 Tasks: TypeAlias = list[asyncio.Task[None]]
@@ -106,6 +107,7 @@ async def restore(a: Cluster, b: Cluster) -> Tasks:
     await b.shut_down()
     b.die(keeps_disks=False)
     await _used(a, 0)
+    assert not a.world.checks.survey().own.snapshots
     a.write()
     a.die(keeps_disks=False)
     await asyncio.sleep(a.world.options.limits.dead_after_s)
@@ -330,6 +332,7 @@ async def _inherited_and_lost(a: Cluster, b: Cluster) -> None:
     await b.shut_down(deletes_data=True)
     await _used(a, 0)
     await asyncio.sleep(2)
+    assert not a.world.checks.survey().own.snapshots
     a.world.vanish([name for name in a.world.server.objects if name.startswith(f"{GENERATIONS}/00000001")])
 
 
@@ -359,10 +362,14 @@ async def expiry(a: Cluster, b: Cluster) -> Tasks:
     return [a.spawn(_work(a))]
 
 
+LARGE_SEGMENTS: Final = replace(SMALL, segment_bytes_max=4000, snapshot_log_bytes=4000)
+"""The membership changes after a restore make no snapshot due."""
 OPTIONS: Final = {
     "clean_up": Options(retain_s=120, retain_bytes_max=2000),
     "going_back": Options(retain_s=120),
-    "restore": Options(has_right_clocks=False),
+    "restore": Options(limits=LARGE_SEGMENTS, has_right_clocks=False),
+    "repair": Options(limits=LARGE_SEGMENTS),
+    "repair_at_the_end": Options(limits=LARGE_SEGMENTS),
 }
 """The other episodes keep no state by age, so that their clean-ups delete as much as they may."""
 EPISODES: Final = {

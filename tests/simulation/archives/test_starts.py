@@ -138,7 +138,8 @@ def test_nodes_that_are_alive_but_silent_cause_no_recovery() -> None:
     async def script(world: World) -> None:
         cluster = await stopped_store(world, keeps_disks=True)
         starting, has_recovered = cluster.spawn(cluster.start()), has_traced(world, "a recovery begins")
-        await until(has_traced(world, "record cluster"))
+        await until(lambda: cluster.ray.actors)
+        cluster.ray.crash_keeper()
         run_on, first = cluster.ray.run_on, cluster.machines[0].node
 
         def run_only_on_the_first(node: RayNode, *others: Any, **keywords: Any) -> asyncio.Future[Any]:
