@@ -466,6 +466,9 @@ class Cluster:
             if self._takes_writes() and progress["started"] and self.members and self.members.read_index() is not None:
                 self.is_serving, self.is_starting, self.request = True, False, Request()
                 return progress
+        if self.world.checks.is_harmed and progress is not None and "cannot be restored" in (progress["stuck"] or ""):
+            self._fail(ArchiveDamaged(str(progress["stuck"])))  # a recovery keeps trying, but its caller gives up
+            return None
         raise Violation("a start ends", f"{self.name}: {progress}")
 
     def _is_superseded(self) -> bool:
