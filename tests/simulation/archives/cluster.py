@@ -122,6 +122,11 @@ class Cluster:
     def has_minority(self) -> bool:
         return bool(self._local_data()) and not self.has_majority
 
+    @property
+    def needs_the_path(self) -> bool:
+        """Whether a start without the path would wait for the missing members of some store on its disks."""
+        return not all(data.has_majority for data in self._local_data())
+
     def _directories(self) -> list[tuple[Machine, FoundDirectory, Holds]]:
         """Returns the directories with a genesis; none while a process may hold their locks."""
         directories = []

@@ -104,7 +104,7 @@ async def _start(world: World, cluster: Cluster) -> None:
     if rng.random() < 0.08:
         await cluster.drill()
         return
-    if rng.random() < 0.06 and not cluster.has_minority:
+    if rng.random() < 0.06 and not cluster.needs_the_path:
         await asyncio.wait([cluster.spawn(cluster.start_without_path())])
         return
     points = world.checks.survey().points
