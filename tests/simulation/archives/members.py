@@ -257,7 +257,7 @@ class Peer(Member):
 
 
 class Members(Group):
-    """The members of one Raft cluster that run on the machines of `cluster`. The keeper starts and stops them."""
+    """The peers that share one genesis, within one simulated Ray cluster. The keeper starts and stops each peer."""
 
     def __init__(self, cluster: Cluster, store: Store, genesis: Genesis) -> None:
         options = cluster.world.options
