@@ -5,4 +5,4 @@ Never:  anything that imports something.
 
 from typing import Final
 
-__version__: Final = "1.0.0"
+__version__: Final = "1.1.0.dev0"

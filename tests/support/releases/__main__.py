@@ -12,6 +12,7 @@ import tempfile
 from pathlib import Path
 
 import ray
+from packaging.version import Version
 
 from raft_actors import kv
 from tests.support.releases import FOLDER, NAME, ReleaseData, guests
@@ -69,6 +70,9 @@ def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:
 
 
 def main() -> None:
+    target = FOLDER / f"{kv.__version__}.tar.xz"
+    if target.exists() and not Version(kv.__version__).is_devrelease:
+        raise SystemExit(f"{target.name} is the data of a release, and is never written again: raise the version first")
     logging.basicConfig(level=logging.INFO, format="%(message)s")
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
         live, kept, trial = (ReleaseData(Path(folder, name)) for name in ("live", "kept", "trial"))
@@ -89,7 +93,6 @@ def main() -> None:
             )
         facts = {"formats": format_numbers(), "vocabulary": vocabulary(), "outcomes": outcomes(found)}
         kept.facts_path.write_text(json.dumps(facts, indent=1))
-        target = FOLDER / f"{kv.__version__}.tar.xz"
         with tarfile.open(target, "w:xz") as archive:
             archive.add(kept.root, arcname=".", filter=without_owner)
     LOG.info("wrote %s; check it with pytest tests/unit/kv/test_release_data.py", target)
