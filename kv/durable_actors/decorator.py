@@ -10,15 +10,15 @@ from typing import TYPE_CHECKING, Any, TypeVar, overload
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import nested
-from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.calls import nested
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.calls.wrappers import MARKS, make_durable, target_of
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.instance import DurableInstance
-from raft_actors.kv.durable_actors.live import LiveObject
-from raft_actors.kv.durable_actors.owner import OutgoingItem
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
-from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
-from raft_actors.kv.durable_actors.wrappers import MARKS, make_durable, target_of
 from raft_actors.kv.errors import Conflict, UseAio
 
 if TYPE_CHECKING:

@@ -11,11 +11,11 @@ from typing import Any, Final
 from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes
 from raft_actors.kv.durable_actors.layout import INDEX, KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorKeys, ActorManifest
-from raft_actors.kv.durable_actors.pickling import StateCodec
-from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots, read_index
-from raft_actors.kv.durable_actors.staging import StagingArea, apply_changes
-from raft_actors.kv.durable_actors.unpickling import readable_attributes, readable_fields
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots, read_index
+from raft_actors.kv.durable_actors.state.unpickling import readable_attributes, readable_fields
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 

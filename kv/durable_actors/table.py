@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar, final
 
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
 from raft_actors.kv.errors import InvalidArgument
 
 K = TypeVar("K")

@@ -25,7 +25,7 @@ from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import IO, Any, Final, TypeAlias
 
-from raft_actors.kv.protocol import classes
+from raft_actors.kv.protocol import classes, renamed
 from raft_actors.kv.protocol.classes import ClassName
 
 Reducer: TypeAlias = Callable[[Any], Any]
@@ -238,6 +238,7 @@ class _Unpickler(pickle.Unpickler):
     find: Finder | None = None
 
     def find_class(self, module: str, name: str) -> Any:
+        module, name = renamed.current_name(module, name)
         if self.find is None:
             return self._import(module, name)
         return self.find(module, name, self._import)
@@ -246,6 +247,8 @@ class _Unpickler(pickle.Unpickler):
         found = super().find_class(module, name)
         if name in _BUILDER_STEPS and "cloudpickle" in module:
             return partial(_BUILDER_STEPS[name], self.builder, found)
+        if name == "subimport" and "cloudpickle" in module:  # how cloudpickle stores a module
+            return lambda stored: found(renamed.current_module(stored))
         return found
 
 

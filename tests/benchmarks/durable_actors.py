@@ -17,7 +17,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.committer import GATHER_GAP_S_MAX
+from raft_actors.kv.durable_actors.commit.committer import GATHER_GAP_S_MAX
 from raft_actors.network.actors import IN_NO_GROUP
 from tests.benchmarks.figures import Figure, median_ratio, timed_ms
 from tests.benchmarks.shapes.durable import actor_call

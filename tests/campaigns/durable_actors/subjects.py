@@ -20,8 +20,8 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import sharing
-from raft_actors.kv.durable_actors.live import live_object_of
+from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.scheduling import sharing
 
 STORE: Final = "durable"
 ACCOUNTS: Final = "abcdefgh"

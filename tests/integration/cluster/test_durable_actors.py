@@ -20,8 +20,8 @@ from ray.core.generated.gcs_pb2 import ActorTableData
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
-from raft_actors.kv.durable_actors import ray_host
-from raft_actors.kv.durable_actors.live import live_object_of
+from raft_actors.kv.durable_actors.commit.live import live_object_of
+from raft_actors.kv.durable_actors.hosts import ray_host
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, nothing_left_of
 
 pytestmark = pytest.mark.cluster

@@ -18,8 +18,8 @@ from raft_actors.client.sender import GroupClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
-from raft_actors.kv.durable_actors.live import LiveObject
-from raft_actors.kv.durable_actors.wrappers import instance_of
+from raft_actors.kv.durable_actors.calls.wrappers import instance_of
+from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.recipes.renewal import process_renewer
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers

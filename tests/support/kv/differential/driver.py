@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 
 from raft_actors import RaftActorsError, kv
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors import wrappers
-from raft_actors.kv.durable_actors.waiting import BackgroundThread
+from raft_actors.kv.durable_actors.calls import wrappers
+from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
 from raft_actors.kv.testing import memory_store
 from tests.support.kv import durable
 from tests.support.kv.differential import oracle

@@ -9,7 +9,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
-from raft_actors.kv.durable_actors import wrappers
+from raft_actors.kv.durable_actors.calls import wrappers
 from tests.support.kv.durable import DurableRig
 from tests.support.kv.watched import WatchedServers
 

@@ -15,9 +15,10 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import instance, mutex
-from raft_actors.kv.durable_actors import live as live_module
-from raft_actors.kv.durable_actors.waiting import BackgroundThread
+from raft_actors.kv.durable_actors.calls import instance
+from raft_actors.kv.durable_actors.commit import live as live_module
+from raft_actors.kv.durable_actors.scheduling import mutex
+from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
 from tests.support.kv.durable import (
     DurableRig,
     Exited,

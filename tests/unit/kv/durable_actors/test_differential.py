@@ -15,7 +15,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
-from raft_actors.kv.durable_actors import sharing
+from raft_actors.kv.durable_actors.scheduling import sharing
 from tests.support.kv.differential.driver import Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import records, staging
+from raft_actors.kv.durable_actors.commit import records, staging
 from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, passes
 
 pytestmark = pytest.mark.usefixtures("rig")

@@ -16,9 +16,10 @@ import pytest
 
 from raft_actors import UnknownGroup, kv
 from raft_actors.kv import discovery
-from raft_actors.kv.durable_actors import committer, starting
+from raft_actors.kv.durable_actors.commit import committer
 from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
-from raft_actors.kv.durable_actors.pickling import StateCodec
+from raft_actors.kv.durable_actors.start import starting
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.protocol.requests import Requests
 from tests.support import error_cases
 from tests.support.kv.durable import (

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors import sharing
-from raft_actors.kv.durable_actors.calls import BodyEnding
+from raft_actors.kv.durable_actors.scheduling import sharing
+from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
 from tests.support.kv.durable import DurableRig, Gate, begin, call, down, live, on_a_loop, passes, queued, settle
 from tests.support.kv.waiters import LONG_S, until
 

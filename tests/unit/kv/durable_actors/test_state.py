@@ -25,9 +25,9 @@ import pytest
 import ray
 
 from raft_actors import ConfigError, kv
-from raft_actors.kv.durable_actors import snapshots
-from raft_actors.kv.durable_actors.host import LocalHost
-from raft_actors.kv.durable_actors.pickling import StateCodec
+from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.state import snapshots
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.testing import ManualClock
 from tests.support import error_cases
 from tests.support.kv.durable import on_a_loop

@@ -12,7 +12,8 @@ from typing import Any
 import pytest
 
 from raft_actors import IncompatibleVersion, kv
-from raft_actors.kv.durable_actors import inspection, staging
+from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from tests.support import error_cases
 from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, call, die, passes

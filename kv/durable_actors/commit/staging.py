@@ -18,8 +18,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
-from raft_actors.kv.durable_actors.owner import (
+from raft_actors.kv.durable_actors.commit.owner import (
     OUTAGES,
     CurrentInstance,
     Expiring,
@@ -27,6 +26,7 @@ from raft_actors.kv.durable_actors.owner import (
     OutageWait,
     OutgoingItem,
 )
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, Changes
 from raft_actors.kv.errors import BATCH_TOO_LARGE, SizeLimitExceeded
 from raft_actors.kv.protocol.commands import CALL_KEYS_MAX
 from raft_actors.kv.protocol.conditions import MISSING

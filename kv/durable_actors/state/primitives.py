@@ -8,7 +8,7 @@ The locks of `threading` are always saved as free. Its events, and `queue.Queue`
 they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python does not
 show the `with` blocks of a running function.
 
-This file reads private attributes of the standard library. Stored pickles name `_blank`: never rename or move it.
+This file reads private attributes of the standard library.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final, Protocol
+
+from raft_actors.kv.durable_actors.stored_names import new_primitive
 
 _THREAD_LOCKS: Final[dict[type, Callable[[], object]]] = {
     type(threading.Lock()): threading.Lock,
@@ -100,7 +102,7 @@ class PrimitiveReducer:
             if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
                 permits.free = min(permits.free, free)  # a thread may have taken the permits, so they get no holder
             state["_value"] = self._free_after_a_crash(primitive, free, at_first=free)
-        return _blank, (kind, base, state["_lock"]) if base in _CONDITIONS else (kind, base), state
+        return new_primitive, (kind, base, state["_lock"]) if base in _CONDITIONS else (kind, base), state
 
     def _held_in_blocks(self, primitive: object) -> int:
         if self._in_blocks is None:
@@ -116,12 +118,6 @@ class PrimitiveReducer:
         permits.free = free
         permits.acquired = Counter({each: n for each, n in permits.acquired.items() if n > 0 and each.is_open})
         return free + permits.acquired.total()
-
-
-def _blank(kind: Any, base: Any, *arguments: Any) -> Any:
-    primitive = kind.__new__(kind)
-    base.__init__(primitive, *arguments)
-    return primitive
 
 
 def _count_blocks(coroutines: Iterable[object]) -> Counter[int]:

@@ -11,13 +11,13 @@ from dataclasses import replace
 from typing import Any
 
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.arguments import identify
-from raft_actors.kv.durable_actors.calls import ENDINGS, ActorCall, BodyEnding, replay, undone
-from raft_actors.kv.durable_actors.committer import StateCheckpoint
-from raft_actors.kv.durable_actors.live import LiveObject
-from raft_actors.kv.durable_actors.owner import OutgoingItem
+from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
+from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding, replay, undone
+from raft_actors.kv.durable_actors.scheduling.arguments import identify
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending
 
 
 def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import ray_host
+from raft_actors.kv.durable_actors.hosts import ray_host
 
 OBJECTS_MAX: Final = 50_000
 FLAT_LENGTH_MIN: Final = 1000

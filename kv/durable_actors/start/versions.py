@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded

@@ -10,8 +10,8 @@ from numbers import Integral
 from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
 from raft_actors.kv.errors import InvalidArgument
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]

@@ -16,20 +16,27 @@ from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError, Superseded, UnknownGroup
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.arguments import Arguments, copy_arguments, identify
-from raft_actors.kv.durable_actors.calls import ENDINGS, ActorCall, BodyEnding, interrupted, replay, undone
-from raft_actors.kv.durable_actors.committer import StateCheckpoint
-from raft_actors.kv.durable_actors.hints import ConcurrencyHint
-from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
+from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES
+from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.live import LiveObject
-from raft_actors.kv.durable_actors.mutex import BodyMutex
-from raft_actors.kv.durable_actors.owner import OUTAGES
-from raft_actors.kv.durable_actors.scheduler import Scope
+from raft_actors.kv.durable_actors.scheduling.actor_call import (
+    ENDINGS,
+    ActorCall,
+    BodyEnding,
+    interrupted,
+    replay,
+    undone,
+)
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
+from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
+from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
+from raft_actors.kv.durable_actors.scheduling.sharing import SharingPolicy
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.sharing import SharingPolicy
-from raft_actors.kv.durable_actors.starting import ClassFailed, Construction, ObjectBuilder
-from raft_actors.kv.durable_actors.waiting import CallWaiter, Latch, run_later
+from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
 from raft_actors.kv.errors import InvalidArgument
 
 LOG: Final = logging.getLogger("raft_actors.kv")

@@ -21,13 +21,13 @@ from itertools import islice
 from types import BuiltinMethodType, CellType, FrameType, FunctionType, MethodType, MethodWrapperType, ModuleType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE, is_constant
-from raft_actors.kv.durable_actors.attributes import all_attributes
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.finalizers import has_finalizer
-from raft_actors.kv.durable_actors.pickling import StateCodec
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE, is_constant
+from raft_actors.kv.durable_actors.state.attributes import all_attributes
+from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.views import is_array
 from raft_actors.kv.durable_actors.table import Table, UnreadEntry
-from raft_actors.kv.durable_actors.views import is_array
 
 OBJECTS_MAX: Final = 100_000
 """The most objects that the walk from one holder visits."""

@@ -14,10 +14,10 @@ from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.chunks import split
+from raft_actors.kv.durable_actors.commit.owner import Expiring
 from raft_actors.kv.durable_actors.layout import RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.owner import Expiring
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.state.chunks import split
 from raft_actors.kv.protocol.conditions import MISSING
 
 SMALL_RESULT_BYTES: Final = 256

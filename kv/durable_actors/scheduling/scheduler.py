@@ -16,9 +16,9 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
-from raft_actors.kv.durable_actors.calls import ActorCall
-from raft_actors.kv.durable_actors.mutex import BodyMutex
-from raft_actors.kv.durable_actors.waiting import CallWaiter, Suspending
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
 
 T = TypeVar("T")
 

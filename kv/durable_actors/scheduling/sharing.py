@@ -13,11 +13,11 @@ import sys
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE, Arguments
-from raft_actors.kv.durable_actors.calls import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE, Arguments
+from raft_actors.kv.durable_actors.scheduling.waiting import Latch
 from raft_actors.kv.durable_actors.settings import Method
-from raft_actors.kv.durable_actors.waiting import Latch
 
 STATE_BYTES_MIN: Final = 16 * 1024
 """A smaller state is pickled about as fast as a thread is woken, so each call takes its own snapshot."""

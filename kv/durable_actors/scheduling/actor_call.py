@@ -10,12 +10,12 @@ from dataclasses import dataclass
 from types import FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import ray_host
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.fingerprints import differ
+from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.pickling import StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.state.fingerprints import differ
+from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
 

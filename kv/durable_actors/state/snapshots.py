@@ -15,12 +15,12 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE
-from raft_actors.kv.durable_actors.calls import ActorCall
-from raft_actors.kv.durable_actors.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.entries import TableEntries
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, INDEX, TABLES, Changes, damaged
-from raft_actors.kv.durable_actors.pickling import Pickled, StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.entries import TableEntries
+from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec, Unsaveable
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder
 

@@ -13,20 +13,20 @@ import weakref
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import sharing
-from raft_actors.kv.durable_actors.attributes import saved_attributes
-from raft_actors.kv.durable_actors.calls import ActorCall, BodyEnding
-from raft_actors.kv.durable_actors.class_attributes import ClassContainers
-from raft_actors.kv.durable_actors.committer import Committer, StateCheckpoint
+from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
 from raft_actors.kv.durable_actors.layout import Changes, RecordedEnding
-from raft_actors.kv.durable_actors.owner import CurrentInstance, OutgoingItem
-from raft_actors.kv.durable_actors.pickling import StateCodec
-from raft_actors.kv.durable_actors.primitives import PrimitiveReducer
-from raft_actors.kv.durable_actors.scheduler import Scheduler
+from raft_actors.kv.durable_actors.scheduling import sharing
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
+from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, is_on_event_loop, run_later
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
-from raft_actors.kv.durable_actors.threads import ActorThreads
-from raft_actors.kv.durable_actors.waiting import CallWaiter, is_on_event_loop, run_later
+from raft_actors.kv.durable_actors.state.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state.class_attributes import ClassContainers
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

@@ -21,15 +21,16 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors import libraries, nested, ray_host
-from raft_actors.kv.durable_actors.host import Host, LocalHost
-from raft_actors.kv.durable_actors.instance import DurableInstance
-from raft_actors.kv.durable_actors.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.scheduler import running_object
+from raft_actors.kv.durable_actors.calls import nested
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.hosts import libraries, ray_host
+from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
+from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.starting import Construction
+from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Suspending
 
 T = TypeVar("T")
 

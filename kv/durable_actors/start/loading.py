@@ -10,8 +10,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from raft_actors.errors import GenerationChanged
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import read_generation
 from raft_actors.kv.durable_actors.layout import (
     KEYS_AT_ONCE,
@@ -22,10 +24,8 @@ from raft_actors.kv.durable_actors.layout import (
     ActorManifest,
     new_generation,
 )
-from raft_actors.kv.durable_actors.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.staging import StagingArea, apply_changes, in_steps
-from raft_actors.kv.durable_actors.versions import require_compatible
+from raft_actors.kv.durable_actors.start.versions import require_compatible
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Versioned
 

@@ -19,24 +19,24 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.durable_actors.attributes import set_attributes
-from raft_actors.kv.durable_actors.committer import Committer
+from raft_actors.kv.durable_actors.commit.committer import Committer
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
+from raft_actors.kv.durable_actors.commit.records import RememberedCalls
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
-from raft_actors.kv.durable_actors.holders import require_released, used_by
-from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import delete_dead
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes, new_generation
-from raft_actors.kv.durable_actors.live import LiveObject
-from raft_actors.kv.durable_actors.loading import Loader, StoredState
-from raft_actors.kv.durable_actors.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
-from raft_actors.kv.durable_actors.records import RememberedCalls
-from raft_actors.kv.durable_actors.scheduler import Scope
+from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
+from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
-from raft_actors.kv.durable_actors.staging import StagingArea, write_atomically
-from raft_actors.kv.durable_actors.unpickling import readable_attributes, readable_fields
-from raft_actors.kv.durable_actors.versions import CreatedState, fit, has_to_migrate
-from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, Latch
+from raft_actors.kv.durable_actors.start.holders import require_released, used_by
+from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
+from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
+from raft_actors.kv.durable_actors.state.attributes import set_attributes
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.state.unpickling import readable_attributes, readable_fields
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.values import decode

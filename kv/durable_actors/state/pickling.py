@@ -1,13 +1,10 @@
 """How the values of one durable object are pickled and unpickled.
 
 See also: classes of the user's script (kv/protocol/pickles.py), and synchronisation objects (primitives.py).
-
-Stored pickles name `_the_actor`, `_table`, `_reference` and `_handle`: never rename or move them.
 """
 
 from __future__ import annotations
 
-import contextlib
 import io
 import pickle
 import sys
@@ -18,12 +15,20 @@ from enum import Enum
 from types import FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors import ray_host
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE
-from raft_actors.kv.durable_actors.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
-from raft_actors.kv.durable_actors.primitives import PrimitiveReducer, is_primitive
+from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
+from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer, is_primitive
+from raft_actors.kv.durable_actors.state.views import is_view, reduce_view
+from raft_actors.kv.durable_actors.stored_names import (
+    LOAD_CONTEXT,
+    LoadContext,
+    load_actor,
+    load_handle,
+    load_reference,
+    load_table,
+)
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.durable_actors.views import is_view, reduce_view
 from raft_actors.kv.errors import PickleForbidden, TypeMismatch
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
@@ -79,15 +84,7 @@ class _Writing:
     has_placeholders: bool
 
 
-@dataclass(slots=True)
-class _Reading:
-    actor: object
-    table_of: Callable[[int], Any]
-    is_trial: bool
-
-
 _WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
-_READING: Final[ContextVar[_Reading]] = ContextVar("durable unpickler")
 
 
 class StateCodec:
@@ -137,23 +134,23 @@ class StateCodec:
         """Sees each special object, and the first object of every other class."""
         kind = type(obj)
         if kind is Table and writing.number_of is not None:
-            return _table, (writing.number_of(obj),)
+            return load_table, (writing.number_of(obj),)
         if not self.allow_pickle:
-            if obj is _table:
+            if obj is load_table:
                 return NotImplemented
             raise _Rejected(f"it holds a {kind.__name__}, and allow_pickle=False permits only built-in data")
         if is_primitive(kind):
             return self._primitives.reduce(obj)
         if kind is type(self.actor):
-            return (_the_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
+            return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
         if ray_host.is_reference(obj):
             if not writing.is_state:
                 raise _Rejected("it holds an ObjectRef")
-            return _reference, (ray_host.value_of(obj, self._timeout_s),)
+            return load_reference, (ray_host.value_of(obj, self._timeout_s),)
         if ray_host.is_handle(obj):
             if (name := ray_host.name_of(obj)) is None:
                 raise _Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
-            return _handle, name
+            return load_handle, name
         if is_view(kind):  # an entry or a result is pickled alone, and would hold a whole array for one row of it
             return NotImplemented if writing.number_of is None else reduce_view(obj)
         if kind is io.TextIOWrapper:  # cloudpickle would save the file's text in place of the file
@@ -223,11 +220,11 @@ class StateCodec:
         is_trial: bool = False,
     ) -> None:
         """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
-        token = _READING.set(_Reading(self.actor, table_of, is_trial))
+        token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial))
         try:
             pickles.load_each(data, count, loaded, find or (None if self.allow_pickle else find_only_tables))
         finally:
-            _READING.reset(token)
+            LOAD_CONTEXT.reset(token)
 
     def decode(self, data: bytes) -> Any:
         """The reverse of `encode`."""
@@ -256,44 +253,10 @@ def _reduce(obj: Any) -> Any:
 
 
 def find_only_tables(module: str, name: str, _: object) -> Any:
-    """A `Finder` under which a pickle imports nothing, and calls nothing but `_table`."""
-    if (module, name) != (__name__, _table.__name__):
+    """A `Finder` under which a pickle imports nothing, and calls nothing but `load_table`."""
+    if (module, name) != (load_table.__module__, load_table.__name__):
         raise PickleForbidden(
             f"the stored value names {module}.{name}, and opening it would run its writer's code: if you trust the "
             "writer, use allow_pickle=True"
         )
-    return lambda number: _table(number)  # noqa: PLW0108 - a pickle can set the attributes of what it is given
-
-
-def _the_actor() -> object:
-    return _READING.get().actor
-
-
-def _table(number: int) -> Any:
-    return _READING.get().table_of(number)
-
-
-def _reference(value: Any) -> Any:
-    return None if _READING.get().is_trial else ray_host.reference_to(value)
-
-
-def _handle(name: str, namespace: str | None) -> object:
-    reading = _READING.get(None)
-    with contextlib.suppress(ValueError):
-        return None if reading and reading.is_trial else ray_host.find_actor(name, namespace)
-    return _AbsentActor(name, namespace)
-
-
-class _AbsentActor:
-    """Stands for the handle of an actor that has ended, or does not exist yet. Only the calls that use it fail."""
-
-    def __init__(self, name: str, namespace: str | None) -> None:
-        self._name = name, namespace
-
-    def __getattr__(self, method: str) -> Any:
-        if method.startswith("__"):
-            raise AttributeError(method)
-        return getattr(ray_host.find_actor(*self._name), method)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _handle, self._name
+    return lambda number: load_table(number)  # noqa: PLW0108 - a pickle can set the attributes of what it is given

@@ -11,10 +11,10 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from raft_actors.kv.durable_actors.holders import reachable
 from raft_actors.kv.durable_actors.layout import ActorManifest, damaged
-from raft_actors.kv.durable_actors.pickling import find_only_tables
-from raft_actors.kv.durable_actors.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.start.holders import reachable
+from raft_actors.kv.durable_actors.state.pickling import find_only_tables
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import decode_listed

@@ -22,7 +22,7 @@ from raft_actors.errors import (
 )
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
-from raft_actors.kv.durable_actors.host import Host
+from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch

@@ -18,13 +18,13 @@ from itertools import islice
 from typing import Final
 
 from raft_actors.errors import OperationError, UnknownGroup
-from raft_actors.kv.durable_actors.calls import ActorCall
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
+from raft_actors.kv.durable_actors.commit.records import RecordsUpdate, RememberedCalls
+from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
-from raft_actors.kv.durable_actors.records import RecordsUpdate, RememberedCalls
-from raft_actors.kv.durable_actors.sharing import SharedSnapshot
-from raft_actors.kv.durable_actors.staging import StagingArea, write_atomically
-from raft_actors.kv.durable_actors.waiting import BackgroundThread, CallWaiter, Latch, open_all
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.sharing import SharedSnapshot
+from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
 from raft_actors.kv.errors import StoreFull
 
 LOG: Final = logging.getLogger("raft_actors.kv")

@@ -13,12 +13,12 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.arguments import IMMUTABLE, is_constant
-from raft_actors.kv.durable_actors.calls import ActorCall
-from raft_actors.kv.durable_actors.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.holders import reachable
 from raft_actors.kv.durable_actors.layout import TABLES, Changes
-from raft_actors.kv.durable_actors.pickling import StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE, is_constant
+from raft_actors.kv.durable_actors.start.holders import reachable
+from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded

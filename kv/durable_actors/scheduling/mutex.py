@@ -9,7 +9,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.kv.durable_actors.waiting import Blocking, CallWaiter, Latch
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.errors import UseAio
 
 LOG: Final = logging.getLogger("raft_actors.kv")

@@ -1,0 +1,8 @@
+"""From the changed bytes of a durable object to the store.
+
+- live.py: collects the object's changes, and the calls that made them, into checkpoints.
+- committer.py: the queue of checkpoints, and their commits.
+- records.py: which calls are remembered, so that a repeated call does not run twice.
+- staging.py: changes that are too large for one commit.
+- owner.py: the head key, which names the current instance and keeps older instances from writing.
+"""

@@ -1,0 +1,6 @@
+"""What a durable object needs from the process that it runs in. No other folder of durable actors imports Ray.
+
+- host.py: the interface, and its implementation for an object outside Ray.
+- ray_host.py: the implementation for a Ray actor.
+- libraries.py: rejects the processes of Ray Serve and Ray Data.
+"""

@@ -1,0 +1,9 @@
+"""From the attributes of a durable object to bytes, and back.
+
+- attributes.py: which attributes are the state. class_attributes.py: warns of state that belongs to the class.
+- snapshots.py: what has changed in the attributes. entries.py: what has changed in a table.
+- pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
+- finalizers.py: keeps objects with a `__del__` out of a trial load.
+- unpickling.py: reads attributes without their classes.
+- chunks.py: splits large values. fingerprints.py: hashes a value's content.
+"""

@@ -1,0 +1,36 @@
+"""Translates the names in a stored pickle, if a later release has moved the function or class that a name means.
+
+For example, release 1.0.0 pickled a `kv.Table` as a call of `pickling._table`, which is now `stored_names.load_table`.
+Rows are only ever added here, because stored data stays readable (ADR 43).
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+_DURABLE: Final = "raft_actors.kv.durable_actors."
+_STORED_NAMES: Final = {
+    (_DURABLE + "pickling", "_the_actor"): "load_actor",
+    (_DURABLE + "pickling", "_table"): "load_table",
+    (_DURABLE + "pickling", "_reference"): "load_reference",
+    (_DURABLE + "pickling", "_handle"): "load_handle",
+    (_DURABLE + "primitives", "_blank"): "new_primitive",
+}
+_MODULES: Final = {
+    _DURABLE + "instance": _DURABLE + "calls.instance",
+    _DURABLE + "nested": _DURABLE + "calls.nested",
+    _DURABLE + "wrappers": _DURABLE + "calls.wrappers",
+    _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
+}
+"""A pickle that holds the definition of a durable class names these modules, in the wrappers of the class's methods."""
+
+
+def current_module(module: str) -> str:
+    return _MODULES.get(module, module)
+
+
+def current_name(module: str, name: str) -> tuple[str, str]:
+    """Returns the module and the name under which this release has the function or class."""
+    if (module, name) in _STORED_NAMES:
+        return _DURABLE + "stored_names", _STORED_NAMES[module, name]
+    return current_module(module), name
