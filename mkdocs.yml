@@ -133,7 +133,5 @@ nav:
       - internals/hazards.md
       - internals/testing.md
       - internals/test-results.md
-      - internals/bugs-found.md
-      - internals/promises.md
       - internals/glossary.md
       - Decisions: internals/adr/index.md

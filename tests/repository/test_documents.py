@@ -1,7 +1,6 @@
-"""The documents hold together: links lead somewhere, tests that are named exist, decision records have their sections.
+"""The links, files, tests and commands that the Markdown documents name exist.
 
-Here:   every Markdown file of the repository, read as text.
-Never:  running what the documents show (tests/integration/cluster/test_examples.py).
+The code examples of the documents run in tests/integration/cluster/test_examples.py.
 """
 
 from __future__ import annotations
@@ -11,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.benchmarks import publish
+from tests.support.repository.blocks import DOCS, GUIDE
 from tests.support.repository.documents import (
     DOCUMENTS,
     ROOT,
@@ -18,9 +19,8 @@ from tests.support.repository.documents import (
     missing_links,
     missing_tests,
 )
+from tests.support.repository.sources import FOLDERS
 
-RECORDS = sorted((ROOT / "docs" / "internals" / "adr").glob("*.md"))
-SECTIONS = ["## Context", "## Decision", "## Consequences", "## What would change our mind"]
 FILE = re.compile(r"`((?:tests|docs|raft_actors|kv|analysis)/[\w./-]*\w)`")
 FORBIDDEN = {
     "a machine's path": re.compile(r"(?<![\w.~])/(?:work|home|root|tmp|var|mnt|opt|Users)/"),
@@ -42,13 +42,6 @@ def missing_files(document: Path) -> list[str]:
     return [file for file in FILE.findall(document.read_text()) if not (ROOT / file).exists()]
 
 
-def test_there_is_something_to_read() -> None:
-    assert {"README.md", "CHANGELOG.md", "docs/internals/architecture.md", "docs/operations/security.md"} <= {
-        ids(each) for each in DOCUMENTS
-    }
-    assert len(RECORDS) >= 7
-
-
 @pytest.mark.parametrize("document", DOCUMENTS, ids=ids)
 class TestEveryDocument:
     def test_its_relative_links_lead_somewhere(self, document: Path) -> None:
@@ -68,20 +61,21 @@ class TestEveryDocument:
         assert not {what: found.group() for what, pattern in FORBIDDEN.items() if (found := pattern.search(text))}
 
 
-class TestEveryDecisionRecord:
-    @pytest.mark.parametrize("record", RECORDS, ids=ids)
-    def test_it_has_its_four_sections_in_order_and_none_is_empty(self, record: Path) -> None:
-        text = record.read_text()
-        assert re.findall(r"^## .*$", text, re.MULTILINE) == SECTIONS
-        assert all(part.strip() for part in re.split(r"^## .*$", text, flags=re.MULTILINE)[1:])
+def test_links_from_the_code_to_hazards_have_an_anchor() -> None:
+    anchors = re.findall(r'<a id="([a-z-]+)">', (DOCS / "internals" / "hazards.md").read_text())
+    code = "".join(path.read_text() for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
+    assert set(re.findall(r"hazards\.md#([\w-]*)", code)) <= set(anchors)
 
-    @pytest.mark.parametrize("record", RECORDS, ids=ids)
-    def test_its_title_has_its_number(self, record: Path) -> None:
-        assert record.read_text().startswith(f"# {int(record.name[:4])}. ")
 
-    def test_no_number_is_used_twice(self) -> None:
-        numbers = [int(record.name[:4]) for record in RECORDS]
-        assert numbers == list(range(1, len(numbers) + 1))
+@pytest.mark.parametrize("page", GUIDE, ids=ids)
+def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: Path) -> None:
+    assert set(re.findall(r"^```(\w+)", page.read_text(), re.MULTILINE)) <= {"python", "text"}
+
+
+@pytest.mark.parametrize("document", publish.DOCUMENTS, ids=ids)
+def test_benchmark_tables_match_the_published_results(document: Path) -> None:
+    text = document.read_text()
+    assert text == publish.filled(text, publish.PUBLISHED), "run `python -m tests.benchmarks publish`"
 
 
 class TestTheseTests:

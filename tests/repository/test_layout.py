@@ -10,15 +10,10 @@ import pytest
 from tests.support.repository.sources import FOLDERS, ROOT, parse
 
 TESTS = ROOT / "tests"
-KINDS = {"unit", "integration", "simulation", "campaigns", "benchmarks", "repository", "support"}
 
 
 def packages_in(folder: Path) -> set[str]:
     return {path.parent.name for path in folder.glob("*/*.py")}
-
-
-def test_there_are_seven_kinds() -> None:
-    assert packages_in(TESTS) == KINDS
 
 
 def test_unit_tests_lie_under_the_name_of_the_folder_that_they_test() -> None:

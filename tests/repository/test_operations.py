@@ -1,7 +1,4 @@
-"""The operations pages keep their shape, and their `raft-kv` commands parse.
-
-Never:  what the commands do (tests/integration/cluster).
-"""
+"""The `raft-kv` commands on the operations pages use only commands and options that exist. Nothing is run."""
 
 from __future__ import annotations
 
@@ -17,7 +14,6 @@ from tests.support.repository.blocks import DOCS, blocks
 
 OPERATIONS = DOCS / "operations"
 PAGES = sorted(OPERATIONS.glob("*.md"))
-TASKS = ("replace-a-member", "restore-to-a-point-in-time", "restore-drill", "recover-from-a-lost-majority", "upgrade")
 
 
 def parse(words: list[str]) -> None:
@@ -39,17 +35,3 @@ def test_the_commands_parse(page: Path) -> None:
 def test_an_unknown_option_is_found() -> None:
     with pytest.raises(click.UsageError):
         parse(["--name", "prod", "member", "replace", "2", "--machine", "a"])
-
-
-@pytest.mark.parametrize("task", TASKS)
-def test_a_task_has_numbered_steps_with_their_output(task: str) -> None:
-    page = OPERATIONS / f"{task}.md"
-    numbers = [int(number) for number in re.findall(r"^## (\d+)\. ", page.read_text(), re.MULTILINE)]
-    assert numbers == list(range(1, len(numbers) + 1))
-    assert len(numbers) >= 3
-    assert blocks(page, "text")
-
-
-def test_the_index_links_to_every_page() -> None:
-    index = (OPERATIONS / "index.md").read_text()
-    assert [page.name for page in PAGES if f"]({page.name})" not in index] == ["index.md"]

@@ -47,11 +47,6 @@ class Mutant:
     files: tuple[str, ...]
     """What it changes, relative to the clone."""
 
-    @property
-    def is_outside_of_the_core(self) -> bool:
-        """Whether the bug is none of the pure rules of Raft."""
-        return not any(file.startswith("raft_actors/core/") for file in self.files)
-
 
 def read_mutant(patch: Path) -> Mutant:
     """The mutant in a file. Raises `ValueError`, which names the file, for a head that is not as above."""

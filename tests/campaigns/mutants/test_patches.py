@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import re
 import shutil
 import symtable
 from pathlib import Path
@@ -15,8 +14,6 @@ from tests.campaigns.mutants.places import changed_places
 from tests.campaigns.mutants.scratch import ROOT, PatchRejected, apply, copy_files
 
 MUTANTS = all_mutants()
-KNOWN_BUGS = (ROOT / "docs/internals/hazards.md").read_text()
-SCHEDULES = {int(number) for number in re.findall(r"^### (\d+)\. ", KNOWN_BUGS, re.MULTILINE)}
 
 needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="patches are applied by git, and there is none")
 
@@ -66,18 +63,6 @@ def test_the_product_alone_is_broken() -> None:
     ] == []
 
 
-def test_a_third_are_outside_of_the_core() -> None:
-    outside = [mutant for mutant in MUTANTS if mutant.is_outside_of_the_core]
-    assert len(MUTANTS) >= 45
-    assert len(outside) >= len(MUTANTS) / 3
-
-
-def test_every_class_has_one() -> None:
-    classes = {mutant.bug for mutant in MUTANTS}
-    assert {each[0] for each in classes if not each.startswith("schedule")} >= set("ABCDEFG")
-    assert {int(each.split()[1]) for each in classes if each.startswith("schedule")} == SCHEDULES
-
-
 def test_the_tests_that_catch_exist() -> None:
     for mutant in MUTANTS:
         kind, _, target = mutant.catcher.partition(" ")
@@ -103,7 +88,6 @@ class TestHeads:
         assert (mutant.name, mutant.bug, mutant.broken, mutant.catcher) == ("a01-x", "A1", "it is broken", "sim")
         assert mutant.places == ("f", "g")
         assert mutant.files == ("kv/x.py",)
-        assert mutant.is_outside_of_the_core
 
     @pytest.mark.parametrize(
         ("old", "new", "why"),

@@ -1,5 +1,4 @@
-"""What docs/reference/guarantees.md guarantees of several calls at once, and at their edges
-(docs/internals/promises.md)."""
+"""The guarantees of docs/reference/guarantees.md that involve several calls, and their edge cases."""
 
 from __future__ import annotations
 
