@@ -29,7 +29,7 @@ from raft_actors.network.names import NAMESPACE, peer_name
 from tests.campaigns.catalogue.lab import Lab
 from tests.campaigns.catalogue.ledger import Ledger, read_commands
 from tests.campaigns.catalogue.row import Row
-from tests.support.cluster.world import asked_at, eventually, nothing_left_of
+from tests.support.cluster.world import eventually, query_member, shutting_down
 
 ANSWER_S: Final = 5.0
 """How long a member may take to say something of itself."""
@@ -103,7 +103,7 @@ class RayLab(Lab):
     def applied_by(self, member: int) -> dict[int, bytes]:
         if member in self.down:
             return {}
-        answer = asked_at(self._name, member, b"")
+        answer = query_member(self._name, member, b"")
         return {} if answer is None else read_commands(answer)
 
     def set_rules(self, rules: Sequence[Rule]) -> None:
@@ -159,7 +159,7 @@ class RayLabs:
         lab, self._lab = self._lab, None
         if lab is None or not lab.suits(row):
             self.close()
-            name = self._group.enter_context(nothing_left_of(f"row-{secrets.token_hex(4)}"))
+            name = self._group.enter_context(shutting_down(f"row-{secrets.token_hex(4)}"))
             lab = RayLab(name, row, self._data_dir)
         lab.play(row)
         self._lab = lab

@@ -91,7 +91,7 @@ class Failures:
         for failure in FAILURES:
             for number, what in enumerate(short.calls if failure.short_writes else calm.calls):
                 self._disturbed(f"call {number} ({what})", failure, at=number)
-        for number in range(calm.looks):
+        for number in range(calm.read_calls):
             for failure in LOOK_FAILURES:
                 self._disturbed(f"look {number}", failure, look_at=number)
 
@@ -123,7 +123,7 @@ class Failures:
 
     def _disturbed(self, where: str, failure: Failure, *, at: int | None = None, look_at: int | None = None) -> None:
         files, player, rng = self._prepare(f"{where}: {failure}")
-        files.fail_at, files.fail_look_at = at, look_at
+        files.fail_at, files.fail_read_at = at, look_at
         files.error, files.fail_for_ever, files.short_writes = failure.error, failure.for_ever, failure.short_writes
         files.failed_sync = rng.choice((nothing, everything, some(rng)))
         failed_in: list[int] = []
@@ -153,7 +153,7 @@ class Failures:
     def _probe(self, files: FaultyFiles, storage: FileStorage) -> None:
         """A storage that failed does nothing more, though the disk works again, and gives its directory free."""
         if storage._failure is not None:
-            files.fail_at = files.fail_look_at = None
+            files.fail_at = files.fail_read_at = None
             before = len(files.calls)
             for what, call in self._requests(storage):
                 try:
@@ -162,7 +162,7 @@ class Failures:
                     continue
                 raise Found("answered after a failure", what)
             expect(len(files.calls) == before, "written after a failure", str(files.calls[before:]))
-        files.fail_at = files.fail_look_at = None  # a snapshot that failed does not stop the log
+        files.fail_at = files.fail_read_at = None  # a snapshot that failed does not stop the log
         storage.close()
 
     def _requests(self, storage: FileStorage) -> tuple[tuple[str, Callable[[], None]], ...]:

@@ -254,9 +254,9 @@ class Player:
     def _end(self, how: Callable[[], None]) -> None:
         """End the process; a fault that was set for later stays set."""
         files = self.files
-        faults = files.fail_at, files.fail_look_at, files.calls, files.looks
+        faults = files.fail_at, files.fail_read_at, files.calls, files.read_calls
         how()
-        files.fail_at, files.fail_look_at, files.calls, files.looks = faults
+        files.fail_at, files.fail_read_at, files.calls, files.read_calls = faults
 
     def start(self) -> None:
         """A new process opens the directory."""

@@ -17,7 +17,7 @@ import ray
 from raft_actors.core.types import MemberId
 from raft_actors.storage.directory import open_data_directory
 from raft_actors.storage.files import Files
-from tests.support.cluster.world import FOR_WORKERS, REPOSITORY, forkservers, nothing_left_of
+from tests.support.cluster.world import FOR_WORKERS, REPOSITORY, forkservers, shutting_down
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
 NOBODY_READS_LOGS = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "86400"}
@@ -79,5 +79,5 @@ def data_dir(tmp_path: Path, a_real_disk: None) -> str:
 @pytest.fixture
 def group_name(ray_cluster: None) -> Iterator[str]:
     """A name nobody else has; whatever runs under it is shut down afterwards."""
-    with nothing_left_of(f"g{secrets.token_hex(4)}") as name:
+    with shutting_down(f"g{secrets.token_hex(4)}") as name:
         yield name

@@ -38,7 +38,7 @@ from raft_actors.storage.inspection import member_path, quarantine
 from raft_actors.storage.restoring import RestoreTarget, RestoreWriter
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
-from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, nothing_left_of
+from tests.support.cluster.world import FAST, Load, actors_of, all_running, eventually, shutting_down
 from tests.support.s3 import S3
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -52,7 +52,7 @@ VALUE = "v" * 30_000
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     """Three members that the tests of this module share, but for those that end them."""
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=CONFIG) as client,
     ):
         yield client
@@ -61,7 +61,7 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 @pytest.fixture
 def other(ray_cluster: None) -> Iterator[str]:
     """A name for what is restored."""
-    with nothing_left_of("restored") as name:
+    with shutting_down("restored") as name:
         yield name
 
 
@@ -226,7 +226,7 @@ class TestRecover:
     def test_one_of_three_continues_and_the_lost_ones_are_rejected_for_ever(
         self, ray_cluster: None, data_dir: str, tmp_path: Path
     ) -> None:
-        with nothing_left_of("lost") as name:
+        with shutting_down("lost") as name:
             with kv.start(name, members=3, data_dir=data_dir, config=CONFIG) as client:
                 alive = kv.connect(name)
                 alive.put("alive", 0)
@@ -289,7 +289,7 @@ class TestRecover:
     def test_what_was_cut_off_is_brought_to_its_end_and_a_person_is_asked(
         self, ray_cluster: None, data_dir: str, tmp_path: Path
     ) -> None:
-        with nothing_left_of("alone") as name:
+        with shutting_down("alone") as name:
             with kv.start(name, members=1, data_dir=data_dir, config=CONFIG) as client:
                 version = client.put("key", "value")
             assert kv.save_snapshot(name, str(tmp_path / "file")).member == 0

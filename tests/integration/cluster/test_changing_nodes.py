@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.world import told
+from tests.support.cluster.world import run_scenario
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
 def saw(module_data_dir: str) -> dict[str, Any]:
-    return told("changing_nodes.py", module_data_dir)
+    return run_scenario("changing_nodes.py", module_data_dir)
 
 
 def test_a_shared_machine_is_a_risk_once_the_cluster_has_other_machines(saw: dict[str, Any]) -> None:

@@ -16,7 +16,7 @@ import ray
 from raft_actors import kv
 from raft_actors.storage.directory import write_stopped
 from tests.support.cluster.shell import Shell
-from tests.support.cluster.world import all_running, eventually, kill_process, nothing_left_of
+from tests.support.cluster.world import all_running, eventually, kill_process, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -24,7 +24,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 @pytest.fixture(scope="module")
 def shell(ray_cluster: None, module_data_dir: str) -> Iterator[Shell]:
     """A store that was started from the shell, for all tests that leave it running."""
-    with nothing_left_of("cli") as name:
+    with shutting_down("cli") as name:
         shell = Shell(name)
         assert [row["state"] for row in shell.rows("start", "--data-dir", module_data_dir)] == ["running"] * 3
         yield shell

@@ -18,7 +18,7 @@ import pytest
 import ray
 
 from raft_actors import kv
-from tests.support.cluster.world import FAST, all_running, eventually, kill_process, nothing_left_of
+from tests.support.cluster.world import FAST, all_running, eventually, kill_process, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -32,7 +32,7 @@ SLOW_S = 30.0
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     """Three members that all tests of this module share; each test has names of its own."""
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=kv.Config(raft=FAST)) as client,
     ):
         eventually(lambda: all_running(NAME))

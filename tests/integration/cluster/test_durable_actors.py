@@ -22,7 +22,7 @@ from ray.exceptions import ActorDiedError
 from raft_actors import UnknownGroup, kv
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import ray_host
-from tests.support.cluster.world import FAST, PATIENCE_S, eventually, nothing_left_of
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
 
@@ -33,7 +33,7 @@ RESTARTING: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retri
 
 @pytest.fixture(scope="module")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
-    with nothing_left_of(STORE):
+    with shutting_down(STORE):
         yield kv.start(STORE, members=1, data_dir=module_data_dir, config=CONFIG)
 
 

@@ -17,7 +17,7 @@ from ray.exceptions import RayTaskError
 
 from raft_actors import kv
 from raft_actors.kv.calls import Calls
-from tests.support.cluster.world import FAST, PATIENCE_S, eventually, nothing_left_of
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 from tests.support.kv.differential.oracle import Call, Epoch, check, raised, returned
 from tests.support.kv.differential.subjects import SUBJECTS
 
@@ -29,7 +29,7 @@ CALLS = 24
 
 @pytest.fixture(scope="module", autouse=True)
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[None]:
-    with nothing_left_of(STORE), kv.start(STORE, members=1, data_dir=module_data_dir, config=kv.Config(raft=FAST)):
+    with shutting_down(STORE), kv.start(STORE, members=1, data_dir=module_data_dir, config=kv.Config(raft=FAST)):
         yield
 
 

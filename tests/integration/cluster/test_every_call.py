@@ -18,7 +18,7 @@ import ray
 import raft_actors
 from raft_actors import kv
 from tests.support import error_cases
-from tests.support.cluster.world import FAST, PATIENCE_S, nothing_left_of
+from tests.support.cluster.world import FAST, PATIENCE_S, shutting_down
 
 pytestmark = pytest.mark.cluster
 
@@ -212,7 +212,7 @@ async def futures(store: Noted) -> None:
 
 @pytest.fixture(scope="module")
 def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
-    with nothing_left_of("every") as name:
+    with shutting_down("every") as name:
         kv.start(name, data_dir=module_data_dir, config=CONFIG).close()
         yield name
 

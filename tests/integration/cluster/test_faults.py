@@ -34,10 +34,10 @@ from tests.support.cluster.world import (
     all_running,
     eventually,
     leader_of,
-    nothing_left_of,
     others_of_three,
     row_of,
     run_script,
+    shutting_down,
 )
 
 pytestmark = pytest.mark.cluster
@@ -51,7 +51,7 @@ ALL = (0, 1, 2)
 @pytest.fixture(scope="module")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, data_dir=module_data_dir, config=CONFIG, faults=True) as client,
     ):
         yield client

@@ -34,7 +34,7 @@ from raft_actors.protocol.entries import decode_genesis, encode_genesis
 from raft_actors.protocol.frames import IpcKind, encode_frame
 from raft_actors.protocol.peer_messages import Hello, encode_envelope, encode_hello
 from tests.support import error_cases
-from tests.support.cluster.world import FAST, all_running, eventually, nothing_left_of
+from tests.support.cluster.world import FAST, all_running, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
 
@@ -47,7 +47,7 @@ FROM_PEERS = ("request_vote", "append_entries")
 @pytest.fixture(scope="module")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, members=1, data_dir=module_data_dir, config=kv.Config(raft=FAST)) as client,
     ):
         client.put("before", 1)

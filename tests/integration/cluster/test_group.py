@@ -28,7 +28,7 @@ from tests.support.cluster.world import (
     eventually,
     keeper_of,
     kill_process,
-    nothing_left_of,
+    shutting_down,
 )
 
 pytestmark = pytest.mark.cluster
@@ -39,7 +39,7 @@ KEEPER_LOOKS_EACH_S = 5.0
 @pytest.fixture(scope="module")
 def group(ray_cluster: None, module_data_dir: str) -> Iterator[raft_actors.Group]:
     """Three members that all tests of this module share: each finds them well, and leaves them so."""
-    with nothing_left_of("tally"):
+    with shutting_down("tally"):
         yield raft_actors.start("tally", Tally, data_dir=module_data_dir, config=FAST)
 
 

@@ -22,8 +22,8 @@ from tests.support.cluster.world import (
     eventually,
     keeper_of,
     kill_process,
-    nothing_left_of,
     run_script,
+    shutting_down,
 )
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -93,7 +93,7 @@ def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster:
     python.chmod(0o755)
     (tmp_path / "beside.py").write_text("from tests.support.cluster.world import Tally\nclass Machine(Tally): pass\n")
     (tmp_path / "driver.py").write_text(DRIVER)
-    with nothing_left_of(name), nothing_left_of(f"{name}-large"):
+    with shutting_down(name), shutting_down(f"{name}-large"):
         address = ray.get_runtime_context().gcs_address
         environment = {"PYTHONPATH": str(REPOSITORY)}
         said = run_script(

@@ -26,7 +26,7 @@ from raft_actors.network.fault_rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from tests.integration.cluster.judging import judged
-from tests.support.cluster.world import all_running, eventually, leader_of, nothing_left_of, others_of_three, row_of
+from tests.support.cluster.world import all_running, eventually, leader_of, others_of_three, row_of, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -56,7 +56,7 @@ def group(ray_cluster: None, module_data_dir: str, tmp_path_factory: pytest.Temp
     config = kv.Config(raft=PATIENT)
     with (
         judged(runs),
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, data_dir=module_data_dir, config=config, record_dir=str(runs), faults=True),
     ):
         yield faults.connect(NAME)

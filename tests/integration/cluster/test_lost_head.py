@@ -13,14 +13,14 @@ import pytest
 from raft_actors import kv
 from raft_actors.cluster.caller.membership import Members
 from tests.support.cluster.without_head import NAME, complaints
-from tests.support.cluster.world import told
+from tests.support.cluster.world import run_scenario
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
 def saw(module_data_dir: str) -> dict[str, Any]:
-    return told("lost_head.py", module_data_dir)
+    return run_scenario("lost_head.py", module_data_dir)
 
 
 def test_every_call_that_needs_the_head_keeps_its_timeout_and_names_it(saw: dict[str, Any]) -> None:

@@ -10,14 +10,14 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.world import told
+from tests.support.cluster.world import run_scenario
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
 def saw(module_data_dir: str) -> dict[str, Any]:
-    return told("lost_majority.py", module_data_dir)
+    return run_scenario("lost_majority.py", module_data_dir)
 
 
 def test_a_start_recovers_the_store_and_says_what_may_be_lost(saw: dict[str, Any]) -> None:

@@ -30,7 +30,7 @@ from tests.support.cluster.world import (
     eventually,
     keeper_of,
     kill_process,
-    nothing_left_of,
+    shutting_down,
 )
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -69,7 +69,7 @@ class Counted:
 def one_group(ray_cluster: None, module_data_dir: str) -> Iterator[Counted]:
     """Whose members are lost and replaced by one test after the other."""
     with (
-        nothing_left_of("counted") as name,
+        shutting_down("counted") as name,
         raft_actors.start(name, Tally, data_dir=module_data_dir, config=FAST) as group,
     ):
         yield Counted(group)
@@ -210,7 +210,7 @@ def keeper_pid(name: str) -> int:
 @pytest.fixture(scope="module")
 def trio(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
     """A store of three members, as many in the end of each test but the last."""
-    with nothing_left_of("trio") as name:
+    with shutting_down("trio") as name:
         kv.start(name, data_dir=module_data_dir, config=CONFIG).close()
         yield name
 

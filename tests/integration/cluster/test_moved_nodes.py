@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.world import told
+from tests.support.cluster.world import run_scenario
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -21,7 +21,7 @@ LEFT_WITHIN_S = 20.0
 
 @pytest.fixture(scope="module")
 def saw(module_data_dir: str) -> dict[str, Any]:
-    return told("moved_nodes.py", module_data_dir)
+    return run_scenario("moved_nodes.py", module_data_dir)
 
 
 def directories(where: list[list[str]]) -> list[str]:

@@ -9,14 +9,14 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster.world import told
+from tests.support.cluster.world import run_scenario
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
 def saw(module_data_dir: str) -> dict[str, Any]:
-    return told("three_nodes.py", module_data_dir)
+    return run_scenario("three_nodes.py", module_data_dir)
 
 
 def test_a_storage_path_that_the_nodes_do_not_share_is_rejected_and_names_a_node(saw: dict[str, Any]) -> None:

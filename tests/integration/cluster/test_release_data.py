@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raft_actors import kv
-from tests.support.cluster.world import nothing_left_of
+from tests.support.cluster.world import shutting_down
 from tests.support.releases import NAME, RELEASES, ReleaseData, guests
 from tests.support.releases.workload import check
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("ra
 @pytest.mark.parametrize("release", RELEASES[-2:])
 def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
     data = ReleaseData.unpack(release, tmp_path)
-    with nothing_left_of(NAME), kv.start(NAME, data_dir=str(data.data_dir), storage_path=data.storage_path) as store:
+    with shutting_down(NAME), kv.start(NAME, data_dir=str(data.data_dir), storage_path=data.storage_path) as store:
         assert store.began == "resumed"
         check(store, "snapshot/")
         check(store, "log/")
@@ -27,7 +27,7 @@ def test_a_crashed_directory_resumes(release: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("release", RELEASES)
 def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> None:
     data = ReleaseData.unpack(release, tmp_path)
-    with nothing_left_of(NAME), kv.start(NAME, data_dir=data_dir, storage_path=data.storage_path) as store:
+    with shutting_down(NAME), kv.start(NAME, data_dir=data_dir, storage_path=data.storage_path) as store:
         assert (store.began, store.get("log/leased")) == ("restored", None)
         guests.check(store)
         check(store, "snapshot/")

@@ -19,7 +19,7 @@ from raft_actors.cluster.phases import AWAITING_LEADER, STARTING_KEEPER, STARTIN
 from raft_actors.errors import NotFound, StartFailed
 from tests.support import error_cases
 from tests.support.cluster.shell import Shell
-from tests.support.cluster.world import FAST, actors_of, all_running, eventually, nothing_left_of
+from tests.support.cluster.world import FAST, actors_of, all_running, eventually, shutting_down
 from tests.support.kv.backups import older_data_dir
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -110,7 +110,7 @@ def test_the_data_of_an_older_version_is_rejected_and_left_as_it_is(tmp_path: Pa
 
     data_dir = older_data_dir(tmp_path)
     before = files()
-    with nothing_left_of("prod"):
+    with shutting_down("prod"):
         with pytest.raises(raft_actors.IncompatibleVersion, match=r"raft-actors 0\.9\.1.*raft-kv dump"):
             kv.start("prod", data_dir=data_dir)
         assert not actors_of("prod")

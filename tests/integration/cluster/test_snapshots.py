@@ -26,8 +26,8 @@ from tests.support.cluster.world import (
     all_running,
     eventually,
     kill_process,
-    nothing_left_of,
     row_of,
+    shutting_down,
 )
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -46,7 +46,7 @@ LOG_MOST = 2 * SMALL.snapshot_log_bytes
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     """Three members that the tests of this module share."""
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=kv.Config(raft=SMALL)) as client,
     ):
         yield client

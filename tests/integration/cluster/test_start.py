@@ -33,8 +33,8 @@ from tests.support.cluster.world import (
     actors_of,
     all_running,
     eventually,
-    nothing_left_of,
     run_script,
+    shutting_down,
 )
 from tests.support.storage.logs import append, command, vote
 
@@ -55,7 +55,7 @@ def content_of(directory: Path) -> dict[str, bytes]:
 @pytest.fixture(scope="module")
 def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
     """A store of one member that is started once and refused to many."""
-    with nothing_left_of("running"):
+    with shutting_down("running"):
         with kv.start("running", members=1, data_dir=module_data_dir, config=CONFIG) as store:
             store.put("here", "first")
         yield "running"

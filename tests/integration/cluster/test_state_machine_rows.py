@@ -23,10 +23,10 @@ from tests.support.cluster.world import (
     PATIENCE_S,
     Tally,
     all_running,
-    asked_at,
     eventually,
     leader_of,
-    nothing_left_of,
+    query_member,
+    shutting_down,
 )
 
 pytestmark = pytest.mark.cluster
@@ -58,7 +58,7 @@ class Counter:
 
     def counts(self, command: str | None = None) -> list[int | None]:
         """Of each member, by its own state; None: it says nothing."""
-        answers = [asked_at(self.group.name, member, b"") for member in ALL]
+        answers = [query_member(self.group.name, member, b"") for member in ALL]
         command = command or self.command
         return [None if answer is None else int(json.loads(answer).get(command, 0)) for answer in answers]
 
@@ -70,7 +70,7 @@ class Counter:
 @pytest.fixture(scope="module")
 def group(ray_cluster: None, module_data_dir: str) -> Iterator[Group]:
     """Of three; all tests here share it."""
-    with nothing_left_of("counters") as name:
+    with shutting_down("counters") as name:
         yield raft_actors.start(
             name, Tally, data_dir=module_data_dir, config=FAST, faults=True, start_timeout_s=PATIENCE_S
         )

@@ -38,8 +38,8 @@ from tests.support.cluster.world import (
     all_running,
     eventually,
     kill_process,
-    nothing_left_of,
     run_script,
+    shutting_down,
 )
 
 pytestmark = pytest.mark.cluster
@@ -53,7 +53,7 @@ SLOW_S = 20.0
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     """Three members that all tests of this module share; each test has keys of its own."""
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=kv.Config(raft=FAST)) as client,
     ):
         yield client

@@ -19,7 +19,7 @@ from ray.exceptions import TaskCancelledError
 from raft_actors import kv
 from raft_actors.client import task_cpu
 from raft_actors.kv import calls
-from tests.support.cluster.world import FAST, PATIENCE_S, all_running, eventually, kill_process, nothing_left_of
+from tests.support.cluster.world import FAST, PATIENCE_S, all_running, eventually, kill_process, shutting_down
 
 pytestmark = pytest.mark.cluster
 
@@ -31,7 +31,7 @@ Wait = Callable[[kv.Client], object]
 @pytest.fixture(scope="module")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     with (
-        nothing_left_of(NAME),
+        shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=kv.Config(raft=FAST)) as client,
     ):
         yield client

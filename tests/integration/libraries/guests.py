@@ -18,7 +18,7 @@ from typing import Final
 import ray
 
 from raft_actors import kv
-from tests.support.cluster.world import FAST, all_running, eventually, keeper_of, kill_process, nothing_left_of
+from tests.support.cluster.world import FAST, all_running, eventually, keeper_of, kill_process, shutting_down
 
 PROGRAMS: Final = Path(__file__).with_name("programs")
 SERVE_CAP: Final = Path(__file__).parents[3] / "docs" / "examples" / "serve_cap.py"
@@ -32,7 +32,7 @@ PROGRAM_S: Final = 200.0
 @contextlib.contextmanager
 def running_store(data_dir: str) -> Iterator[None]:
     """The store that every program finds."""
-    with nothing_left_of("running"):
+    with shutting_down("running"):
         kv.start("running", members=1, data_dir=data_dir, config=CONFIG, storage_path=f"{data_dir}/copy").close()
         yield
 
@@ -53,7 +53,7 @@ def check_program(command: str, starts: tuple[str, ...], folder: Path) -> None:
     }
     with contextlib.ExitStack() as stores:
         for name in starts:
-            stores.enter_context(nothing_left_of(name))
+            stores.enter_context(shutting_down(name))
         done = subprocess.run(
             command.split(),
             cwd=folder,

@@ -19,7 +19,7 @@ from ray.serve.config import DeploymentActorConfig
 
 from raft_actors import kv
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S, SERVE_DURABLE
-from tests.support.cluster.world import eventually, nothing_left_of
+from tests.support.cluster.world import eventually, shutting_down
 
 pytestmark = [
     pytest.mark.cluster,
@@ -91,7 +91,7 @@ def test_the_recipe_fails_no_request_during_updates_and_a_crash(tmp_path: Any) -
         enough = len(answers) + 10 * CALLERS
         eventually(lambda: len(answers) > enough or any(caller.done() for caller in callers), PROGRAM_S)
 
-    with nothing_left_of("shop"), ThreadPoolExecutor(CALLERS) as pool:
+    with shutting_down("shop"), ThreadPoolExecutor(CALLERS) as pool:
         kv.start("shop", members=1, data_dir=str(tmp_path), config=CONFIG).close()
         example["deploy_tickets"]()
         desk = deploy("old")

@@ -30,7 +30,7 @@ from raft_actors import UnknownGroup, kv
 from raft_actors.serve import Adapter, AlreadyExists, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
 from tests.support import error_cases
-from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, nothing_left_of
+from tests.support.cluster.world import PATIENCE_S, eventually, kill_process, shutting_down
 from tests.support.repository.blocks import SERVE_PAGE, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore::DeprecationWarning:ray")]
@@ -42,7 +42,7 @@ QUICK = {"health_check_period_s": 0.5, "graceful_shutdown_wait_loop_s": 0.1, "ra
 
 @pytest.fixture(scope="module")
 def store(whole_ray: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[kv.Client]:
-    with nothing_left_of(STORE):
+    with shutting_down(STORE):
         kv.start(STORE, data_dir=str(tmp_path_factory.mktemp(STORE)), config=CONFIG).close()
         with kv.connect(STORE, timeout_s=PATIENCE_S) as client:
             serve.start(proxy_location="Disabled")
@@ -380,7 +380,7 @@ def test_tasks_wait_for_a_store_that_starts_late_and_outlast_its_restart(name: s
     tasks, _ = deploy(Slow, config_of(name, store="late", max_retries=0))
     with pytest.raises(UnknownGroup):
         tasks.enqueue_task_sync("outlast", [0])
-    with nothing_left_of("late"):
+    with shutting_down("late"):
         start()
         task = tasks.enqueue_task_sync("outlast", [TTL_S + 1])
         eventually((tmp_path / "begun").exists)
@@ -414,7 +414,7 @@ def test_the_guides_page_prints_what_it_shows(whole_ray: None, tmp_path: Path) -
     program = tmp_path / "page.py"
     program.write_text(f"import ray\nray.init(log_to_driver=False)\n{blocks(SERVE_PAGE, 'python')}")
     joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address, "RAY_AUTH_MODE": "token"}
-    with nothing_left_of("tutorial"):
+    with shutting_down("tutorial"):
         done = subprocess.run(
             [sys.executable, program],
             env=os.environ | joins,

@@ -22,7 +22,7 @@ from raft_actors.client.operation import Operation
 from raft_actors.client.sender import GroupClient, Servers, _HandedOver
 from raft_actors.kv import recipes
 from raft_actors.kv.recipes import lease, queue_calls, renewal, watch_hub
-from tests.support.kv.clocks import ByHand
+from tests.support.kv.clocks import ManualRenewer
 
 CALL: Final[ContextVar[bytes]] = ContextVar("call", default=b"")
 """Describes the holder of each lease that the present call asks for, so that the model can name the call."""
@@ -154,7 +154,7 @@ def virtual_time(loop: VirtualLoop) -> Iterator[None]:
     with contextlib.ExitStack() as stack:
         for target, name, value in (
             *((module, "time", clock) for module in modules if vars(module).get("time") is time),
-            (renewal, "_renewer", renewer := ByHand()),
+            (renewal, "_renewer", renewer := ManualRenewer()),
             (lease, "_unsettled", set()),
             (lease.Leases, "holder", lambda _: CALL.get()),
             (queue_calls, "_process_id", lambda _: PROCESS.get().to_bytes(8)),

@@ -77,7 +77,7 @@ class Store:
     def restart(self) -> None:
         """Continues from a snapshot, without the history that watchers ask for."""
         if self.group.index:
-            self.group.go_back_to(self.group.save())
+            self.group.restore_from(self.group.save())
 
     def recover(self) -> None:
         """Begins another generation: all leases end, and nothing is granted for 15 s."""

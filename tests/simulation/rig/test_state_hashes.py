@@ -8,7 +8,7 @@ from raft_actors.application import host
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.application_messages import Overloaded, Started
 from tests.simulation.rig.rig import Group
-from tests.support.application.builders import Journal, go_on_with
+from tests.support.application.builders import Journal, replace_machine
 
 INTERVAL = 4
 
@@ -29,7 +29,7 @@ def group_of(size: int = 3, *, wrong: int) -> Group:
     group = Group(size)
     application = group.members[MemberId(wrong)].application
     assert application is not None
-    go_on_with(application.host, Wrong())
+    replace_machine(application.host, Wrong())
     group.checks.known_to_differ.add(MemberId(wrong))
     return group
 

@@ -25,7 +25,7 @@ from tests.simulation.rig.rig import Group
 from tests.simulation.scenarios.change_words import CHANGE_COMMANDS
 from tests.simulation.scenarios.disk_words import DISK_COMMANDS
 from tests.simulation.scenarios.scene import Scene, Word, each, options_of
-from tests.support.application.builders import Journal, attempt_at, batch, go_on_with
+from tests.support.application.builders import Journal, attempt_at, batch, replace_machine
 
 
 class Messages(TypedDict, total=False):
@@ -273,7 +273,7 @@ def _miscompute(scene: Scene, words: list[str]) -> None:
     for word in words:
         host, machine = scene.application(word).host, _Wrong()
         machine.commands = list(scene.application(word).journal.commands)
-        go_on_with(host, machine)
+        replace_machine(host, machine)
         scene.group.checks.known_to_differ.add(MemberId(int(word)))
 
 

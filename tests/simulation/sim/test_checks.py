@@ -33,8 +33,8 @@ from tests.support.simulation.broken_worlds import (
     D4,
     breaks,
     group_at_rest,
-    look,
-    rest,
+    run_checks,
+    run_final_checks,
     second_entry,
 )
 
@@ -77,8 +77,8 @@ def acknowledge(group: Group, number: int, index: int, term: int) -> None:
 def test_a_group_at_rest_breaks_no_rule() -> None:
     group = group_at_rest()
     for number in group.members:
-        look(group, number, times=2 * checks.LOOK_EVERY)
-    rest(group)
+        run_checks(group, number, times=2 * checks.LOOK_EVERY)
+    run_final_checks(group)
     assert group.checks.verdict() == []
 
 
@@ -87,20 +87,20 @@ class TestTermsAndVotes:
         group = group_at_rest()
         group.state(2).current_term = Term(0)
         with breaks("monotonic term"):
-            look(group, 2)
+            run_checks(group, 2)
 
     @pytest.mark.parametrize("vote", [None, D2])
     def test_a_vote_is_given_twice(self, vote: DirectoryId | None) -> None:
         group = group_at_rest()
         group.state(2).voted_for = vote
         with breaks("one vote per term"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_two_lead_one_term(self) -> None:
         group = group_at_rest()
         group.state(2).role = Role.LEADER
         with breaks("election safety"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_a_leader_lacks_a_committed_entry(self) -> None:
         group = group_at_rest()
@@ -109,7 +109,7 @@ class TestTermsAndVotes:
         group.deliver_all()
         leads(group, 3, term=2)
         with breaks("leader completeness"):
-            look(group, 3)
+            run_checks(group, 3)
 
     def test_an_entry_is_committed_that_a_later_leader_lacks(self) -> None:
         group = group_at_rest()
@@ -117,33 +117,33 @@ class TestTermsAndVotes:
         second_entry(group)
         group.deliver(part="request", dst=2)
         leads(group, 3, term=2)
-        look(group, 3)
+        run_checks(group, 3)
         with breaks("leader completeness"):
             group.deliver(part="reply", dst=1)
 
     def test_a_leader_takes_another_term_without_an_election(self) -> None:
         group = group_at_rest()
         leads(group, 2, term=2)
-        look(group, 2)
+        run_checks(group, 2)
         group.state(1).current_term = Term(2)
         with breaks("election safety"):
-            look(group, 1)
+            run_checks(group, 1)
 
     @pytest.mark.parametrize("voters", [(2,), (1,)])
     def test_a_leader_lacks_votes(self, voters: tuple[int, ...]) -> None:
         group = group_at_rest()
         leads(group, 2, term=2, voters=(2, 3))
-        look(group, 2)
+        run_checks(group, 2)
         leads(group, 2, term=3, voters=voters)
         with breaks("elected by voters"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_a_leader_is_elected_by_a_directory_that_is_no_voter(self) -> None:
         group = group_at_rest()
         group.checks._disks.of(D4).votes[2] = group.state(2).directory_id
         leads(group, 2, term=2, voters=(2,))
         with breaks("elected by voters", "1 votes of 3"):
-            look(group, 2)
+            run_checks(group, 2)
 
 
 class TestLogs:
@@ -152,31 +152,31 @@ class TestLogs:
         second_entry(group)
         group.state(1).log.truncate_from(LogIndex(2))
         with breaks("leader append-only"):
-            look(group, 1)
+            run_checks(group, 1)
 
     @pytest.mark.parametrize(("number", "term", "of"), [(2, 1, 1), (1, 2, 1)])
     def test_an_entry_that_no_leader_of_its_term_made(self, number: int, term: int, of: int) -> None:
         group = group_at_rest()
         if term == 2:
             leads(group, number, term)
-            look(group, number)
+            run_checks(group, number)
         group.state(number).log.append([log_entry(of, 2, stamp_ms=10**9)])
         with breaks("only a leader makes entries"):
-            look(group, number)
+            run_checks(group, number)
 
     def test_a_committed_entry_is_truncated(self) -> None:
         group = group_at_rest()
         group.state(2).log.truncate_from(LogIndex(1))
         with breaks("committed entries stay"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_an_entry_is_changed_where_nobody_looks(self) -> None:
         group = group_at_rest()
         entries = group.state(2).log._entries
         entries[0] = replace(entries[0], payload=Command(data=bytes(len(entries[0].payload.data))))  # type: ignore[union-attr]
-        look(group, 2)
+        run_checks(group, 2)
         with breaks("log matching"):
-            rest(group)
+            run_final_checks(group)
 
     def test_a_configuration_is_in_force_that_is_not_in_the_log(self) -> None:
         group = group_at_rest()
@@ -189,7 +189,7 @@ class TestLogs:
         group = group_at_rest()
         group.state(2).configurations._history[0] = (LogIndex(0), configuration([1, 2]))
         with breaks("configuration in force"):
-            look(group, 2, times=checks.LOOK_EVERY)
+            run_checks(group, 2, times=checks.LOOK_EVERY)
 
     def test_a_leader_forgets_what_it_has_to_send(self) -> None:
         group = group_at_rest()
@@ -198,7 +198,7 @@ class TestLogs:
         assert leading is not None
         next(iter(leading.progress.values())).appends.clear()
         with breaks("sent or to be sent"):
-            look(group, 1, times=checks.LOOK_EVERY)
+            run_checks(group, 1, times=checks.LOOK_EVERY)
 
     @pytest.mark.parametrize(
         ("held", "other"),
@@ -238,13 +238,13 @@ class TestCommits:
         group = group_at_rest()
         group.state(2).commit_index = LogIndex(0)
         with breaks("monotonic commit"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_a_commit_index_passes_the_log(self) -> None:
         group = group_at_rest()
         group.state(2).commit_index = LogIndex(2)
         with breaks("commit within the log"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_two_entries_are_committed_at_one_index(self) -> None:
         group = group_at_rest()
@@ -256,14 +256,14 @@ class TestCommits:
         assert (group.log(1), group.log(2), group.commit(2)) == ("1 1", "1 2", 2)
         group.state(1).commit_index = LogIndex(2)
         with breaks("committed entries differ"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_an_entry_is_committed_that_no_majority_holds(self) -> None:
         group = group_at_rest()
         second_entry(group)
         group.state(1).commit_index = LogIndex(2)
         with breaks("committed is durable"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_a_majority_loses_a_committed_entry(self) -> None:
         group = group_at_rest()
@@ -385,13 +385,13 @@ class TestDisks:
         second_entry(group)
         group.state(1).durable_index = LogIndex(2)
         with breaks("durable is durable"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_a_peer_takes_for_durable_what_it_does_not_hold(self) -> None:
         group = group_at_rest()
         group.state(2).durable_index = LogIndex(2)
         with breaks("durable is durable"):
-            look(group, 2)
+            run_checks(group, 2)
 
 
 def promise(term: int, vote: DirectoryId | None = None) -> HardState:

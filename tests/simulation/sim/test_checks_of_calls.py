@@ -33,7 +33,7 @@ from tests.simulation.rig.network import Flight
 from tests.simulation.rig.rig import Group
 from tests.simulation.sim.checks import bounds, checks
 from tests.support.core.builders import append, append_reply
-from tests.support.simulation.broken_worlds import breaks, group_at_rest, look, member, second_entry
+from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, second_entry
 
 NUMBER: Final = RpcId(1_000)
 ASKED: Final = RequestId(1_000)
@@ -85,14 +85,14 @@ class TestCalls:
         group = group_at_rest()
         open_call(group, 1, to=2)
         with breaks("calls in flight"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_a_slot_is_freed_while_its_call_is_under_way(self) -> None:
         group = group_at_rest()
         second_entry(group)
         member(group, 1).running().window.target_restarted(MemberId(2))
         with breaks("calls in flight"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_a_new_incarnation_frees_all_slots_or_none(self) -> None:
         group = group_at_rest()
@@ -104,14 +104,14 @@ class TestCalls:
         assert window.open_to(MemberId(2)) == 2
         window.ended(under_way(group, dst=2).rpc_id)
         with breaks("calls in flight"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_an_end_of_a_call_is_not_noticed(self) -> None:
         group = group_at_rest()
         second_entry(group)
         group.checks.call_ended(member(group, 1), under_way(group, dst=2).rpc_id)
         with breaks("calls in flight"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_more_calls_are_open_than_ray_takes(self) -> None:
         group = group_at_rest()
@@ -120,9 +120,9 @@ class TestCalls:
             open_call(group, 1, to=2, rpc_id=NUMBER + number)
             group.checks.called(member(group, 1), RpcId(NUMBER + number), envelope)
             if number < PENDING_CALLS_MAX:
-                look(group, 1)
+                run_checks(group, 1)
         with breaks("calls in flight"):
-            look(group, 1, times=checks.LOOK_EVERY)
+            run_checks(group, 1, times=checks.LOOK_EVERY)
 
     def test_a_request_arrives_twice(self) -> None:
         group = group_at_rest()
@@ -185,7 +185,7 @@ class TestPromises:
         directory_id = group.state(2).directory_id
         group.checks.wrote(directory_id, [HardState(term=Term(3), voted_for=directory_id)])
         group.state(2).current_term, group.state(2).voted_for = Term(3), directory_id
-        look(group, 2)
+        run_checks(group, 2)
         self.ask(group, says(group, 1, TimeoutNow(term=Term(2), last_entry=END), to=2))
         self.answer(group, TimeoutNowReply(term=Term(3), campaigns=True))
         self.ask(group, says(group, 1, TimeoutNow(term=Term(term), last_entry=last), to=2))
@@ -299,4 +299,4 @@ class TestQueues:
         group = group_at_rest()
         member(group, 2).running().feed._under_way.update(dict.fromkeys(range(3), 0))
         with breaks("bounded queues"):
-            look(group, 2, times=checks.LOOK_EVERY)
+            run_checks(group, 2, times=checks.LOOK_EVERY)

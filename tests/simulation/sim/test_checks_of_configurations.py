@@ -19,7 +19,7 @@ from raft_actors.core.replication import append_as_leader, feed
 from raft_actors.core.types import EMPTY_SLOT, MemberId, Role
 from raft_actors.peer.engine import PeerEngine
 from tests.simulation.rig.rig import Group
-from tests.support.simulation.broken_worlds import D2, D4, breaks, group_at_rest, look, second_entry
+from tests.support.simulation.broken_worlds import D2, D4, breaks, group_at_rest, run_checks, second_entry
 
 
 class TestConfigurations:
@@ -64,9 +64,9 @@ class TestConfigurations:
         group = Group(3, learners=[3])
         for number in (2, 3):
             group.state(number).role = Role.PRE_CANDIDATE
-        look(group, 2)
+        run_checks(group, 2)
         with breaks("only voters campaign"):
-            look(group, 3)
+            run_checks(group, 3)
 
     def test_a_leader_appends_while_it_hands_over(self) -> None:
         group = group_at_rest()
@@ -77,7 +77,7 @@ class TestConfigurations:
         assert leading is not None
         append_as_leader(group.state(1), leading, Noop(), group.clock.time_ms, [])
         with breaks("the log rests while leadership moves"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_who_is_promoted_lacks_the_log(self) -> None:
         group = group_at_rest()

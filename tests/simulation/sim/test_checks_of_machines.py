@@ -26,7 +26,14 @@ from tests.simulation.sim.checks.clients import NOTHING
 from tests.simulation.sim.timeline import Timeline
 from tests.simulation.sim.world import Simulation, WorldFailed
 from tests.support.application.builders import apply, attached_host, attempt, batch, entry, submit
-from tests.support.simulation.broken_worlds import breaks, group_at_rest, look, member, rest, second_entry
+from tests.support.simulation.broken_worlds import (
+    breaks,
+    group_at_rest,
+    member,
+    run_checks,
+    run_final_checks,
+    second_entry,
+)
 
 
 def host_of(group: Group, number: int) -> ApplicationHost:
@@ -43,14 +50,14 @@ class TestMachines:
         group = group_at_rest()
         host_of(group, 2).applied_index = LogIndex(0)
         with breaks("monotonic applied"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_an_application_applies_what_is_not_committed(self) -> None:
         group = group_at_rest()
         second_entry(group)
         host_of(group, 1).applied_index = LogIndex(2)
         with breaks("applied is committed"):
-            look(group, 1)
+            run_checks(group, 1)
 
     def test_a_machine_computes_something_else(self) -> None:
         group = group_at_rest()
@@ -393,12 +400,12 @@ class TestRest:
         group = group_at_rest()
         group.crash(2)
         with breaks("rest"):
-            rest(group)
-        rest(group, 1, 3)
+            run_final_checks(group)
+        run_final_checks(group, 1, 3)
 
     def test_nobody_leads(self) -> None:
         with breaks("one leader"):
-            rest(Group())
+            run_final_checks(Group())
 
     def test_the_leader_is_of_an_older_term(self) -> None:
         group = group_at_rest()
@@ -407,20 +414,20 @@ class TestRest:
         group.put_on_disk(3, term=2)
         group.restart(3)
         with breaks("one leader"):
-            rest(group)
+            run_final_checks(group)
 
     def test_logs_end_at_different_entries(self) -> None:
         group = group_at_rest()
         second_entry(group)
         with breaks("equal logs"):
-            rest(group)
+            run_final_checks(group)
 
     def test_a_member_does_not_know_what_is_committed(self) -> None:
         group = group_at_rest()
         second_entry(group)
         group.deliver_all()
         with breaks("all is committed"):
-            rest(group)
+            run_final_checks(group)
 
     @pytest.mark.parametrize(
         "tamper",
@@ -435,13 +442,13 @@ class TestRest:
         group = group_at_rest()
         tamper(member(group, 2).application)
         with breaks("equal machines"):
-            rest(group)
+            run_final_checks(group)
 
     def test_an_application_is_down(self) -> None:
         group = group_at_rest()
         group.crash_application(2)
         with breaks("equal machines"):
-            rest(group)
+            run_final_checks(group)
 
     def test_nothing_happens_any_more(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Timeline, "play", lambda *_: False)

@@ -19,7 +19,7 @@ from raft_actors.storage.log_state import LogState
 from tests.simulation.rig.application import Application
 from tests.simulation.rig.rig import Group
 from tests.support.core.builders import configuration
-from tests.support.simulation.broken_worlds import breaks, group_at_rest, look, member, rest
+from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, run_final_checks
 
 
 def group_with_snapshots() -> Group:
@@ -47,10 +47,10 @@ def snapshot_of(group: Group) -> tuple[SnapshotMeta, list[bytes]]:
 def test_a_group_with_snapshots_breaks_no_rule() -> None:
     group = group_with_snapshots()
     for number in group.members:
-        look(group, number)
+        run_checks(group, number)
     meta, fragments = snapshot_of(group)
     group.checks.named(group.state(2).directory_id, meta, fragments)
-    rest(group)
+    run_final_checks(group)
 
 
 class TestWhatASnapshotIs:
@@ -183,13 +183,13 @@ class TestLogsBehindASnapshot:
         group = group_with_snapshots()
         group.state(2).log.reset(EntryId(Term(base[0]), LogIndex(base[1])), 0)
         with breaks("snapshots are of what is committed"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_a_log_begins_before_what_is_committed_and_loses_it(self) -> None:
         group = group_with_snapshots()
         group.state(2).log.reset(EntryId(Term(1), LogIndex(3)), 0)
         with breaks("committed entries stay"):
-            look(group, 2)
+            run_checks(group, 2)
 
     def test_a_start_drops_acknowledged_entries_for_a_snapshot(self) -> None:
         """Schedule 5 a: what a slow installation would drop."""

@@ -66,7 +66,7 @@ Store: TypeAlias = tuple[Hashable, int, int]
 """Value, its version (0: missing), the number of the newest write of this key."""
 
 
-def has_an_order(calls: History, *, begins_empty: bool = True) -> bool:
+def is_linearizable(calls: History, *, begins_empty: bool = True) -> bool:
     """Try all orders that respect time, all versions that nobody heard, and to leave out what may not have happened."""
     counted = [call for call in calls if call.outcome is not NOT_DONE]
     named = [getattr(call.result, "version", None) or getattr(call.result, "current", None) or 0 for call in counted]

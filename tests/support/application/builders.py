@@ -141,7 +141,7 @@ def attached_host(
     return host
 
 
-def go_on_with(host: ApplicationHost, machine: StateMachine) -> None:
+def replace_machine(host: ApplicationHost, machine: StateMachine) -> None:
     """Another machine in the place of the host's, which computes something else from now on."""
     host._machine, host._batch_machine = machine, BatchMachine(machine)
 

@@ -71,7 +71,7 @@ class FakeGroup(MemoryGroup):
         """The state of machines and sessions."""
         return b"".join(self.hosts[0].snapshot(Provenance(computed_by=DirectoryId(bytes(16)), agreed=None)))
 
-    def go_back_to(self, saved: bytes) -> None:
+    def restore_from(self, saved: bytes) -> None:
         """Another generation begins from this state, in which a log as short as it was then continues."""
         self.cluster_id = os.urandom(16)
         self.machines = [self._machine() for _ in self.members]
@@ -252,14 +252,14 @@ class FakeServers(MemoryServers):
         self.answering = True
         self.holding = False
         self.closed = False
-        self.was_told_to_look = threading.Event()
+        self.refresh_requested = threading.Event()
         self._held: queue.SimpleQueue[Callable[[], object]] = queue.SimpleQueue()
 
     def on_change(self, changed: Callable[[], None]) -> None:
         self.changed = changed
 
     def request_refresh(self) -> None:
-        self.was_told_to_look.set()
+        self.refresh_requested.set()
 
     def begin(
         self, member_id: MemberId, method: str, data: bytes, done: Callable[[bytes | None], None], operations: int = 0

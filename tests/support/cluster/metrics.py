@@ -17,9 +17,9 @@ REQUESTS = {"counts": [0, 2, *[0] * 10, 1], "seconds": 7.5, "operations": 40}
 
 
 def answers(member: int, role: str | None, state: str = "running", **peer: Any) -> MemberAnswers:
-    said: Any = {"member_id": member, "state": state, "role": role, "term": 3, "commit_index": 9, "voters": [0, 1, 2]}
+    base: Any = {"member_id": member, "state": state, "role": role, "term": 3, "commit_index": 9, "voters": [0, 1, 2]}
     server: Any = {"state_bytes": 64, "state_bytes_max": 1024, "gauges": {"keys": 5}, "requests": {"submit": REQUESTS}}
-    return MemberAnswers(member_id=MemberId(member), peer=said | {"node": f"10.0.0.{member}"} | peer, server=server)
+    return MemberAnswers(member_id=MemberId(member), peer=base | {"node": f"10.0.0.{member}"} | peer, server=server)
 
 
 def labels_by_name() -> dict[str, set[str]]:

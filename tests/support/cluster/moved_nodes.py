@@ -34,7 +34,7 @@ def address(number: int) -> str:
     return f"127.0.0.{number}"
 
 
-def settled(disks: int = len(DISKS)) -> None:
+def await_dead_nodes(disks: int = len(DISKS)) -> None:
     """Return when Ray has given up all nodes that were ended: the head and one for each disk are left."""
     eventually(lambda: [row["Alive"] for row in ray.nodes()].count(True) == 1 + disks, within_s=100.0)
 
@@ -44,12 +44,12 @@ def where(members: tuple[MemberStatus, ...]) -> list[list[str | None]]:
     return [[member.node, member.directory_id] for member in members]
 
 
-def leads() -> int:
+def current_leader() -> int:
     """The member that leads, once one does."""
     return eventually(lambda: [row.id for row in kv.status(NAME).members if row.role == "leader"])[0]
 
 
-def said(*words: str) -> str:
+def start_error(*words: str) -> str:
     """Why member 2 is not started, once the keeper says so in these words."""
     error = row_of(NAME, 2).error or ""
     if not all(word in error for word in words):
@@ -80,15 +80,15 @@ def main(root: Path) -> dict[str, Any]:
         nodes.kill("c")
         with contextlib.suppress(psutil.NoSuchProcess):
             peer.kill()
-        settled(len(DISKS) - 1)
+        await_dead_nodes(len(DISKS) - 1)
         # First the keeper has to miss the member. Else a busy machine needs longer for that than b may be silent.
-        eventually(lambda: said("several machines", address(3)), within_s=SILENCE_S)
+        eventually(lambda: start_error("several machines", address(3)), within_s=SILENCE_S)
         saw["node of the lost member"] = row_of(NAME, 2).node
         with nodes.silent("b"):
-            saw["beside a silent node"] = eventually(lambda: said("was found", address(3)), within_s=SILENCE_S)
+            saw["beside a silent node"] = eventually(lambda: start_error("was found", address(3)), within_s=SILENCE_S)
         nodes.add("c", address(5))
-        settled()
-        saw["of several copies"] = eventually(lambda: said("several machines", address(5)))
+        await_dead_nodes()
+        saw["of several copies"] = eventually(lambda: start_error("several machines", address(5)))
         for copy in copies:
             shutil.rmtree(copy)
         saw["one moved"] = where(eventually(lambda: all_running(NAME)))
@@ -98,18 +98,18 @@ def main(root: Path) -> dict[str, Any]:
             nodes.kill(disk)
         for number, disk in enumerate(DISKS, start=10):
             nodes.add(disk, address(number))
-        settled()
+        await_dead_nodes()
         began_s = time.monotonic()
         saw["all moved"] = where(eventually(lambda: all_running(NAME)))
         saw["seconds"] = time.monotonic() - began_s
         saw["kept"] = store.get("kept", timeout_s=PATIENT_S)
 
-        leader = leads()
+        leader = current_leader()
         began_s = time.monotonic()
         nodes.drain(DISKS[leader])
-        settled(len(DISKS) - 1)  # the node ends by itself when the member has left it
+        await_dead_nodes(len(DISKS) - 1)  # the node ends by itself when the member has left it
         saw["seconds to leave"] = time.monotonic() - began_s
-        saw["led on by another"] = leads() != leader
+        saw["led on by another"] = current_leader() != leader
         store.put("kept", 2, timeout_s=PATIENT_S)
         nodes.add(DISKS[leader], address(13))
         saw["returned"] = where(eventually(lambda: all_running(NAME)))[leader]

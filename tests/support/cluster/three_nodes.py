@@ -160,7 +160,7 @@ def directories(root: Path) -> dict[str, list[str]]:
     return {rack: sorted(os.listdir(root / rack / NAME)) for rack in RACKS}
 
 
-def rejected() -> StartTimeout | None:
+def start_timeout() -> StartTimeout | None:
     """What a start says that waits for two members, once it knows of both where they are missing."""
     try:
         kv.start(NAME, **OPTIONS, start_timeout_s=2)
@@ -214,7 +214,7 @@ def main(root: Path) -> dict[str, Any]:
         nodes.kill_all()
 
     nodes = Nodes(root, ("a",), forks=True)
-    rejection = eventually(rejected)
+    rejection = eventually(start_timeout)
     saw["with one node of three"] = str(rejection)
     saw["waiting for"] = sorted(rejection.waiting_for)
     nodes.add("b")

@@ -52,23 +52,23 @@ PATIENCE_S: Final = 240.0
 """How long anything may take on two cores at a load of 45. A test that waits this long has failed."""
 KILL_S: Final = 10.0
 """What a peer's own `kill()` is given. One that had to give something up takes longer."""
-LOOKS_S: Final = 0.02, 0.2
+POLL_INTERVALS_S: Final = 0.02, 0.2
 """Between two looks, at first and in the end: to look may ask all members, who have something better to do."""
 
 
-def eventually(look: Callable[[], T], within_s: float = PATIENCE_S) -> T:
+def eventually(poll: Callable[[], T], within_s: float = PATIENCE_S) -> T:
     """What `look` returns once it is true; fails with what it returned or raised last."""
     deadline_s = time.monotonic() + within_s
-    pause_s, pause_s_max = LOOKS_S
+    pause_s, pause_s_max = POLL_INTERVALS_S
     while True:
         last: object
         try:
-            if found := look():
+            if found := poll():
                 return found
             last = found
         except (ray.exceptions.RayError, raft_actors.RaftActorsError, ValueError) as failure:
             last = failure
-        assert time.monotonic() < deadline_s, f"not within {within_s:.0f} s; the last look gave {last!r}"
+        assert time.monotonic() < deadline_s, f"not within {within_s:.0f} s; the last poll gave {last!r}"
         time.sleep(pause_s)
         pause_s = min(1.5 * pause_s, pause_s_max)
 
@@ -113,7 +113,7 @@ def keeper_of(group: str) -> object:
 
 
 @contextlib.contextmanager
-def nothing_left_of(group: str) -> Iterator[str]:
+def shutting_down(group: str) -> Iterator[str]:
     """Shut the group down in the end, whatever became of it, and see that no actor of it is left."""
     try:
         yield group
@@ -131,7 +131,7 @@ def all_running(group: str) -> tuple[MemberStatus, ...]:
     return members if well and leads else ()
 
 
-def asked_at(group: str, member: int, request: bytes) -> bytes | None:
+def query_member(group: str, member: int, request: bytes) -> bytes | None:
     """What this member's own state answers, old as it may be; None: it has none, or nobody is there."""
     query = encode_query(Query(requests=[request], consistency="stale", timeout_ms=1000))
     try:
@@ -289,10 +289,10 @@ def run_script(path: Path, *arguments: str, environment: dict[str, str] | None =
     return done.stdout
 
 
-def told(story: str, directory: str) -> dict[str, Any]:
+def run_scenario(program: str, directory: str) -> dict[str, Any]:
     """What a program beside this file saw, which has Rays of its own: JSON, behind the word SAW."""
     printed = run_script(
-        Path(__file__).with_name(story), directory, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=280
+        Path(__file__).with_name(program), directory, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=280
     )
     found: dict[str, Any] = json.loads(printed.split("SAW ")[1].splitlines()[0])
     return found

@@ -62,10 +62,10 @@ def incarnation(member: int, start: int = 1, *, wiped: int = 0) -> Incarnation:
 
 
 def configuration(voters: Iterable[int], learners: Iterable[int] = ()) -> Configuration:
-    lines = [(member, True) for member in voters] + [(member, False) for member in learners]
+    roles = [(member, True) for member in voters] + [(member, False) for member in learners]
     return Configuration(
         members=tuple(
-            Member(member_id=member, directory_id=directory(member), voter=voter) for member, voter in sorted(lines)
+            Member(member_id=member, directory_id=directory(member), voter=voter) for member, voter in sorted(roles)
         )
     )
 

@@ -75,10 +75,10 @@ class Several:
         self, members: Configuration, log: tuple[Entry, ...] = (), *, spare: Iterable[int] = (), term: int | None = None
     ) -> None:
         """One peer for each line, and `spare` ones, which no configuration lists; all with this log."""
-        lines = [line.member_id for line in members.members]
+        listed = [member.member_id for member in members.members]
         self.peers = {
-            member: restored(members=members, log=log if member in lines else (), member=member, term=term)
-            for member in (*lines, *spare)
+            member: restored(members=members, log=log if member in listed else (), member=member, term=term)
+            for member in (*listed, *spare)
         }
         self._carried: dict[int, int] = dict.fromkeys(self.peers, 0)
 
@@ -95,10 +95,10 @@ class Several:
         peer = self.peers[asker]
         for _ in range(100):
             peer.sync()
-            said, self._carried[asker] = peer.sent[self._carried[asker] :], len(peer.sent)
-            if not said:
+            requests, self._carried[asker] = peer.sent[self._carried[asker] :], len(peer.sent)
+            if not requests:
                 return
-            for request in said:
+            for request in requests:
                 if request.envelope.to not in to or request.envelope.to not in self.peers:
                     peer.fail(request)
                     continue

@@ -43,7 +43,7 @@ class Clocks:
             renewal._renewer._poll()
 
 
-class ByHand(renewal.ThreadedRenewer):
+class ManualRenewer(renewal.ThreadedRenewer):
     """Looks when a test says so."""
 
     def _run(self) -> None:

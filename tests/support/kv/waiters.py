@@ -22,7 +22,7 @@ from tests.support.kv.watched import WatchedServers
 LONG_S = 10.0
 
 
-def standing(store: kv.Client) -> int:
+def contender_count(store: kv.Client) -> int:
     """How many stand in any line."""
     return len(store._calls.wait(store._requests.contenders("", None)))
 
@@ -43,7 +43,7 @@ def enter(store: kv.Client, name: str, ttl_ms: int = 15_000, **settings: int) ->
 def restore(servers: WatchedServers, saved: bytes, pause_ms: int = PAUSE_MS) -> None:
     """The store continues from this state, as after a restore of a backup."""
     with servers.lock:
-        servers.group.go_back_to(saved)
+        servers.group.restore_from(saved)
         for machine in servers.group.machines:
             machine.begin_entry(servers.group.index, servers.group.stamp_ms)
             machine.apply(servers.group.index, encode_skip(10**15, from_a_state=True, pause_ms=pause_ms))
@@ -54,7 +54,7 @@ def recreate(servers: WatchedServers) -> None:
     with servers.lock:
         group = FakeGroup(machine=lambda: KVMachine(Limits()))
         group.append(Command(data=join_batches([raw_batch([encode_skip(2 * 10**15, from_a_state=False)])])))
-        servers.group.go_back_to(group.save())
+        servers.group.restore_from(group.save())
 
 
 def until(holds: Callable[[], bool]) -> None:

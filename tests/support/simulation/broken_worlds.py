@@ -38,7 +38,7 @@ def group_at_rest(size: int = 3) -> Group:
     return group
 
 
-def look(group: Group, number: int, times: int = 1) -> None:
+def run_checks(group: Group, number: int, times: int = 1) -> None:
     for _ in range(times):
         group.checks.after_event(group.members[MemberId(number)])
 
@@ -47,11 +47,11 @@ def member(group: Group, number: int) -> Member:
     return group.members[MemberId(number)]
 
 
-def rest(group: Group, *numbers: int) -> None:
+def run_final_checks(group: Group, *numbers: int) -> None:
     group.checks.at_rest([group.members[MemberId(number)] for number in numbers or group.members])
 
 
 def second_entry(group: Group) -> None:
     """Member 1 has proposed one more, and no other one has heard of it."""
     group.propose(1, b"y")
-    look(group, 1)
+    run_checks(group, 1)

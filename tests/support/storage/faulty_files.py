@@ -67,7 +67,7 @@ class Descriptor:
 class FaultyFiles:
     """`Files` with faults. Calls that change something are counted; `stop_at` and `fail_at` name one of them.
 
-    Calls that only look are counted apart; `fail_look_at` names one of those.
+    Calls that only look are counted apart; `fail_read_at` names one of those.
     """
 
     def __init__(self, *, seed: int = 1) -> None:
@@ -81,7 +81,7 @@ class FaultyFiles:
         self.descriptors: dict[int, Descriptor] = {}
         self.next_descriptor = 3
         self.calls: list[str] = []
-        self.looks = 0
+        self.read_calls = 0
         self.watch: Watch | None = None
         self.on_failure: Callable[[], None] | None = None
         """Told of every call that fails."""
@@ -89,7 +89,7 @@ class FaultyFiles:
         self.fail_at: int | None = None
         self.fail_for_ever = False
         """All calls from `fail_at` on fail, until the process ends."""
-        self.fail_look_at: int | None = None
+        self.fail_read_at: int | None = None
         self.error = errno.EIO
         self.failed_sync: Keep = nothing
         """What of its file's changes a sync that fails has brought to the platter."""
@@ -112,9 +112,9 @@ class FaultyFiles:
         if self.fail_at is not None and (number == self.fail_at or (self.fail_for_ever and number > self.fail_at)):
             self._fail()
 
-    def _look(self) -> None:
-        number, self.looks = self.looks, self.looks + 1
-        if number == self.fail_look_at:
+    def _read_call(self) -> None:
+        number, self.read_calls = self.read_calls, self.read_calls + 1
+        if number == self.fail_read_at:
             self._fail()
 
     def _fail(self) -> None:
@@ -126,8 +126,8 @@ class FaultyFiles:
         """SIGKILL: descriptors and locks go, the page cache stays. What was to fail was that process's."""
         self.descriptors.clear()
         self.writing = None
-        self.stop_at = self.fail_at = self.fail_look_at = None
-        self.calls, self.looks = [], 0
+        self.stop_at = self.fail_at = self.fail_read_at = None
+        self.calls, self.read_calls = [], 0
 
     def power_cut(self, keep: Keep) -> None:
         """Keep of each change what `keep` says, in the order of the changes; then start from the platter."""
@@ -238,7 +238,7 @@ class FaultyFiles:
         del self.descriptors[descriptor]
 
     def fstat(self, descriptor: int) -> FileStatus:
-        self._look()
+        self._read_call()
         inode = self.descriptors[descriptor].inode
         if inode is None:
             return FileStatus(mode=stat.S_IFDIR | 0o700, uid=0, size=0, identity=(1, 1), links=2)
@@ -252,7 +252,7 @@ class FaultyFiles:
         return 0xEF53  # ext4
 
     def space(self, descriptor: int) -> Space:
-        self._look()
+        self._read_call()
         return Space(free=self.free_bytes, total=self.space_left.total)
 
     @property
@@ -272,7 +272,7 @@ class FaultyFiles:
         """Another program takes all that is free."""
         self.foreign_bytes += self.free_bytes
 
-    def _require_room(self, size_bytes: int) -> None:
+    def _require_space(self, size_bytes: int) -> None:
         if self.counts_files and size_bytes > self.free_bytes:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -280,7 +280,7 @@ class FaultyFiles:
         return self._descriptor(Descriptor(inode=Inode()))
 
     def allocate(self, descriptor: int, size: int) -> None:
-        self._require_room(size - self._file(descriptor).allocated)
+        self._require_space(size - self._file(descriptor).allocated)
         self._file(descriptor).allocated = size
 
     def truncate(self, descriptor: int, size: int) -> None:
@@ -288,7 +288,7 @@ class FaultyFiles:
         self._file(descriptor).allocated = size
 
     def list_names(self, directory: int) -> list[str]:
-        self._look()
+        self._read_call()
         names = list(self.cached_names)
         self.rng.shuffle(names)
         return names
@@ -299,7 +299,7 @@ class FaultyFiles:
         return inode
 
     def read(self, descriptor: int, size: int, offset: int) -> bytes:
-        self._look()
+        self._read_call()
         if self.short_reads and size > 1:
             size = self.rng.randrange(1, size)
         return bytes(self._file(descriptor).cache[offset : offset + size])
@@ -308,7 +308,7 @@ class FaultyFiles:
         inode = self._file(descriptor)
         count = len(data) if not self.short_writes or len(data) == 1 else self.rng.randrange(1, len(data))
         if self.counts_files:  # as a kernel does: a short write first, and the error with the next call
-            self._require_room(offset + 1 - len(inode.cache))
+            self._require_space(offset + 1 - len(inode.cache))
             count = min(count, len(inode.cache) - offset + self.free_bytes)
         self.writing = Change(inode=inode, offset=offset, data=bytes(data))
         try:
@@ -337,11 +337,11 @@ class FaultyFiles:
             self._call("sync directory" if inode is None else "sync")
         except OSError:
             # The kernel marks the pages clean: they are still read, never written, and the next sync says ok.
-            self._bring(inode, self.failed_sync)
+            self._persist(inode, self.failed_sync)
             raise
-        self._bring(inode, everything)
+        self._persist(inode, everything)
 
-    def _bring(self, inode: Inode | None, keep: Keep) -> None:
+    def _persist(self, inode: Inode | None, keep: Keep) -> None:
         """To the platter: what `keep` says of each change of a file, or of the names. The rest is forgotten."""
         for kept in filter(None, (keep(change) for change in self.changes if change.inode is inode)):
             self._to_platter(kept)

@@ -29,8 +29,8 @@ from raft_actors.analysis.checker.search import Judgement
 from tests.support.analysis.calls import (
     History,
     any_history,
-    has_an_order,
     history,
+    is_linearizable,
     judgement,
 )
 
@@ -59,7 +59,7 @@ def takes_effect_against_invocation(calls: History) -> bool:
 def judge_and_oracle_differ(calls: History, *, begins_empty: bool = True) -> bool:
     found = judgement(calls, begins_empty=begins_empty)
     assert found is not Judgement.UNKNOWN
-    return (found is Judgement.OK) != has_an_order(calls, begins_empty=begins_empty)
+    return (found is Judgement.OK) != is_linearizable(calls, begins_empty=begins_empty)
 
 
 FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
@@ -97,7 +97,7 @@ class TestAgainstTheOracle:
         for seed in range(RANDOM_COUNT):
             calls = any_history(random.Random(seed))
             assert not judge_and_oracle_differ(calls), "\n".join(map(str, calls))
-            is_legal = has_an_order(calls)
+            is_legal = is_linearizable(calls)
             legal, illegal = legal + is_legal, illegal + (not is_legal)
             reordered += is_legal and takes_effect_against_invocation(calls)
         assert min(legal, illegal) > RANDOM_COUNT // 5
@@ -111,7 +111,7 @@ class TestAgainstTheOracle:
         for seed in range(2 * FAULTY_COUNT):
             calls = any_history(random.Random(seed), ops=(Op.APPEND, Op.APPEND, Op.GET))
             assert not judge_and_oracle_differ(calls), "\n".join(map(str, calls))
-            told[has_an_order(calls)] += 1
+            told[is_linearizable(calls)] += 1
         assert min(told.values()) > FAULTY_COUNT // 5
 
     @pytest.mark.long
@@ -126,7 +126,7 @@ class TestAgainstTheOracle:
             calls = history(*(c for c in calls if not isinstance(c.result, WrongType)))
             if calls:
                 assert not judge_and_oracle_differ(calls, begins_empty=False), "\n".join(map(str, calls))
-                told[has_an_order(calls, begins_empty=False)] += 1
+                told[is_linearizable(calls, begins_empty=False)] += 1
         assert min(told.values()) > FAULTY_COUNT // 10
 
     @pytest.mark.slow

@@ -26,8 +26,8 @@ from tests.support.analysis.calls import (
     append,
     delete,
     get,
-    has_an_order,
     history,
+    is_linearizable,
     judgement,
     put,
 )
@@ -47,8 +47,8 @@ class TestTwins:
     )
     def test_so_the_oracle_says(self, name: str) -> None:
         legal, illegal = TWINS[name]
-        assert has_an_order(legal)
-        assert not has_an_order(illegal)
+        assert is_linearizable(legal)
+        assert not is_linearizable(illegal)
 
     def test_a_value_from_before_is_known_once_it_was_read(self) -> None:
         """Of a store that was there before the history; it had been appended to first."""
@@ -203,7 +203,7 @@ class TestFailing:
         (verdict,) = judge(calls)
         if verdict.judgement is Judgement.ILLEGAL:
             ends = sorted(call.returned or 0 for call in calls if call.outcome is OK)
-            first = next(end for end in ends if not has_an_order(known_at(calls, end)))
+            first = next(end for end in ends if not is_linearizable(known_at(calls, end)))
             assert sorted(verdict.failing, key=by_number) == known_at(calls, first)
             assert verdict.is_smallest
 

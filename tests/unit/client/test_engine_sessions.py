@@ -457,7 +457,7 @@ class TestAGroupThatGoesBackInTime:
         saved = rig.group.save()
         rig.submit(b"after")
         rig.pass_time(500)
-        rig.group.go_back_to(saved)
+        rig.group.restore_from(saved)
         number = rig.submit(b"later")
         rig.pass_time(500)
         assert rig.result(number) == b"2"
@@ -468,7 +468,7 @@ class TestAGroupThatGoesBackInTime:
         Rig(group, first_id=100).connected()
         saved = group.save()
         rig = Rig(group).connected()
-        group.go_back_to(saved)
+        group.restore_from(saved)
         number = rig.submit(b"later")
         rig.pass_time(500)
         assert rig.result(number) == b"2"
@@ -480,7 +480,7 @@ class TestAGroupThatGoesBackInTime:
         rig.effect = lambda call: "mute"
         number = rig.submit(b"retried", timeout_ms=60_000)
         rig.pump()
-        rig.group.go_back_to(saved)
+        rig.group.restore_from(saved)
         rig.effect = lambda call: "deliver"
         rig.pass_time(3_000)
         assert rig.result(number) == b"2"
@@ -502,7 +502,7 @@ class TestAGroupThatGoesBackInTime:
         rig.submit(b"not applied", timeout_ms=1_000)
         rig.pass_time(12_000)
         group.rejection = None
-        group.go_back_to(saved)
+        group.restore_from(saved)
 
         def holds_one(call: ServerCall) -> str:
             has_commands = call.kind is OperationKind.COMMAND and attempt_at(call)[1].commands

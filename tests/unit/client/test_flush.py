@@ -189,7 +189,7 @@ class TestAFlushAndARestore:
         rig = Rig(group, first_id=100, effect=lambda call: "hold" if call.kind is OperationKind.FLUSH else "deliver")
         number = flush(rig)
         answer_all(rig, UPLOADING, HOLD_MS)
-        group.go_back_to(group.save())
+        group.restore_from(group.save())
         rig.deliver_held()
         assert isinstance(rig.result(number), GenerationChanged)
 
@@ -198,7 +198,7 @@ class TestAFlushAndARestore:
         first = flush(rig)
         rig.pump()
         second = flush(rig)
-        rig.group.go_back_to(rig.group.save())
+        rig.group.restore_from(rig.group.save())
         rig.effect = lambda _: "deliver"
         rig.deliver_held()
         rig.pass_time(1_000)
@@ -208,7 +208,7 @@ class TestAFlushAndARestore:
         rig = held_rig()
         late = flush(rig, timeout_ms=100)
         rig.pass_time(200)
-        rig.group.go_back_to(rig.group.save())
+        rig.group.restore_from(rig.group.save())
         rig.effect = lambda _: "deliver"
         rig.deliver_held()
         number = flush(rig)
@@ -230,7 +230,7 @@ class TestAFlushAndARestore:
             rig.submit(b"lost")
             rig.pass_time(100)
             rig.deliver_held()
-        rig.group.go_back_to(rig.group.save())
+        rig.group.restore_from(rig.group.save())
         rig.effect = lambda _: "deliver"
         rig.read()
         rig.pass_time(1_000)

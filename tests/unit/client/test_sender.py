@@ -53,7 +53,7 @@ class TestFutures:
         servers.group.elect(9)
         with client(servers) as given:
             future = given.submit(b"a", LONG_S)
-            assert servers.was_told_to_look.wait(LONG_S)
+            assert servers.refresh_requested.wait(LONG_S)
             servers.group.elect(0)
             assert future.result(LONG_S) == b"1"
 

@@ -11,7 +11,7 @@ from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.recipes import lease, renewal
 from tests.support.kv.apis import Api
-from tests.support.kv.clocks import ByHand, Clocks
+from tests.support.kv.clocks import Clocks, ManualRenewer
 from tests.support.kv.waiters import LONG_S
 from tests.support.kv.watched import WatchedServers
 
@@ -25,7 +25,7 @@ def servers() -> WatchedServers:
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
     clocks = Clocks(servers)
     monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
-    monkeypatch.setattr(renewal, "_renewer", ByHand())
+    monkeypatch.setattr(renewal, "_renewer", ManualRenewer())
     lease._unsettled.clear()
     lease._background.clear()
     return clocks

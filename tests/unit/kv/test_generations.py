@@ -22,7 +22,7 @@ from raft_actors.kv.protocol.requests import LeaseToken, Requests
 from raft_actors.kv.recipes import queue_calls
 from raft_actors.kv.server import keyspace, queues
 from tests.support.kv.apis import Api, done, outside
-from tests.support.kv.waiters import LONG_S, recreate, restore, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, recreate, restore, until
 from tests.support.kv.watched import WatchedServers
 
 GoBack = Callable[[], None]
@@ -196,16 +196,16 @@ class TestAWaiter:
         lost = store.lock("x").acquire()
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(api.run, api.store.lock("x").acquire, timeout_s=LONG_S)
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             go_back()
             assert waiting.result(LONG_S).fence > lost.fence
 
     def test_a_party_counts_once_or_is_told(self, store: kv.Client, api: Api, go_back: GoBack) -> None:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(api.run, api.store.barrier("b", parties=2).wait, timeout_s=LONG_S)
-            until(lambda: standing(store) == 1)
+            until(lambda: contender_count(store) == 1)
             go_back()
-            until(lambda: waiting.done() or standing(store) == 1)
+            until(lambda: waiting.done() or contender_count(store) == 1)
             if waiting.done():  # it was asking at that moment, and the barrier may have opened
                 assert isinstance(waiting.exception(), kv.LeaseEnded)
             else:

@@ -18,7 +18,7 @@ from raft_actors.kv.recipes import renewal
 from tests.support import error_cases
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import Store
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, until
 from tests.support.kv.watched import WatchedServers
 
 
@@ -112,7 +112,7 @@ def test_a_barrier_ranks_by_arrival(store: kv.Client) -> None:
     with ThreadPoolExecutor(2) as threads:
         for _ in range(2):
             waiting.append(threads.submit(barrier.wait))
-            until(lambda: standing(store) == len(waiting))
+            until(lambda: contender_count(store) == len(waiting))
         last = barrier.wait()
         assert [*(each.result(LONG_S).rank for each in waiting), last.rank] == [0, 1, 2]
 
@@ -122,7 +122,7 @@ def test_fewer_permits_revoke_none(store: kv.Client) -> None:
     store.semaphore("x").configure(permits=2)
     with ThreadPoolExecutor(1) as threads:
         waiting = threads.submit(store.semaphore("x", permits=2).acquire)
-        until(lambda: standing(store) == 4)
+        until(lambda: contender_count(store) == 4)
         assert all(each.alive for each in held)
         store.put("a", 1, fence=held[1])
         store.put("a", 2, fence=held[2])
@@ -143,4 +143,4 @@ def test_run_raises_when_its_leader_was_replaced(store: kv.Client, clocks: Clock
 
     with pytest.raises(kv.LeaseEnded):
         store.election("x").run(stall)
-    assert (len(terms), standing(store)) == (1, 0)
+    assert (len(terms), contender_count(store)) == (1, 0)

@@ -11,7 +11,7 @@ import pytest
 from raft_actors import ConfigError, kv
 from raft_actors.kv.recipes import renewal
 from raft_actors.kv.testing import ManualClock, crash, memory_store
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, until
 
 
 def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: ManualClock) -> None:
@@ -35,7 +35,7 @@ def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: M
     with ThreadPoolExecutor(1) as thread, kv_store.lease(ttl_s=5) as lease, kv_store.queue("jobs").claim() as claim:
         with kv_store.lock("x") as held:
             waiting = thread.submit(kv.connect().lock("x").acquire)
-            until(lambda: standing(kv_store) == 4)
+            until(lambda: contender_count(kv_store) == 4)
             before = [each.lease_id for each in kv_store.contenders()]
             kv_clock.advance(300)
             assert [each.lease_id for each in kv_store.contenders()] == before

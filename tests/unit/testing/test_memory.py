@@ -17,7 +17,7 @@ from raft_actors.kv.recipes import watch_hub
 from raft_actors.kv.server import change_log
 from raft_actors.kv.testing import crash, memory, memory_store, ray_store
 from tests.support import error_cases
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, until
 
 
 def test_every_way_to_a_store_leads_to_it_under_any_name(kv_store: kv.Client) -> None:
@@ -89,7 +89,7 @@ def test_its_end_ends_all_waits_and_threads() -> None:
             other.lock("x").acquire()
             calls = [other.lock("x").acquire, other.queue("jobs").get, other.watch().__next__]
             waits = [threads.submit(call) for call in calls]
-            until(lambda: standing(store) == 3)
+            until(lambda: contender_count(store) == 3)
         assert [type(each.exception(LONG_S)) in (kv.ClientClosed, UnknownGroup) for each in waits] == [True] * 3
     until(lambda: set(threading.enumerate()) <= before)
 

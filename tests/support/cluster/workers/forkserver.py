@@ -32,7 +32,7 @@ LOADED = (
 )
 
 
-def let_a_fork_do_it(address: str) -> None:
+def run_in_fork(address: str) -> None:
     """Have the command that this process was started with run by a fork, and end with it. Returns if nobody listens."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asked:
         try:
@@ -81,14 +81,14 @@ def load(environment: dict[str, str]) -> None:
     os.environ.update(environment)
     import ray.actor  # only now: Ray reads its environment when it is imported
 
-    class WithoutRaysDice:
+    class UrandomClassID:
         """Each class that becomes an actor's gets a random identity."""
 
         @staticmethod
         def from_random() -> ray.ActorClassID:
             return ray.ActorClassID(os.urandom(ray.ActorClassID.size()))
 
-    ray.actor.ActorClassID = WithoutRaysDice
+    ray.actor.ActorClassID = UrandomClassID
     for name in LOADED:
         importlib.import_module(name)
     ray.actor.ActorClassID = ray.ActorClassID

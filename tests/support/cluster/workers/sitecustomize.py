@@ -9,10 +9,10 @@ forked = ("/default_worker.py",)
 if "RAFT_ACTORS_TEST_FORK_AGENTS" in os.environ:  # see three_nodes.py
     forked += ("/dashboard/agent.py", "/runtime_env/agent/main.py")
 if addresses and sys.argv[0].endswith(forked):
-    from forkserver import let_a_fork_do_it
+    from forkserver import run_in_fork
 
     ours = addresses.split(os.pathsep)
-    let_a_fork_do_it(ours[os.getpid() % len(ours)])
+    run_in_fork(ours[os.getpid() % len(ours)])
 
 # Ray loads these, in case that somebody needs them. No member does; who did would get an error, and a test fail.
 sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed

@@ -17,7 +17,7 @@ from raft_actors.protocol.application_messages import LogFull
 from tests.support import error_cases
 from tests.support.kv.apis import outside
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.waiters import LONG_S, enter, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, enter, until
 from tests.support.kv.watched import WatchedServers
 
 
@@ -35,7 +35,7 @@ class TestAnElection:
         with ThreadPoolExecutor(3) as threads:
             candidates = [threads.submit(store.election("x").run, lead) for _ in range(3)]
             assert begun.wait(LONG_S)
-            until(lambda: standing(store) == 3)
+            until(lambda: contender_count(store) == 3)
             assert len(terms) == 1
             may_end.set()
             assert sorted(each.result(LONG_S) or 0 for each in candidates) == [1, 2, 3]
@@ -50,12 +50,12 @@ class TestAnElection:
         with store.lock("x"), ThreadPoolExecutor(2) as threads:
             running = threads.submit(election.run, lambda _: "led")
             leading = threads.submit(election.lead().acquire)
-            until(lambda: standing(store) == 3)
+            until(lambda: contender_count(store) == 3)
             election.cancel()
             assert running.result(LONG_S) is None
             with pytest.raises(kv.Cancelled):
                 leading.result(LONG_S)
-            until(lambda: standing(store) == 1)
+            until(lambda: contender_count(store) == 1)
         assert election.run(lambda _: "led") == "led"
 
     def test_cancel_reaches_who_has_lost_its_place_at_this_moment(
@@ -71,7 +71,7 @@ class TestAnElection:
 
         with store.lock("x"), ThreadPoolExecutor(1) as threads:
             running = threads.submit(election.run, lambda _: "led")
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             monkeypatch.setattr(HeldLease, "withdraw", cancelled_meanwhile)
             store.end_lease(store.contenders()[1].lease_id)
             clocks.pass_time(6)  # its renewal hears of it
@@ -145,15 +145,15 @@ class TestABarrier:
         assert len(groups) == 2
         for group in groups:
             assert sorted(meeting for meeting in meetings if meeting.number == group) == [0, 1, 2]
-        until(lambda: standing(store) == 0)
+        until(lambda: contender_count(store) == 0)
 
     def test_who_gives_up_does_not_count(self, store: kv.Client) -> None:
         with pytest.raises(kv.Timeout, match="fewer than 2 arrived"):
             store.barrier("x", parties=2).wait(timeout_s=0.05)
-        until(lambda: standing(store) == 0)
+        until(lambda: contender_count(store) == 0)
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(store.barrier("x", parties=2).wait)
-            until(lambda: standing(store) == 1)
+            until(lambda: contender_count(store) == 1)
             assert store.contenders()[0].permits == 0
             with error_cases.SETTINGS_DIFFER.raises():
                 store.barrier("x", parties=3).wait()
@@ -188,12 +188,12 @@ class TestABarrier:
         enter(store, "x", parties=3)
         with ThreadPoolExecutor(3) as threads:
             waiting = [threads.submit(store.barrier("x", parties=3).wait) for _ in range(2)]
-            until(lambda: standing(store) == 3)
+            until(lambda: contender_count(store) == 3)
             time.sleep(0.1)
             assert not any(each.done() for each in waiting)
             meeting = store.barrier("x", parties=3).wait()
             assert {each.result(LONG_S).number for each in waiting} == {meeting.number}
-        until(lambda: standing(store) == 1)
+        until(lambda: contender_count(store) == 1)
 
     def confirmed_beside_a_slow_party(self, servers: WatchedServers) -> bool:
         """Whether a waiter has seen that all have arrived, and has nothing more to do."""
@@ -248,7 +248,7 @@ class TestABarrier:
         other = enter(store, "x", parties=3)
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(store.barrier("x", parties=3).wait)
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             enter(store, "x", parties=3)
             until(lambda: len(machine._waits.barriers._queues[b"x"].confirmed) == 2)
             servers.silence(*servers.group.members)

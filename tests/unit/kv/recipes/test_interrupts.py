@@ -21,7 +21,7 @@ from raft_actors.kv.recipes import lock as locks
 from raft_actors.kv.recipes import subscription as subscriptions
 from raft_actors.kv.recipes.watch_hub import hub_of
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.waiters import enter, standing, until
+from tests.support.kv.waiters import contender_count, enter, until
 
 FILES = {module.__file__ for module in (lease, locks, claim, queue_calls, renewal, subscriptions, calls, wait_queue)}
 
@@ -60,7 +60,7 @@ def nothing_is_left(store: kv.Client, clocks: Clocks) -> None:
     store.put("a", 1)  # the request that was interrupted has arrived by now
     clocks.pass_time(16, awake=False)  # a request whose future was not stored yet can only expire
     store.put("a", 1)
-    until(lambda: standing(store) == 0)
+    until(lambda: contender_count(store) == 0)
 
 
 @pytest.mark.long

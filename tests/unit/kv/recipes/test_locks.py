@@ -25,7 +25,7 @@ from raft_actors.kv.recipes import renewal
 from tests.support import error_cases
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.rows import Rows
-from tests.support.kv.waiters import LONG_S, enter, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, enter, until
 from tests.support.kv.watched import WatchedServers
 
 
@@ -41,7 +41,7 @@ class TestALock:
             threads = [threading.Thread(target=work, args=(number,)) for number in range(5)]
             for count, thread in enumerate(threads, 2):
                 thread.start()
-                while standing(store) < count:
+                while contender_count(store) < count:
                     time.sleep(0.001)
             assert order == []
         for thread in threads:
@@ -49,7 +49,7 @@ class TestALock:
         assert [number for number, _ in order] == [0, 1, 2, 3, 4]
         fences = [first.fence, *(fence for _, fence in order)]
         assert fences == sorted(set(fences))
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_may_be_waited_for_as_long_as_it_takes(self, store: kv.Client) -> None:
         lock = store.lock("x")
@@ -58,7 +58,7 @@ class TestALock:
                 waiting = threads.submit(lock.acquire, timeout_s=math.inf)
                 key = threads.submit(store.wait_for, "a", timeout_s=math.inf)
                 meeting = threads.submit(store.barrier("b", parties=2).wait, timeout_s=math.inf)
-                until(lambda: standing(store) == 3)
+                until(lambda: contender_count(store) == 3)
             waiting.result(LONG_S).release()
             store.put("a", 1)
             assert key.result(LONG_S) == 1
@@ -70,7 +70,7 @@ class TestALock:
             with pytest.raises(kv.Timeout, match="no permit of the lock or semaphore 'x' was free within") as late:
                 store.lock("x", timeout_s=0.1).acquire()
             assert late.value.outcome == "not_done"
-            until(lambda: standing(store) == 1)
+            until(lambda: contender_count(store) == 1)
 
     def test_a_time_limit_of_the_caller_counts_as_his_own(self, store: kv.Client, servers: WatchedServers) -> None:
         """As many set one: by an alarm, which rings once."""
@@ -111,7 +111,7 @@ class TestALock:
                 store.lock("a").acquire(timeout_s=0)
             assert failure.value.outcome == "not_done"
             assert time.monotonic() - began_s < LONG_S / 2
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_that_was_taken_from_its_holder_says_so_at_the_end_of_the_block(self, store: kv.Client) -> None:
         with pytest.raises(kv.LeaseEnded, match="before its block did") as failure, store.lock("a") as held:
@@ -145,7 +145,7 @@ class TestALock:
         lock = store.lock("x")
         with ThreadPoolExecutor(1) as threads, lock as held:
             waiting = threads.submit(lock.acquire)
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             before = [place.lease_id for place in store.contenders()]
             clocks.pass_outage(2 * held.ttl_s)
             assert [place.lease_id for place in store.contenders()] == before
@@ -226,9 +226,9 @@ class TestALock:
         holder = enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
             first = threads.submit(store.lock("x").acquire)
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             second = threads.submit(store.lock("x").acquire)
-            until(lambda: standing(store) == 3)
+            until(lambda: contender_count(store) == 3)
             _, ended, kept = (place.lease_id for place in store.contenders())
             clocks.now_s += 16
             store.end_lease(holder.lease_id)
@@ -244,7 +244,7 @@ class TestALock:
             assert held.id > kept
             store.put("a", 2, fence=held)
             held.release()
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     @pytest.mark.parametrize("ttl_s", [np.int64(20), np.float32(20)])
     def test_lasts_for_as_long_as_numpy_says(self, store: kv.Client, clocks: Clocks, ttl_s: Any) -> None:
@@ -253,7 +253,7 @@ class TestALock:
             clocks.pass_time(60)
             with pytest.raises(kv.Timeout):
                 store.lock("x", ttl_s=ttl_s, timeout_s=0).acquire()
-            until(lambda: standing(store) == 1)  # who gave up is in nobody's way
+            until(lambda: contender_count(store) == 1)  # who gave up is in nobody's way
             assert held.alive
 
     def test_one_that_nobody_waits_for_is_given_back_when_its_answer_comes(
@@ -270,18 +270,18 @@ class TestALock:
         while not servers._held.empty():
             servers.release()
         until(lambda: servers.group.machines[0].write_count > 1 and not servers.group.machines[0].gauges()["leases"])
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_who_waits_at_the_end_of_its_process_does_not_enter_again(self, store: kv.Client) -> None:
         enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
             waiting = [threads.submit(store.lock("x").acquire) for _ in range(2)]
-            until(lambda: standing(store) == 3 and len(renewal._renewer.held()) == 2)
+            until(lambda: contender_count(store) == 3 and len(renewal._renewer.held()) == 2)
             store._leases.end_all()
             for each in waiting:
                 with pytest.raises(kv.ClientClosed):
                     each.result(LONG_S)
-        assert standing(store) == 1
+        assert contender_count(store) == 1
 
     def test_who_waits_when_its_client_is_closed_finds_nothing_in_its_log(
         self, store: kv.Client, caplog: pytest.LogCaptureFixture
@@ -307,7 +307,7 @@ class TestALock:
         lock.acquire()
         with ThreadPoolExecutor(1) as threads:
             threads.submit(lock.release).result(LONG_S)
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_whoever_has_lost_it_releases_nobody_elses(self, store: kv.Client) -> None:
         lock = store.lock("x")
@@ -317,7 +317,7 @@ class TestALock:
             first.submit(lock.release).result(LONG_S)
             assert held.alive
             second.submit(lock.release).result(LONG_S)
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_forgets_what_nobody_will_release(self, store: kv.Client) -> None:
         semaphore = store.semaphore("x", permits=2)
@@ -390,14 +390,14 @@ class TestALock:
             return await staying
 
         assert asyncio.run(asyncio.wait_for(run(), LONG_S))
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_may_be_left_in_another_thread(self, store: kv.Client) -> None:
         lock = store.lock("x")
         lock.__enter__()
         with ThreadPoolExecutor(1) as threads:
             threads.submit(lock.__exit__, None, None, None).result(LONG_S)
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
 
 class TestASemaphore:
@@ -441,7 +441,7 @@ class TestASemaphore:
             thread.start()
         for thread in threads:
             thread.join(LONG_S)
-        assert (most <= 3, inside, standing(store)) == (True, 0, 0)
+        assert (most <= 3, inside, contender_count(store)) == (True, 0, 0)
         for _ in range(3):
             semaphore.acquire()
         with pytest.raises(kv.Timeout):
@@ -482,7 +482,7 @@ class TestInCoroutines:
 
         order = asyncio.run(main())
         assert order == sorted(set(order))
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_a_cancellation_at_any_step_leaves_no_place(self, store: kv.Client) -> None:
         """Schedule 24, and an accident that stopped a product for five days."""
@@ -498,7 +498,7 @@ class TestInCoroutines:
                         await waiting
 
         asyncio.run(main())
-        until(lambda: standing(store) == 0)
+        until(lambda: contender_count(store) == 0)
 
     def test_an_answer_after_the_end_of_its_loop_is_no_fault(
         self, store: kv.Client, servers: WatchedServers, caplog: pytest.LogCaptureFixture
@@ -525,7 +525,7 @@ class TestInCoroutines:
             await asyncio.create_task(lock.release())
 
         asyncio.run(main())
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_may_be_left_in_another_task(self, store: kv.Client) -> None:
         """As generators are that a framework closes."""
@@ -536,7 +536,7 @@ class TestInCoroutines:
             await asyncio.create_task(lock.__aexit__(None, None, None))
 
         asyncio.run(main())
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     @pytest.mark.long
     def test_an_outage_longer_than_the_ttl_cancels_the_body(
@@ -559,7 +559,7 @@ class TestInCoroutines:
         assert isinstance(lost.value.__cause__, asyncio.CancelledError)
         assert servers.group.machines[0].next_due_ms is not None
         servers.answering = True
-        until(lambda: standing(store) == 0)  # the next waiter does not wait for the expiry
+        until(lambda: contender_count(store) == 0)  # the next waiter does not wait for the expiry
 
     def test_a_loss_cancels_the_body(self, store: kv.Client, clocks: Clocks) -> None:
         async def hold() -> None:

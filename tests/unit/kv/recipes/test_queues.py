@@ -26,7 +26,7 @@ from raft_actors.kv.recipes.claim import HeldClaim
 from tests.support import error_cases
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.rows import Opaque
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, until
 from tests.support.kv.watched import WatchedServers
 
 
@@ -54,7 +54,7 @@ class TestClaims:
             item = jobs.claim(ack=item, timeout_s=0.05)
         assert done == [1, 2, 3]
         assert jobs.state()[:3] == (0, 0, 0)
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_none_comes_after_the_time_and_an_item_as_soon_as_it_is_there(self, store: kv.Client) -> None:
         jobs = store.queue("jobs")
@@ -348,7 +348,7 @@ class TestRaysCalls:
         items.put("a")
         assert items.get() == "a"
         assert items.state()[:3] == (0, 0, 0)
-        assert standing(store) == 0
+        assert contender_count(store) == 0
 
     def test_a_put_waits_for_room_and_a_get_for_an_item(self, store: kv.Client) -> None:
         items = store.queue("x", maxsize=1)

@@ -38,7 +38,7 @@ from raft_actors.protocol.codec import pack_fields
 from raft_actors.storage.backups import BackupReader
 from tests.support.kv.backups import HOST_PART, LIMITS, saved, settings_of
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, until
 from tests.support.kv.watched import WatchedServers
 
 Queues = Callable[..., Any]
@@ -168,7 +168,7 @@ class TestTwoTimes:
             until(lambda: putting.done() or jobs.state().producers == 1)
             assert jobs.get() == "b"
             assert putting.result(LONG_S)
-        assert (jobs.get(), standing(store)) == ("c", 0)
+        assert (jobs.get(), contender_count(store)) == ("c", 0)
 
     def test_a_call_that_gives_up_leaves_nothing(self, store: kv.Client, queues: Queues) -> None:
         jobs = queues(1)
@@ -177,7 +177,7 @@ class TestTwoTimes:
         jobs.put("a")
         with pytest.raises(ray.util.queue.Full) as full:
             jobs.put("b", timeout=0.02)
-        assert (standing(store), jobs.qsize(), jobs.maxsize) == (0, 1, 1)
+        assert (contender_count(store), jobs.qsize(), jobs.maxsize) == (0, 1, 1)
         for raised, ours in ((empty.value, kv.Empty), (full.value, kv.Full)):
             copy = pickle.loads(pickle.dumps(raised))
             assert (type(copy), copy.outcome, isinstance(copy, ours)) == (type(raised), "not_done", True)
@@ -231,7 +231,7 @@ class TestWaiters:
                 await asyncio.gather(*waiting, return_exceptions=True)
 
         asyncio.run(main())
-        until(lambda: standing(store) == 0)
+        until(lambda: contender_count(store) == 0)
         assert store.queue("full").get_nowait_batch(1) == ["a"]
 
     def test_join_returns_when_nothing_is_unfinished(self, store: kv.Client, queues: Queues, clocks: Clocks) -> None:
@@ -469,7 +469,7 @@ class TestBatches:
             jobs.put(value)
         fail(jobs.claim_many(2))
         batch = jobs.claim_many(100)
-        assert (batch.values, batch.tries[:3], standing(store)) == (values, [2, 2, 1], 1)
+        assert (batch.values, batch.tries[:3], contender_count(store)) == (values, [2, 2, 1], 1)
         commands.clear()
         work(batch)
         assert (len(commands), jobs.state().unfinished, jobs.claim_many(5, timeout_s=0)) == (1, 0, None)

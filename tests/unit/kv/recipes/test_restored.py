@@ -16,7 +16,7 @@ from raft_actors.kv.recipes import renewal
 from raft_actors.kv.server.leases import LEASE_KEYS_MAX
 from tests.support.kv.clocks import Clocks
 from tests.support.kv.store import Store
-from tests.support.kv.waiters import LONG_S, restore, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, restore, until
 from tests.support.kv.watched import WatchedServers
 
 SKIP = encode_skip(10**15, from_a_state=True)
@@ -98,7 +98,7 @@ def test_what_was_held_at_the_backup_does_not_come_back(store: kv.Client, server
         store.put("worker", 1, lease=lease)
         saved = servers.group.save()
     restore(servers, saved, pause_ms=0)
-    assert (standing(store), store.get("worker")) == (0, None)
+    assert (contender_count(store), store.get("worker")) == (0, None)
     with store.lock("x", timeout_s=0), jobs.claim(timeout_s=0) as job:
         assert (job.value, job.tries) == ("job", 1)
 

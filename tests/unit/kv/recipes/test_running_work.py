@@ -16,7 +16,7 @@ from raft_actors import kv
 from raft_actors.client.sender import GroupClient
 from raft_actors.kv.recipes import lease as leases
 from raft_actors.kv.recipes import renewal
-from tests.support.kv.waiters import LONG_S, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, until
 from tests.support.kv.watched import WatchedServers
 
 ACQUIRE: dict[str, Callable[[Any], Any]] = {
@@ -58,11 +58,11 @@ def test_a_block_keeps_it_until_it_ends(store: kv.Client, other: kv.Client, ente
     def work() -> None:
         with enter(store) as held:
             end()
-            assert (held.alive, renewal._renewer.held(), standing(other)) == (False, [], 1)
+            assert (held.alive, renewal._renewer.held(), contender_count(other)) == (False, [], 1)
 
     with pytest.raises(kv.LeaseEnded):
         work()
-    until(lambda: standing(other) == 0)
+    until(lambda: contender_count(other) == 0)
 
 
 def test_a_thread_whose_join_was_interrupted_keeps_it(
@@ -90,24 +90,24 @@ def test_a_thread_whose_join_was_interrupted_keeps_it(
         with pytest.raises(SystemExit):
             thread.join(LONG_S)
         end()
-        assert standing(other) == 1
+        assert contender_count(other) == 1
     finally:
         interrupted.set()
         done.set()
         until(lambda: thread not in threading.enumerate())
         signal.signal(signal.SIGUSR1, previous)
-    until(lambda: standing(other) == 0)
+    until(lambda: contender_count(other) == 0)
 
 
 def test_a_living_thread_keeps_it(store: kv.Client, other: kv.Client, acquire: Any, end: Any) -> None:
     with ThreadPoolExecutor(1) as threads:
         held = threads.submit(acquire, store).result(LONG_S)
         end()
-        assert (held.alive, standing(other)) == (False, 1)
+        assert (held.alive, contender_count(other)) == (False, 1)
         with pytest.raises(kv.LeaseEnded), held:
             pytest.fail("no block begins any more")
         threads.submit(held.end).result(LONG_S)
-    until(lambda: standing(other) == 0)
+    until(lambda: contender_count(other) == 0)
 
 
 @pytest.mark.parametrize("is_in_block", [False, True])
@@ -133,7 +133,7 @@ def test_a_living_task_keeps_it(store: kv.Client, other: kv.Client, acquire: Any
         await asyncio.wait_for(working, LONG_S)
 
     asyncio.run(main())
-    until(lambda: standing(other) == 0)
+    until(lambda: contender_count(other) == 0)
 
 
 @pytest.mark.parametrize("owner", ["the closing thread", "an ended thread", "an ended task"])
@@ -151,6 +151,6 @@ def test_it_is_released_if_no_work_can_run(store: kv.Client, other: kv.Client, a
         thread.join(LONG_S)
     else:
         held.append(acquire(store))
-    assert standing(other) == 1
+    assert contender_count(other) == 1
     store.close()
-    until(lambda: standing(other) == 0)
+    until(lambda: contender_count(other) == 0)

@@ -11,7 +11,7 @@ import pytest
 
 from raft_actors import kv
 from tests.support.kv.apis import Api
-from tests.support.kv.waiters import LONG_S, meanwhile, restore, standing
+from tests.support.kv.waiters import LONG_S, contender_count, meanwhile, restore
 from tests.support.kv.watched import WatchedServers
 
 GIVING_UP = [((False,), {}), ((), {"blocking": False}), ((), {"timeout": 0}), ((True, 0.01), {}), ((False, -1), {})]
@@ -25,7 +25,7 @@ class TestAcquire:
             assert api.run(lock.acquire, *arguments, **options).alive
             assert api.run(lock.acquire, *arguments, **options) is False
             api.run(lock.release)
-            assert standing(store) == 0
+            assert contender_count(store) == 0
 
     @pytest.mark.parametrize("timeout", [-1, LONG_S])
     def test_waits_beyond_the_timeout_of_its_object(

@@ -357,7 +357,7 @@ class TestATransaction:
         def count() -> None:
             with store.transaction() as t:
                 assert t.scan("j/") == {"j/1": 1, "j/3": 3}
-                servers.group.go_back_to(backup)
+                servers.group.restore_from(backup)
                 t.put("done", "1 and 3")
 
         with pytest.raises(kv.Conflict):

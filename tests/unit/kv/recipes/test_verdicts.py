@@ -23,7 +23,7 @@ from raft_actors.kv.recipes.watch_hub import Hub
 from raft_actors.protocol.application_messages import LogFull
 from tests.support import error_cases
 from tests.support.kv.clocks import Clocks
-from tests.support.kv.waiters import LONG_S, enter, restore, standing, until
+from tests.support.kv.waiters import LONG_S, contender_count, enter, restore, until
 from tests.support.kv.watched import WatchedServers
 
 PERMITS: dict[str, Callable[..., Any]] = {
@@ -87,7 +87,7 @@ class TestATry:
         with ThreadPoolExecutor(32) as threads:
             for _ in range(5):
                 [held] = filter(None, threads.map(lambda _: done(make(api).try_acquire()), range(32)))
-                assert standing(store) == 1
+                assert contender_count(store) == 1
                 done(held.release())
 
 
@@ -147,7 +147,7 @@ class TestADeadline:
         with ThreadPoolExecutor(2) as threads:
             if wait is WAITS["barrier"]:
                 threads.submit(wait, store)
-                until(lambda: standing(store) == 1)
+                until(lambda: contender_count(store) == 1)
             store.put("a", 1)
             servers.holding = True
             waiting = threads.submit(lambda: done(wait(api, timeout_s=0.005)))
@@ -191,7 +191,7 @@ class TestADeadline:
 
             def arrive() -> None:
                 second.append(threads.submit(store.barrier("x", parties=2).wait, timeout_s=LONG_S))
-                until(lambda: standing(store) == 2)
+                until(lambda: contender_count(store) == 2)
 
             at_the_deadline(monkeypatch, arrive)
             first = done(api.barrier("x", parties=2).wait(timeout_s=0.1))
@@ -212,14 +212,14 @@ class TestADeadline:
             done(wait(api, timeout_s=0.1))
         assert late.value.outcome == "unknown"
         store._calls.timeout_s, servers.answering = LONG_S, True
-        until(lambda: standing(store) == 1)
+        until(lambda: contender_count(store) == 1)
 
 
 class TestAPartyThatLosesItsLease:
     def test_joins_again_if_it_cannot_have_counted(self, store: kv.Client, api: Any) -> None:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(lambda: done(api.barrier("x", parties=2).wait()))
-            until(lambda: standing(store) == 1)
+            until(lambda: contender_count(store) == 1)
             store.end_lease(store.contenders()[0].lease_id)
             store.barrier("x").configure(parties=1)
             store.barrier("x").wait()  # notifies those who wait
@@ -309,7 +309,7 @@ class TestAfterARestore:
             with pytest.raises(GrantsPaused, match="for 15 s more") as paused:
                 done(call())
             assert (isinstance(paused.value, kv.Timeout), paused.value.outcome) == (True, "not_done")
-        assert (done(handle.locked()), standing(store)) == (True, 0)
+        assert (done(handle.locked()), contender_count(store)) == (True, 0)
 
     @each_permit
     def test_waiters_are_woken_in_order(self, api: Any, make: Any, store: kv.Client, clocks: Clocks) -> None:
@@ -362,7 +362,7 @@ class TestSettings:
         assert done(old.try_acquire()) is None
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(lambda: done(old.acquire()))
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             store.semaphore("x").configure(permits=2)
             assert waiting.result(LONG_S).alive
 
@@ -380,9 +380,9 @@ class TestSettings:
             done(follower.wait())
         with ThreadPoolExecutor(2) as threads:
             waiting = [threads.submit(store.barrier("x", parties=3).wait)]
-            until(lambda: standing(store) == 1)
+            until(lambda: contender_count(store) == 1)
             waiting.append(threads.submit(lambda: done(follower.wait())))
-            until(lambda: standing(store) == 2)
+            until(lambda: contender_count(store) == 2)
             assert store.names() == [("barrier", "x", {"parties": 3})]
             done(api.barrier("x").configure(parties=2))
             assert [each.result(LONG_S) for each in waiting] == [0, 1]
