@@ -1,4 +1,7 @@
-"""Running a bucket server on loopback. TEST_BUCKET_SERVER says which: `make test-buckets` sets it, and the PATH."""
+"""Runs an object storage server on loopback.
+
+TEST_BUCKET_SERVER selects the server, whose program must be on the PATH.
+"""
 
 from __future__ import annotations
 

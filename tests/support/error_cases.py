@@ -1,4 +1,7 @@
-"""Cases that share an error class, and that only the message tells apart. When a message changes, change it here."""
+"""Named matchers for errors that share a class and differ only in their message.
+
+A test writes `with error_cases.VALUE_TOO_LARGE.raises():`, so a reworded message needs a change only in this file.
+"""
 
 from __future__ import annotations
 

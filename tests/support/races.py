@@ -1,6 +1,6 @@
-"""A pytest plugin that brings out races, as a crowded machine does now and then: `make test-races`.
+"""A pytest plugin that provokes races by pausing threads, as a busy machine does: `make test-races`.
 
-Once a test has started a thread, all its threads pause at random where they synchronize: behind a lock's acquire or
+Once a test has started a thread, all its threads pause at random where they synchronize: after a lock's acquire or
 release, and a queue's put or get. Conditions, events and futures are made of these.
 """
 
@@ -38,7 +38,7 @@ class Pauses:
 
 
 _pauses: Pauses | None = None
-"""Those of the test that runs. Threads that outlive their test read it too."""
+"""The pauses of the current test. Threads that outlive their own test use them too."""
 
 
 def _profile(_frame: FrameType, event: str, function: object) -> None:

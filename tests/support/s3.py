@@ -1,4 +1,4 @@
-"""An S3 server on loopback, and a proxy before it that makes it slow, forbidden, full or gone.
+"""An S3 server on loopback, and a proxy in front of it that injects faults such as delays and error responses.
 
 The fixture `s3` (tests/conftest.py) gives each test an `S3` of its own. Outside pytest:
 

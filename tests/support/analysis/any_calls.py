@@ -1,4 +1,4 @@
-"""Calls of every kind, drawn at random."""
+"""A Hypothesis strategy that generates one recorded call of any kind, for the tests of the history checkers."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.analysis.calls import NOT_DONE, OK, UNKNOWN, put
 
 @st.composite
 def any_call(draw: st.DrawFn) -> Call:
-    """Of two clients; times are few, so that many are the same."""
+    """Draws a call by one of two clients. The range of times is small, so that equal times are common."""
     begin = draw(st.integers(0, 12))
     end = draw(st.none() | st.integers(begin, 14))
     outcome: Outcome = draw(st.sampled_from([OK, NOT_DONE, UNKNOWN])) if end is not None else UNKNOWN

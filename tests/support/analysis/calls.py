@@ -1,4 +1,7 @@
-"""Calls and histories, written by hand or drawn at random."""
+"""Builders of call histories for the tests of the linearizability checker, and a brute-force checker to compare with.
+
+`put(0, 1, "a", 1)` is a put of "a" that was invoked at time 0, and returned version 1 at time 1.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +36,7 @@ def call(op: Op, invoked: int, returned: int | None, result: Result | None, **mo
 
 
 def put(invoked: int, returned: int | None, value: Hashable, version: int | None = None, **more: Any) -> Call:
-    """Without a version its outcome is unknown."""
+    """Builds a put. Without `version`, its outcome is unknown."""
     result = None if version is None else Written(version=version)
     return call(Op.PUT, invoked, returned, more.pop("result", result), value=value, **more)
 
@@ -43,12 +46,12 @@ def append(invoked: int, returned: int | None, value: Hashable, version: int | N
 
 
 def get(invoked: int, returned: int, value: Hashable = UNSEEN, version: int = 0) -> Call:
-    """Without a version it found nothing."""
+    """Builds a get. Without `version`, the key was missing."""
     return call(Op.GET, invoked, returned, Found(value=value, version=version))
 
 
 def delete(invoked: int, returned: int, found: bool | None = None, version: int | None = None, **more: Any) -> Call:
-    """Without `found` its outcome is unknown."""
+    """Builds a delete. Without `found`, its outcome is unknown."""
     result = None if found is None else Deleted(found=found, version=version)
     return call(Op.DELETE, invoked, returned, more.pop("result", result), **more)
 
@@ -63,11 +66,11 @@ def judgement(calls: History, **options: Any) -> Judgement:
 
 
 Store: TypeAlias = tuple[Hashable, int, int]
-"""Value, its version (0: missing), the number of the newest write of this key."""
+"""The state of one key: its value, its version (0 if missing), and the number of its newest write."""
 
 
 def is_linearizable(calls: History, *, begins_empty: bool = True) -> bool:
-    """Try all orders that respect time, all versions that nobody heard, and to leave out what may not have happened."""
+    """Decides by brute force: tries every real-time order, every unreported version, and omitting uncertain calls."""
     counted = [call for call in calls if call.outcome is not NOT_DONE]
     named = [getattr(call.result, "version", None) or getattr(call.result, "current", None) or 0 for call in counted]
     top = max(named + [call.if_version or 0 for call in counted], default=0) + len(counted) + (not begins_empty)
@@ -94,7 +97,7 @@ def is_linearizable(calls: History, *, begins_empty: bool = True) -> bool:
 
 
 def effects(store: Store, call: Call, top: int) -> Iterator[tuple[Result, Store]]:
-    """What a store may do; its write numbers rise with the writes of other keys too."""
+    """Yields each possible result of the call, with the next state. Writes of other keys make versions skip."""
     value, version, newest = store
     numbers = range(newest + 1, top + 1)
     if call.op is Op.GET:
@@ -120,7 +123,7 @@ def effects(store: Store, call: Call, top: int) -> Iterator[tuple[Result, Store]
 
 
 def agrees(told: Result | None, computed: Result) -> bool:
-    """Whether a caller was told this, as far as it was written down."""
+    """Whether the recorded result matches the computed one. Fields that were not recorded match anything."""
     match told, computed:
         case Found(version=0), Found(version=0):
             return True
@@ -140,7 +143,7 @@ OPS: Final = (Op.PUT, Op.PUT, Op.APPEND, Op.APPEND, Op.GET, Op.GET, Op.DELETE)
 
 
 def any_history(rng: random.Random, ops: Sequence[Op] = OPS) -> History:
-    """A run of a store, most calls overlapping some others; perhaps changed; perhaps without values."""
+    """Returns a random history of overlapping calls. Some histories are corrupted, and some have no values."""
     store: Store = (None, 0, 0)
     calls: History = []
     widest = rng.choice((10, 60))
@@ -171,7 +174,7 @@ def with_times(call: Call, at: int, widest: int, rng: random.Random) -> Call:
 
 
 def change_one(calls: History, rng: random.Random) -> None:
-    """One answer, one time, or the answers of two."""
+    """Corrupts the history: changes one result or one call's times, or swaps two results."""
     number, other = rng.randrange(len(calls)), rng.randrange(len(calls))
     one, result = calls[number], calls[number].result
     if rng.randrange(4) == 0 or result is None:
@@ -192,7 +195,7 @@ def change_one(calls: History, rng: random.Random) -> None:
 
 
 def without_values(call: Call) -> Call:
-    """As it comes from a run's rows: versions without values, and no condition that was rejected."""
+    """Returns the call as a recorded run has it: with versions, but without values or failed conditions."""
     match call.result:
         case WrongType():
             return replace(call, value=UNSEEN, outcome=NOT_DONE, result=None)

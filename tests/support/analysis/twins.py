@@ -1,4 +1,7 @@
-"""Pairs of histories that differ in one call: one is legal, the other is not."""
+"""Test cases for the linearizability checker: pairs of histories ("twins") that differ in one call.
+
+The first history of each pair is linearizable, and the second is not. calls.py explains the notation.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from tests.support.analysis.calls import (
 )
 
 A1: Final = put(0, 1, "a", 1)
-"""What most histories begin with."""
+"""The first call of most histories."""
 
 
 def twins(*before: Call, legal: Call, illegal: Call, after: tuple[Call, ...] = ()) -> tuple[History, History]:
@@ -128,7 +131,7 @@ TWINS: Final = {
         A1, legal=delete(2, 3, True, if_version=1), illegal=delete(2, 3, True, if_version=2)
     ),
     "a put where nothing may be": twins(legal=put(0, 1, "a", 1, if_version=0), illegal=put(0, 1, "a", 1, if_version=1)),
-    # what is not known
+    # unknown outcomes
     "an unknown outcome takes effect late, and once": twins(
         A1, put(2, 3, "b"), get(4, 5, "a", 1), get(6, 7, "b", 2), legal=get(8, 9, "b", 2), illegal=get(8, 9, "a", 1)
     ),
@@ -153,7 +156,7 @@ TWINS: Final = {
         legal=get(31, 32, "a", 5),
         illegal=get(31, 32, "a", 6),
     ),
-    # values that nobody wrote down
+    # values that were not recorded
     "an unseen value of another version": twins(
         put(0, 9, UNSEEN, 1), put(0, 9, UNSEEN, 2), legal=get(10, 11, UNSEEN, 2), illegal=get(10, 11, UNSEEN, 1)
     ),

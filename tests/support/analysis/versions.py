@@ -1,4 +1,8 @@
-"""Histories whose writes have versions."""
+"""Test cases for `judge_by_version`, the checker that orders writes by their version numbers.
+
+Each case is a pair of histories ("twins") that differ in one call: the first is legal, and the second is not. calls.py
+explains the notation.
+"""
 
 from __future__ import annotations
 
@@ -18,12 +22,12 @@ def on(key: str, call: Call) -> Call:
 
 
 def together(*parts: Call) -> tuple[Call, ...]:
-    """Parts of one operation, each of a key of its own."""
+    """Marks calls on different keys as the parts of one atomic operation."""
     return tuple(replace(part, client="together") for part in parts)
 
 
 def numbered(*calls: Call | tuple[Call, ...]) -> History:
-    """Each with a name of its own; parts of one operation share theirs."""
+    """Gives each call a unique `op_id`. The parts of one operation share an id."""
     return [
         replace(part, op_id=str(number))
         for number, call in enumerate(calls)
@@ -90,7 +94,7 @@ TWINS: Final = {
     "an answer of another operation": twins(
         A1, legal=get(2, 3, "a", 1), illegal=replace(get(2, 3), result=Written(version=2))
     ),
-    # deletes that say their number
+    # deletes that report their version
     "a delete has a number of its own": twins(A1, legal=delete(2, 3, True, 2), illegal=delete(2, 3, True, 1)),
     "a key is missing from its removal on": twins(
         A1,
@@ -132,7 +136,7 @@ TWINS: Final = {
         legal=together(get(5, 8), on("j", get(5, 8, "b", 2))),
         illegal=together(get(5, 8, "a", 1), on("j", get(5, 8, "c", 4))),
     ),
-    # what is not known
+    # unknown outcomes
     "an unknown put is seen": twins(A1, get(4, 5, "b", 2), legal=put(2, 3, "b"), illegal=put(2, 3, "c")),
     "two unknown puts, the later one first": twins(
         *(put(0, None, "a"), get(2, 3, "a", 4), get(4, 5, "a", 6)), legal=put(3, None, "a"), illegal=put(6, None, "a")
@@ -262,7 +266,7 @@ BEFORE: Final = {
     ),
 }  # fmt: skip
 REMOVED: Final = (put(0, 1, "a", 1), delete(2, 3, True))
-"""Of a key, before what follows."""
+"""The start of a history: a key is written and then deleted."""
 ABSENCES: Final = {
     "a put_many seen in halves by one read": twins(
         *(*REMOVED, together(on("j", put(4, 5, "b", 3)), put(4, 5, "b", 4))),
@@ -291,5 +295,4 @@ ABSENCES: Final = {
         illegal=together(get(2, 11, "b", 3), on("j", get(2, 11, "c", 5))),
     ),
 }  # fmt: skip
-"""Twins with removals of unknown number: the judge cannot say that the first is legal, and sees that the second is
-not."""
+"""Pairs with deletes of unknown version. The checker cannot decide the first history, and rejects the second."""

@@ -1,4 +1,4 @@
-"""Small machines, batches and entries for the tests of the application."""
+"""Builders of batches, entries and answers for the tests of `ApplicationHost`, and the state machine `Journal`."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def batch(
     acked_below: int = 0,
     opens: int | None = None,
 ) -> Batch:
-    """Without commands given: one, the sequence in digits."""
+    """Builds a batch. By default its only command is the sequence number as text."""
     return Batch(
         client_id=client(by),
         sequence=sequence,
@@ -59,17 +59,17 @@ def batch(
 
 
 def fence(sequence: int, *, by: str = "c", acked_below: int = 0, opens: int | None = None) -> Batch:
-    """A batch without commands, which only brings `acked_below`."""
+    """Builds a batch without commands, which only carries `acked_below`."""
     return batch(sequence, by=by, acked_below=acked_below, opens=opens)._replace(commands=[])
 
 
 def computed(*numbers: int) -> Computed:
-    """The journal's answers to its commands of these numbers."""
+    """Returns the results that a `Journal` gives for the commands at these positions."""
     return Computed(results=join_fragments([b"%d" % number for number in numbers]))
 
 
 class Journal:
-    """Remembers what it was told, and answers how many commands that makes."""
+    """A state machine that keeps a list of its commands. Each command returns the length of the list."""
 
     def __init__(self) -> None:
         self.commands: list[bytes] = []
@@ -103,7 +103,7 @@ class Committed:
 
 
 def entry(*batches: Batch | bytes, term: int = 1, stamp_ms: int = 0) -> Committed:
-    """An entry with these batches; bytes stand for a command without a session."""
+    """Builds an entry of these batches. Plain bytes become a command without a session."""
     data = join_batches(raw_batch([each]) if isinstance(each, bytes) else encode_batch(each) for each in batches)
     return Committed(Command(data=data), term, stamp_ms)
 
@@ -142,12 +142,12 @@ def attached_host(
 
 
 def replace_machine(host: ApplicationHost, machine: StateMachine) -> None:
-    """Another machine in the place of the host's, which computes something else from now on."""
+    """Swaps the host's state machine, so that its results diverge from now on."""
     host._machine, host._batch_machine = machine, BatchMachine(machine)
 
 
 def apply(host: ApplicationHost, first_index: int, *entries: Committed) -> Applied:
-    """Apply what must be applicable."""
+    """Applies the entries, and asserts that the host accepts them."""
     answer = host.apply(apply_request(first_index, *entries))
     assert isinstance(answer, Applied)
     return answer
@@ -158,14 +158,14 @@ def attempt(sequence: int = 1, *commands: bytes, number: int = 1, by: str = "c")
 
 
 def attempt_at(given: Batch, *, number: int = 1) -> Attempt:
-    """As a server makes it of a client's call."""
+    """Wraps a batch in an `Attempt`, as a server does with a client's call."""
     return Attempt(
         key=(given.client_id, given.sequence, number), batch=encode_batch(given), command_count=len(given.commands)
     )
 
 
 def sequences_in(proposal: Proposal) -> list[int]:
-    """Of the batches of an entry, in order."""
+    """Returns the sequence numbers of the proposal's batches, in order."""
     return [each.sequence for each in split_batches(proposal.data) if each is not None]
 
 
@@ -174,19 +174,19 @@ def submit(host: ApplicationHost, ticket: int, given: Attempt, *, deadline_ms: i
 
 
 def propose(host: ApplicationHost) -> Proposal:
-    """The next proposal, which there must be."""
+    """Returns the host's next proposal, and asserts that there is one."""
     proposal = host.next_proposal()
     assert proposal is not None
     return proposal
 
 
 def entry_of(proposal: Proposal, *, term: int = 1) -> Committed:
-    """The entry as the application that proposed it gets it from a peer that still leads."""
+    """Returns the committed entry as its proposer receives it while its peer still leads."""
     return replace(copy_of(proposal, term=term), proposal=proposal.number)
 
 
 def copy_of(proposal: Proposal, *, term: int = 1) -> Committed:
-    """An entry with the same batches that is another server's, or was committed by another leader."""
+    """Returns the entry without its proposal number, as if another server had proposed or committed it."""
     return Committed(Command(data=proposal.data), term)
 
 
@@ -196,20 +196,20 @@ def done(result: bytes | list[bytes], index: int, term: int = 1, cluster_id: byt
 
 
 def found(*results: bytes, applied_index: int, cluster_id: bytes = b"") -> QueryDone:
-    """What a call with queries gets, of which none failed."""
+    """Builds the answer to a call whose queries all succeeded."""
     return QueryDone(
         results=join_fragments(results), failed=(), applied_index=LogIndex(applied_index), cluster_id=cluster_id
     )
 
 
 def answers(host: ApplicationHost) -> dict[int, Answer]:
-    """What the attempts' tickets got since the last call; each at most once."""
+    """Returns the new answers to submits, by ticket. Asserts that no ticket is answered twice."""
     ended, _ = host.take_answers()
     return _each_once(ended)
 
 
 def query_answers(host: ApplicationHost) -> dict[int, QueryAnswer]:
-    """What the queries' tickets got since the last call; each at most once."""
+    """Returns the new answers to queries, by ticket. Asserts that no ticket is answered twice."""
     _, ended = host.take_answers()
     return _each_once(ended)
 
@@ -221,10 +221,10 @@ def _each_once(ended: Sequence[tuple[Ticket, A]]) -> dict[int, A]:
 
 
 def clients_of(sessions: Sessions) -> list[ClientId]:
-    """Who has a session, in the order in which they would be dropped."""
+    """Returns the clients that have a session, in eviction order."""
     return [ClientId(key[8:]) for key in sessions._order]
 
 
 def result_count(sessions: Sessions) -> int:
-    """Results kept, of all sessions together."""
+    """Returns the number of stored results in all sessions."""
     return sum(session.command_count for session in sessions._sessions.values())

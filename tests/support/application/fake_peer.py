@@ -1,4 +1,7 @@
-"""A peer's end of the socket, played by a test on the event loop of the application."""
+"""A fake peer for tests of the application: a Unix socket on which the test sends and receives frames by hand.
+
+The fake runs on the application's event loop.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ _NUMBERS = itertools.count(1)
 
 
 def fresh_address() -> str:
-    """An abstract name that no other test uses."""
+    """Returns an abstract socket address that no other test uses."""
     return f"\0raft-actors-test-{os.getpid()}-{next(_NUMBERS)}"
 
 
@@ -40,7 +43,7 @@ def attached(applied_index: int = 0, *, cluster_id: ClusterId = CLUSTER, setting
 
 
 class Connection:
-    """One connection that the fake peer took."""
+    """One connection that the fake peer has accepted."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._socket = connection
@@ -48,7 +51,7 @@ class Connection:
         self._frames: list[IpcFrame] = []
 
     async def send(self, *frames: tuple[IpcKind, int, bytes]) -> None:
-        """Send these in one fragment."""
+        """Sends the frames in one write."""
         await self.send_bytes(b"".join(encode_frame(*frame) for frame in frames))
 
     async def send_bytes(self, data: bytes) -> None:
@@ -56,7 +59,7 @@ class Connection:
             await asyncio.get_running_loop().sock_sendall(self._socket, data)
 
     async def take(self, kind: IpcKind) -> IpcFrame:
-        """The next frame, which must be of this kind."""
+        """Returns the next frame, and asserts its kind."""
         while not self._frames:
             data = await self._receive()
             assert data, f"the connection ended before a frame {kind.name}"
@@ -69,7 +72,7 @@ class Connection:
         return application_messages.ATTACH.decode((await self.take(IpcKind.ATTACH)).payload)
 
     async def answer_attach(self, answer: application_messages.AttachAnswer) -> Attach:
-        """Take an attach and answer it."""
+        """Receives an attach request, and answers it."""
         request = await self.take_attach()
         await self.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(answer)))
         return request
@@ -82,7 +85,7 @@ class Connection:
         return application_messages.APPLY_ANSWER.decode(answer.payload)
 
     async def ended(self) -> bool:
-        """Wait for the end; False when more frames came before it."""
+        """Waits until the connection closes. Returns False if more frames arrived first."""
         clean = not self._frames
         while await self._receive():
             clean = False
@@ -97,7 +100,7 @@ class Connection:
 
 
 class FakePeer:
-    """Listens where the application looks for its peer."""
+    """Listens at `address` for the application's connections."""
 
     def __init__(self) -> None:
         self.address = fresh_address()
@@ -123,14 +126,14 @@ class FakePeer:
         return self._connections[-1]
 
     def close(self) -> None:
-        """As the end of the process."""
+        """Closes all sockets, as the death of the peer's process would."""
         self._listener.close()
         for connection in self._connections:
             connection.close()
 
 
 async def until(reached: Callable[[], bool]) -> None:
-    """Let the loop go round until this holds."""
+    """Runs the event loop until `reached()` is true."""
     async with asyncio.timeout(LONG_S):
         while not reached():
             await asyncio.sleep(0)
@@ -138,7 +141,7 @@ async def until(reached: Callable[[], bool]) -> None:
 
 @asynccontextmanager
 async def ending(end: Callable[[], None], reached: Callable[[], bool]) -> AsyncIterator[None]:
-    """Run the body, then `end`, and wait until it has had its effect: no transport may be left to the collector."""
+    """After the block, calls `end` and waits for `reached()`, so that no open transport is garbage-collected."""
     try:
         yield
     finally:

@@ -1,1 +1,1 @@
-"""A bucket in memory, and a member that feeds an uploader."""
+"""Helpers for the tests of the archive: an in-memory bucket, fake clusters and sample objects."""

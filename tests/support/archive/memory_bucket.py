@@ -1,4 +1,7 @@
-"""A bucket in memory that never suspends. A test sets its clock, and runs its own code around any call."""
+"""An in-memory bucket for tests of the archive.
+
+Its coroutines never suspend. A test controls its clock, and injects faults with the hooks `before` and `after`.
+"""
 
 from __future__ import annotations
 

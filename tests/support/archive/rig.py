@@ -1,4 +1,8 @@
-"""A path with a clock, and clusters on it whose state is the list of their commands."""
+"""Fake clusters that run the real archive code on an in-memory bucket, with a manual clock.
+
+`Path` is the `storage_path`: the bucket and the clock. `Path.start` returns a `Leader`, which drives one uploader. The
+cluster's state is just the list of its log entries (`History`), so a test can compare a restore with it.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +43,7 @@ class FakeSnapshot:
 
 
 class History:
-    """A `Source`. Its state is all its entries, so a restore can be compared with it."""
+    """The uploader's `Source`: a log whose snapshots contain all of its entries."""
 
     def __init__(self, entries: Sequence[Entry] = ()) -> None:
         self.entries = list(entries)
@@ -78,7 +82,7 @@ class History:
 
 
 class Leader:
-    """One leadership of a cluster, with its uploader."""
+    """A cluster's leader during one term, with its uploader."""
 
     def __init__(
         self,
@@ -89,7 +93,7 @@ class Leader:
         *,
         commits: bool = True,
     ) -> None:
-        """`options`: those of its start; by default of one that does not own the archive."""
+        """`options` are those of the cluster's start. The default is a start that does not own the archive."""
         self.path, self.cluster_id, self.history = path, cluster_id, history
         self.options = options or path.options()
         history.term = Term(history.term + 1)
@@ -107,7 +111,7 @@ class Leader:
 
     @property
     def local(self) -> list[LocalData]:
-        """Its directories, if the cluster stopped now."""
+        """What a start would find on the disks if the cluster stopped now."""
         last = self.history.committed()
         starts = {**(self.options.earlier_starts or {}), self.options.start_id: last}
         return [LocalData(cluster_id=self.cluster_id, has_majority=True, last=last, starts=starts)]
@@ -116,7 +120,7 @@ class Leader:
         return complete(self.uploader.step(flush_index, ending=ending))
 
     def run(self, seconds: float, *, ending: EndCheck | None = None) -> None:
-        """Steps for so long, and until no task is due."""
+        """Steps the uploader for `seconds`, and then until no task is due."""
         until_s = self.path.now_s + seconds
         for _ in range(100_000):
             pause_s = self.step(ending=ending)
@@ -127,7 +131,7 @@ class Leader:
         raise AssertionError("the uploader never rests")
 
     def flush(self, count: int = 0) -> bool:
-        """Writes so many entries. Returns whether they are flushed within 3 s."""
+        """Writes `count` entries. Returns whether they are flushed within 3 s."""
         index, until_s = self.history.write(count), self.path.now_s + 3
         for _ in range(100_000):
             pause_s = self.step(index)
@@ -137,7 +141,7 @@ class Leader:
         raise AssertionError("the uploader never rests")
 
     def snapshot(self) -> None:
-        """Has a snapshot uploaded, by way of a gap, and the clean-up after it."""
+        """Forces a snapshot upload by compacting entries that are not archived yet, and runs the cleanup."""
         self.history.write()
         self.history.compact()
         assert self.flush(), self.uploader.status
@@ -148,7 +152,7 @@ class Leader:
         return Leader(self.path, self.cluster_id, History(self.history.entries), self.options)
 
     def end(self, ending: EndCheck = EndCheck.LISTED) -> bool:
-        """Returns whether the orderly end is marked within 3 s."""
+        """Shuts the uploader down. Returns whether it has recorded the shutdown within 3 s."""
         index, until_s = len(self.history.entries), self.path.now_s + 3
         while self.path.now_s < until_s:
             self.path.now_s += min(self.step(index, ending=ending), 0.25)
@@ -157,13 +161,13 @@ class Leader:
         return False
 
     def clone(self) -> Leader:
-        """Returns a stopped cluster on a snapshot of the disks, which runs without the path if it is written to."""
+        """Returns a stopped cluster on a copy of the disks. Writes to the clone do not reach the archive."""
         (local,) = self.local
         options = self.path.options(earlier_starts=local.starts)
         return Leader(self.path, self.cluster_id, History(self.history.entries), options, commits=False)
 
     def resume(self, **options: Any) -> Leader:
-        """Starts the cluster again on its disks. The start must keep them."""
+        """Restarts the cluster, and asserts that the start resumes from the disks."""
         (local,) = self.local
         start = self.path.options(earlier_starts=local.starts, **options)
         plan = self.path.plan(start, local=[local])
@@ -221,7 +225,7 @@ class Path:
         return Leader(self, cluster_id, History(entries), start)
 
     def running(self, segments: int = 3, **options: Any) -> Leader:
-        """Returns a started cluster that has uploaded so many segments of two entries, and its heartbeat."""
+        """Returns a started cluster that has uploaded this many segments of two entries, and its heartbeat."""
         leader = self.start(**options)
         for count in (0, *[2] * segments):
             assert leader.flush(count), leader.uploader.status

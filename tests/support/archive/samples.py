@@ -36,7 +36,7 @@ class Sample(NamedTuple):
 
 
 def resealed(data: bytes) -> bytes:
-    """Returns a changed object with a checksum that fits."""
+    """Returns the modified object with a recomputed checksum."""
     return data[:-8] + xxh3_64_digest(data[:-8])
 
 

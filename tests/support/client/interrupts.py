@@ -1,4 +1,4 @@
-"""A client on fake servers, and Ctrl-C at each line of a call."""
+"""Injects a `KeyboardInterrupt` at each line of a client call in turn, by means of a trace function."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ CLIENT = "raft_actors/client"
 def at_each_line(
     do: Callable[[], None], call: Callable[[], object], only: int | None = None, within: str = CLIENT
 ) -> int:
-    """Make the call, and do this before each line of the client that it runs in this thread, or before one of them.
-    Returns how many lines there were. `within`: a part of the paths of the files that count.
+    """Runs `call`, and runs `do` before each line that it executes in this thread, or only before line number `only`.
 
-    Lines with `with` are left out: they run once more when their lock is let go, and there Python looks for no signal.
+    Returns the number of lines. Only files whose path contains `within` count. `with` lines are skipped: the trace
+    reports them again when the lock is released, where Python does not check for signals.
     """
     count = 0
 
@@ -60,7 +60,10 @@ def at_each_line(
 
 
 def ctrl_c_at_each_line(call: Callable[[], object], then: Callable[[], object], within: str = CLIENT) -> int:
-    """Interrupt the call at its first line, its second, and so on; `then` follows each. Returns how often."""
+    """Interrupts `call` at its first line, then at its second, and so on.
+
+    Runs `then` after each interrupt, and returns the number of interrupts.
+    """
 
     def interrupt() -> None:
         raise KeyboardInterrupt

@@ -1,4 +1,4 @@
-"""A stand-in for a client's socket, whose calls the test answers."""
+"""A fake of the socket between a client and a server on the same node. The test answers the calls by hand."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from raft_actors.protocol.frames import IpcKind
 
 
 class Link:
-    """To a server of this node. Addresses that begin with "far" are another node's."""
+    """A fake `ServerLink`. An address that begins with "far" is on another node, so connecting to it fails."""
 
     made: list[Link]
 

@@ -1,4 +1,4 @@
-"""A server's real listener on a thread, and fake servers whose first member is called through it."""
+"""Servers behind a real Unix socket, for tests of clients that run on the same node as their server."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from tests.support.client.world import FakeGroup, FakeServers
 
 
 class Server:
-    """A listener on a loop of its own. SUBMIT answers at once, QUERY when `gate` opens, WATCH raises."""
+    """A `ClientListener` on its own thread. SUBMIT answers at once, QUERY when `gate` opens, and WATCH raises."""
 
     def __init__(self, methods: Mapping[IpcKind, Method] | None = None) -> None:
-        """`methods` replace some of these."""
+        """`methods` overrides some of the three handlers."""
         self.loop = asyncio.new_event_loop()
         self.begun: list[bytes] = []
         self.gate = asyncio.Event()
@@ -45,7 +45,7 @@ class Server:
 
     def close(self) -> None:
         self.open_gate()
-        with closing(ServerLink(self.address)) as last:  # once it is served, nobody is just being accepted
+        with closing(ServerLink(self.address)) as last:  # once this link is served, no accept is in progress
             last.call(IpcKind.WATCH, b"").exception(LONG_S)
         self._life.cancel()
         self.do(self._end())
@@ -71,7 +71,7 @@ class Server:
 
 
 class NearServers(FakeServers):
-    """Direct attempts reach member 0 by a real socket."""
+    """Fake servers in which the client's fast path reaches member 0 through a real socket."""
 
     def __init__(self, group: FakeGroup | None = None) -> None:
         super().__init__(group)

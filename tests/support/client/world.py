@@ -1,7 +1,7 @@
-"""A group without a network, a disk or time: real application hosts that share one instant log; and a rig for engines.
+"""A fake Raft group for tests of the client, without network, disk or real time.
 
-Here:   `FakeGroup`, `Rig` (an engine under a manual clock), `FakeServers` (the same group, for the sender's thread).
-Never:  assertions about the client.
+`FakeGroup` has real application hosts, which share one log that commits at once. `Rig` drives a `ClientEngine` against
+the group with a manual clock. `FakeServers` connects a real, threaded client to the group.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from tests.support.application.builders import Journal
 
 
 class FakeGroup(MemoryGroup):
-    """Members 0, 1 ...; only the `leader` appends, and its peer may reject."""
+    """A group with members 0, 1, ... Only the `leader` accepts writes."""
 
     def __init__(
         self,
@@ -56,9 +56,9 @@ class FakeGroup(MemoryGroup):
         super().__init__([machine() for _ in range(size)], self._sessions)
         self.leader: MemberId | None = MemberId(0)
         self.hints: dict[int, int | None] = {}
-        """What a follower names instead of the true leader."""
+        """By member: a wrong leader hint that the member gives."""
         self.rejection: LogFull | Overloaded | None = None
-        """What the leader's peer says to proposals."""
+        """If set, the leader's peer rejects proposals with this."""
         self.rejected_classes = set(WriteClass)
         self.batches: list[tuple[int, int]] = []
         """(member, number of commands or queries) of every call that was served."""
@@ -68,11 +68,11 @@ class FakeGroup(MemoryGroup):
         self.term = Term(self.term + 1)
 
     def save(self) -> bytes:
-        """The state of machines and sessions."""
+        """Returns a snapshot of the state machine and the sessions."""
         return b"".join(self.hosts[0].snapshot(Provenance(computed_by=DirectoryId(bytes(16)), agreed=None)))
 
     def restore_from(self, saved: bytes) -> None:
-        """Another generation begins from this state, in which a log as short as it was then continues."""
+        """Starts a new generation from the saved snapshot, as a restore does."""
         self.cluster_id = os.urandom(16)
         self.machines = [self._machine() for _ in self.members]
         self.hosts = [ApplicationHost(made, self._sessions) for made in self.machines]
@@ -98,7 +98,8 @@ class FakeGroup(MemoryGroup):
             answer = QUERY_ANSWER.encode(self._not_leader(member_id))
         else:
             answer = super().query(member_id, data)
-        self.batches.append((member_id, len(request.requests)))  # last: who waits for it writes then
+        # recorded last, because a test that waits for this record writes next
+        self.batches.append((member_id, len(request.requests)))
         return answer
 
     def _not_leader(self, member_id: int) -> NotLeader:
@@ -108,11 +109,15 @@ class FakeGroup(MemoryGroup):
 
 @dataclass
 class Rig:
-    """One engine and a group. `pump` carries calls until nothing moves; `effect` may say otherwise.
+    """A `ClientEngine` connected to a `FakeGroup`. `effect(call)` decides what happens to each call:
 
-    `effect(call)` gives "deliver", "lose" (not delivered, no answer ever), "mute" (delivered, no answer ever), "fail"
-    (not delivered, the call fails), "break" (delivered, the call fails), "reject" (it could not begin) or "hold"
-    (neither yet: see `held`).
+    - "deliver": delivered and answered.
+    - "lose": not delivered, never answered.
+    - "mute": delivered, never answered.
+    - "fail": not delivered, and the call fails.
+    - "break": delivered, but the call fails.
+    - "reject": the call cannot be sent.
+    - "hold": kept in `held` until `deliver_held`.
     """
 
     group: FakeGroup = field(default_factory=FakeGroup)
@@ -121,7 +126,7 @@ class Rig:
     seed: int = 1
     now_ms: int = 0
     first_id: int = 1
-    """The client ids are drawn from here up."""
+    """Client ids count up from this number."""
 
     def __post_init__(self) -> None:
         self._ids = count(self.first_id)
@@ -140,7 +145,7 @@ class Rig:
         return self._begin(OperationKind.COMMAND, command, timeout_ms)
 
     def submit_directly(self, command: bytes, timeout_ms: int, *, is_recalled: bool) -> int:
-        """Like a blocking caller. `is_recalled`: the engine takes the attempt over before it is answered."""
+        """Submits on the fast path. With `is_recalled`, the engine takes the attempt over before it is answered."""
         self._numbers += 1
         operation = Operation(OperationKind.COMMAND, command, timeout_ms, self.now_ms + timeout_ms, self._numbers)
         fast_path = self.engine.open_fast_path(self.now_ms)
@@ -176,7 +181,7 @@ class Rig:
         return self._numbers
 
     def pump(self) -> None:
-        """Everything that happens at this moment."""
+        """Processes calls until the engine has no more, without advancing the clock."""
         self.engine.tick(self.now_ms)
         while calls := self.engine.next_calls(self.now_ms):
             for call in calls:
@@ -210,14 +215,14 @@ class Rig:
         return self.group.serve(call.member_id, call.kind.method, call.data)
 
     def deliver_held(self) -> None:
-        """What was held up arrives now, answers and all."""
+        """Delivers and answers the held calls."""
         held, self.held = self.held, []
         for call in held:
             self.carry(call, "deliver")
         self.pump()
 
     def pass_time(self, ms: int) -> None:
-        """Let the time pass in the steps that the engine asks for."""
+        """Advances the clock, and stops at each tick that the engine asks for."""
         until_ms = self.now_ms + ms
         self.pump()
         while self.now_ms < until_ms:
@@ -233,7 +238,7 @@ class Rig:
         return self.outcomes[number][1]
 
     def connected(self) -> Rig:
-        """The same, with the session open and the leader known."""
+        """Opens the session and finds the leader with a first write. Returns this rig."""
         number = self.submit(b"first")
         self.pass_time(1_000)
         assert isinstance(self.result(number), bytes)
@@ -243,7 +248,10 @@ class Rig:
 
 
 class FakeServers(MemoryServers):
-    """`Servers` in front of a `FakeGroup`, answered at once and in the calling thread, or at `release`, or never."""
+    """`Servers` for a `FakeGroup`.
+
+    Calls are answered at once, or at `release` if `holding`, or never if not `answering`.
+    """
 
     group: FakeGroup
 
@@ -272,7 +280,7 @@ class FakeServers(MemoryServers):
         return True
 
     def release(self) -> None:
-        """Answer the next call that is or will be held."""
+        """Waits for a held call, and answers it."""
         self._held.get(timeout=30.0)()
 
     def wait_for_held(self) -> None:
@@ -282,7 +290,7 @@ class FakeServers(MemoryServers):
             time.sleep(0.001)
 
     def release_all(self) -> None:
-        """Hold no more, and answer what is held. A client that has waited long may have repeated its call."""
+        """Stops holding, and answers all held calls, including any retries."""
         self.holding = False
         while not self._held.empty():
             self.release()
@@ -295,7 +303,7 @@ class FakeServers(MemoryServers):
 
 
 def applied(rig: Rig) -> list[bytes]:
-    """What the machines applied; all alike."""
+    """Returns the applied commands, and asserts that all members agree."""
     journals = cast(list[Journal], rig.group.machines)
     assert all(journal.commands == journals[0].commands for journal in journals)
     return journals[0].commands

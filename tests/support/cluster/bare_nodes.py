@@ -57,7 +57,7 @@ def free_port() -> int:
 
 
 class BareCluster:
-    """Nodes by their racks, at the addresses from 127.0.0.10 on. The first one is the head."""
+    """A cluster whose nodes are named by their `rack` label. The first node is the head, at 127.0.0.10."""
 
     def __init__(self, root: Path, ray_folder: str) -> None:
         self.root = root

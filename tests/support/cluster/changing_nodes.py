@@ -1,6 +1,6 @@
-"""A program: a store under load starts on a lone head, and workers join, drain and die. Prints what it saw as JSON.
+"""Scenario: a store under load starts on a lone head, and worker nodes join, drain and die.
 
-Run by test_changing_nodes.py in a process of its own, because it connects to a Ray of its own.
+test_changing_nodes.py runs this script, which starts its own Ray cluster, and checks the JSON that it prints.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""A program: Ray's head freezes, comes back, and dies. Prints what it saw as JSON.
+"""Scenario: Ray's head freezes, comes back, and dies, while clients call a store.
 
-Run by test_lost_head.py in a process of its own, because it breaks its Ray.
+test_lost_head.py runs this script, which starts its own Ray cluster, and checks the JSON that it prints.
 """
 
 from __future__ import annotations

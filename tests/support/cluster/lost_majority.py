@@ -1,6 +1,6 @@
-"""A program: two stores with archives lose two of their three nodes. Prints what it saw as JSON.
+"""Scenario: two stores with archives lose two of their three nodes, and recover.
 
-Run by test_lost_majority.py in a process of its own, because it connects to a Ray of its own.
+test_lost_majority.py runs this script, which starts its own Ray cluster, and checks the JSON that it prints.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def started(root: Path, name: str, **options: Any) -> kv.Client:
 
 
 def outcome(store: kv.Client, version: int) -> dict[str, Any]:
-    """What a client from before the loss finds."""
+    """Returns what a client that connected before the loss sees after the recovery."""
     return {
         "keys": [key for key in ("flushed", "unflushed") if store.get(key, timeout_s=PATIENT_S)],
         "versions increase": store.put("after", 1, timeout_s=PATIENT_S) > version,
@@ -91,7 +91,7 @@ def main(root: Path) -> dict[str, Any]:
         stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
     stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
     saw["quarantined"] = len([*(root / "head").glob("*/*.aside-*")])
-    with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+    with contextlib.suppress(Exception):  # ignore errors of Ray's own shutdown
         nodes.close()
     return saw
 

@@ -1,6 +1,7 @@
-"""A program: Ray's memory monitor finds its node nearly full, and kills a store's actors. Prints what it saw as JSON.
+"""Scenario: Ray's memory monitor finds its node nearly full, and kills a store's actors.
 
-Run by test_memory_pressure.py in a mount namespace of its own, where the cgroup that Ray reads is an ordinary folder.
+test_memory_pressure.py runs this script and checks the JSON that it prints. The script has its own mount namespace, in
+which the cgroup that Ray reads is an ordinary folder, so it can fake the memory use.
 """
 
 from __future__ import annotations

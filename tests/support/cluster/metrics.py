@@ -1,4 +1,4 @@
-"""The metrics that a keeper exports."""
+"""Sample status answers of members, and the names and labels of the metrics that the keeper derives from them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def answers(member: int, role: str | None, state: str = "running", **peer: Any) 
 
 
 def labels_by_name() -> dict[str, set[str]]:
-    """Of each metric that a leader's answers make."""
+    """Returns the labels of each metric that the keeper exports for a leader."""
     disk = {"node": "10.0.0.1", "path": "/data/kv/0", "pressure": "ok", "disk_free_bytes": 1, "disk_total_bytes": 2}
     archive = {
         "archive_path": "s3://b/kv",

@@ -1,6 +1,6 @@
-"""A program: nodes come back under other addresses, with their disks. Prints what it saw as JSON.
+"""Scenario: nodes come back with their disks, but under other addresses.
 
-Run by test_moved_nodes.py in a process of its own, because it connects to a Ray of its own.
+test_moved_nodes.py runs this script, which starts its own Ray cluster, and checks the JSON that it prints.
 """
 
 from __future__ import annotations
@@ -26,16 +26,16 @@ NAME: Final = "moved"
 DISKS: Final = ("a", "b", "c")
 PATIENT_S: Final = 20.0
 SILENCE_S: Final = 45.0
-"""Ray gives a silent node up after 52 s. The keeper looks at all nodes every 5 s, and waits 20 s for their answers."""
+"""Ray declares a silent node dead after 52 s. The keeper scans all nodes every 5 s, and waits 20 s for answers."""
 
 
 def address(number: int) -> str:
-    """Of a node on this machine."""
+    """Returns the loopback address of a node."""
     return f"127.0.0.{number}"
 
 
 def await_dead_nodes(disks: int = len(DISKS)) -> None:
-    """Return when Ray has given up all nodes that were ended: the head and one for each disk are left."""
+    """Waits until Ray reports only the head and one node for each disk as alive."""
     eventually(lambda: [row["Alive"] for row in ray.nodes()].count(True) == 1 + disks, within_s=100.0)
 
 
@@ -45,12 +45,12 @@ def where(members: tuple[MemberStatus, ...]) -> list[list[str | None]]:
 
 
 def current_leader() -> int:
-    """The member that leads, once one does."""
+    """Waits for a leader, and returns its id."""
     return eventually(lambda: [row.id for row in kv.status(NAME).members if row.role == "leader"])[0]
 
 
 def start_error(*words: str) -> str:
-    """Why member 2 is not started, once the keeper says so in these words."""
+    """Returns why the keeper does not start member 2. Raises `ValueError` unless the text has all the `words`."""
     error = row_of(NAME, 2).error or ""
     if not all(word in error for word in words):
         raise ValueError(error)
@@ -58,7 +58,7 @@ def start_error(*words: str) -> str:
 
 
 def main(root: Path) -> dict[str, Any]:
-    """The story; what is returned is what the test judges."""
+    """Runs the scenario, and returns the observations that the tests check."""
     saw: dict[str, Any] = {}
     addresses = {"head": address(9)} | {disk: address(number) for number, disk in enumerate(DISKS, start=2)}
     nodes = Nodes(root, tuple(addresses), forks=True, addresses=addresses)
@@ -72,8 +72,9 @@ def main(root: Path) -> dict[str, Any]:
         saw["at first"] = where(eventually(lambda: all_running(NAME)))
         saw["seconds to start"] = time.monotonic() - began_s
 
-        # Of two copies one lies where nobody answers: the other one is not started as if it were alone.
-        # They are taken from a member that stands still: a copy that lacks what it has acknowledged does not count.
+        # A directory exists twice, and one copy is on a silent node. The keeper must not start the other copy as if it
+        # were the only one. The member is suspended while it is copied, because a copy that lacks acknowledged entries
+        # is invalid.
         peer = psutil.Process(eventually(lambda: row_of(NAME, 2).pid))
         peer.suspend()
         copies = [shutil.copytree(root / "c" / NAME / "2", root / disk / NAME / "2") for disk in ("a", "b")]
@@ -81,7 +82,7 @@ def main(root: Path) -> dict[str, Any]:
         with contextlib.suppress(psutil.NoSuchProcess):
             peer.kill()
         await_dead_nodes(len(DISKS) - 1)
-        # First the keeper has to miss the member. Else a busy machine needs longer for that than b may be silent.
+        # Wait until the keeper misses the member. On a busy machine that can take longer than b may stay silent.
         eventually(lambda: start_error("several machines", address(3)), within_s=SILENCE_S)
         saw["node of the lost member"] = row_of(NAME, 2).node
         with nodes.silent("b"):
@@ -93,7 +94,7 @@ def main(root: Path) -> dict[str, Any]:
             shutil.rmtree(copy)
         saw["one moved"] = where(eventually(lambda: all_running(NAME)))
 
-        ray.kill(keeper_of(NAME), no_restart=False)  # the next one has to find out by itself who was where
+        ray.kill(keeper_of(NAME), no_restart=False)  # the new keeper must rediscover where the members were
         for disk in DISKS:
             nodes.kill(disk)
         for number, disk in enumerate(DISKS, start=10):
@@ -114,7 +115,7 @@ def main(root: Path) -> dict[str, Any]:
         nodes.add(DISKS[leader], address(13))
         saw["returned"] = where(eventually(lambda: all_running(NAME)))[leader]
     kv.shutdown(NAME)
-    with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+    with contextlib.suppress(Exception):  # ignore errors of Ray's own shutdown
         nodes.close()
     return saw
 

@@ -1,4 +1,4 @@
-"""`raft-kv` in the test's own process."""
+"""Runs `raft-kv` commands inside the test's process, and returns their output."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ class Shell:
         return result
 
     def out(self, *words: str, stdin: str | None = None) -> str:
-        """What a command that succeeds says on stdout."""
+        """Asserts that the command succeeds, and returns its stdout."""
         result = self.run(*words, stdin=stdin)
         assert result.exit_code == 0, result.output
         return result.stdout.removesuffix("\n")
@@ -31,7 +31,7 @@ class Shell:
         return json.loads(self.out(*words, "--format", "json"))
 
     def fails(self, *words: str, stdin: str | None = None, code: int = 1) -> str:
-        """What a command that fails says, on stderr alone."""
+        """Asserts that the command fails with an empty stdout, and returns its stderr."""
         result = self.run(*words, stdin=stdin)
         assert (result.exit_code, result.stdout) == (code, ""), result.output
         return result.stderr

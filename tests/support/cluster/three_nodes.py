@@ -1,6 +1,7 @@
-"""A program: a store on three nodes with a data root each; nodes are killed and come back. Prints what it saw as JSON.
+"""Scenario: a store runs on three nodes with separate disks, and the nodes are killed and come back.
 
-Run by test_nodes.py in a process of its own, because it connects to Rays of its own, one after the other.
+test_nodes.py runs this script, which starts its own Ray clusters, and checks the JSON that it prints. The other
+scenarios of this folder reuse `Nodes`.
 """
 
 from __future__ import annotations
@@ -48,15 +49,16 @@ OPTIONS: dict[str, Any] = {
     "config": kv.Config(raft=replace(FAST, snapshot_log_bytes=2_000)),
 }
 DEAD_AFTER: Final = {"RAY_health_check_period_ms": "500"}
-"""Ray looks five times before it holds a node for dead: after 3 s, not after 15. One that does not answer is waited for
-10 s each time."""
-# A Ray that is started here is nobody else's: it does not become the machine's "current" one.
+"""Ray declares a node dead after five failed health checks, which now takes 3 s instead of 15. Each check still waits
+10 s for a node that does not answer.
+"""
+# Keep these clusters from registering as the machine's current one, to which other programs would connect.
 ray._private.utils.write_ray_address = lambda *_, **__: None
 ray._common.utils.reset_ray_address = lambda *_, **__: None
 
 
 class Nodes:
-    """Nodes of one Ray cluster by their racks; the first one added is the head, and this process's."""
+    """A Ray cluster whose nodes are named by their `rack` label. This process runs on the first node, the head."""
 
     def __init__(
         self, root: Path, racks: tuple[str, ...], *, forks: bool = False, addresses: Mapping[str, str] | None = None
@@ -75,7 +77,7 @@ class Nodes:
 
     @property
     def address(self) -> str:
-        """For other drivers."""
+        """The address at which other drivers connect."""
         return str(self._cluster.address)
 
     def add(self, rack: str, address: str | None = None, labels: Mapping[str, str] | None = None) -> None:
@@ -95,7 +97,7 @@ class Nodes:
             env_vars=environment,
             include_dashboard=False,
             include_log_monitor=False,
-            no_monitor=True,  # the autoscaler's
+            no_monitor=True,  # no autoscaler
             object_store_memory=80 * 1024 * 1024,
         )
         self._nodes[rack] = node
@@ -106,7 +108,7 @@ class Nodes:
 
     @contextlib.contextmanager
     def silent(self, rack: str) -> Iterator[None]:
-        """Ray cannot start anything there meanwhile, and holds the node for alive; what runs continues."""
+        """Suspends the raylet during the block. The node counts as alive and its actors run, but none can start."""
         (raylet,) = self._nodes[rack].all_processes[PROCESS_TYPE_RAYLET]
         process = psutil.Process(raylet.process.pid)
         process.suspend()
@@ -116,12 +118,12 @@ class Nodes:
             process.resume()
 
     def gcs(self) -> psutil.Process:
-        """The process that makes the first node the head."""
+        """Returns the head's GCS server process."""
         (server,) = self._cluster.head_node.all_processes[PROCESS_TYPE_GCS_SERVER]
         return psutil.Process(server.process.pid)
 
     def drain(self, rack: str, notice_s: float = 30.0) -> None:
-        """What a node does itself at SIGTERM (Ray 2.60): it takes nothing new, and ends when nothing runs there."""
+        """Drains the node, as SIGTERM does in Ray 2.60. The node accepts no new work, and exits once it is idle."""
         node = self._nodes.pop(rack)
         deadline_ms = int((time.time() + notice_s) * 1000)
         reason = DrainNodeReason.DRAIN_NODE_REASON_PREEMPTION
@@ -140,7 +142,7 @@ class Nodes:
         self._forkservers.close()
 
     def close(self) -> None:
-        """An orderly end."""
+        """Shuts the cluster down gracefully."""
         ray.shutdown()
         self._cluster.shutdown()
         self._forkservers.close()
@@ -151,17 +153,17 @@ def _alive(pid: int | None) -> bool:
 
 
 def identities() -> list[str | None]:
-    """The members' directories."""
+    """Returns the members' directory ids."""
     return [member.directory_id for member in kv.status(NAME).members]
 
 
 def directories(root: Path) -> dict[str, list[str]]:
-    """What lies on each node."""
+    """Returns the names in the store's data folder on each node."""
     return {rack: sorted(os.listdir(root / rack / NAME)) for rack in RACKS}
 
 
 def start_timeout() -> StartTimeout | None:
-    """What a start says that waits for two members, once it knows of both where they are missing."""
+    """Tries a start. Returns its `StartTimeout` if that reports two members as being on no live node."""
     try:
         kv.start(NAME, **OPTIONS, start_timeout_s=2)
     except StartTimeout as rejection:
@@ -170,7 +172,7 @@ def start_timeout() -> StartTimeout | None:
 
 
 def probes(root: Path) -> dict[str, Any]:
-    """What becomes of a `storage_path` that each node has for itself."""
+    """Observes how a `storage_path` that the nodes do not share is detected."""
     rejection = None
     try:
         kv.start(NAME, **OPTIONS, storage_path="$NODE_DATA/archive")
@@ -190,7 +192,7 @@ def probes(root: Path) -> dict[str, Any]:
 
 
 def main(root: Path) -> dict[str, Any]:
-    """The story; what is returned is what the tests judge."""
+    """Runs the scenario, and returns the observations that the tests check."""
     saw: dict[str, Any] = {}
     nodes = Nodes(root, RACKS, forks=True)
     saw |= probes(root)
@@ -236,7 +238,7 @@ def main(root: Path) -> dict[str, Any]:
         store.put("replaced", 4, timeout_s=20.0)
         nodes.add("c")  # with the directory that was replaced
         nodes.kill_all()
-    nodes = Nodes(root, ("head",), forks=True)  # a head that comes back before all who have data, as on Kubernetes
+    nodes = Nodes(root, ("head",), forks=True)  # the head returns before the nodes with data, as on Kubernetes
     with ThreadPoolExecutor(1) as starter:
         started = starter.submit(kv.start, NAME, **OPTIONS)
         eventually(lambda: len(kv.status(NAME).members) == len(RACKS))  # they wait for nodes with their labels
@@ -245,15 +247,15 @@ def main(root: Path) -> dict[str, Any]:
     with started.result() as store:
         saw["began after the replacement"] = store.began
         saw["after the replacement"] = len(store.scan("k", timeout_s=20.0)), store.get("replaced", timeout_s=20.0)
-        # A keeper that could not read the new one in time may open the old one first, which counts nowhere and gives
-        # way when the keeper next looks at such (STRAYS_INTERVAL_S).
+        # A keeper that cannot read the new directory in time may open the old one first. The old one has no vote, and
+        # is replaced at the keeper's next check for strays (STRAYS_INTERVAL_S).
         counts = [each.directory_id for each in replaced]
         saw["the new directory is the one that counts"] = eventually(
             lambda: [each.directory_id for each in all_running(NAME)] == counts
         )
     kv.shutdown(NAME, delete_data=True)
     saw["left after delete_data"] = sorted(str(path) for path in root.rglob("*.seg"))
-    with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+    with contextlib.suppress(Exception):  # ignore errors of Ray's own shutdown
         nodes.close()
     return saw
 

@@ -1,6 +1,7 @@
-"""Every public call, made while Ray's head is lost, and the verdict on how each ended.
+"""Makes every public call while Ray's head is unreachable, and checks that each fails in time with a clear error.
 
-Never:  how the head is lost (lost_head.py on one machine, tests/campaigns/netns/head.py on hosts).
+lost_head.py and tests/campaigns/netns/head.py take the head away, and then use these helpers. A "newcomer" is a process
+that has not contacted the store before.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from raft_actors.kv.server.machine import KVMachine
 NAME: Final = "headless"
 TIMEOUT_S: Final = 3.0
 DEFAULT_S: Final = 5.0
-"""What a call without a timeout waits."""
+"""How long a call without a timeout waits."""
 LATE_S: Final = 3.0
-"""What a busy machine may add. A call that is not bounded takes a minute."""
+"""The allowance for a busy machine. A call that ignores its timeout takes a minute."""
 
 Calls: TypeAlias = Mapping[str, Callable[[], object]]
 Endings: TypeAlias = dict[str, dict[str, Any]]
@@ -123,7 +124,7 @@ def attempt(calls: Calls) -> Endings:
 
 @ray.remote(num_cpus=0)
 class Newcomer:
-    """A worker that ran before the head was lost."""
+    """An actor that starts before the head is lost, and first calls the store afterwards."""
 
     def ready(self) -> None:
         calls_of_a_newcomer(kv.Client(NAME), "")  # loads the modules
@@ -133,7 +134,7 @@ class Newcomer:
         return attempt(calls_of_a_newcomer(store, backup))
 
     def read(self) -> Any:
-        """What the client that failed reads of its own key, once the head is back."""
+        """Reads, once the head is back, the key that the failed calls tried to write."""
         return self._store.get("newcomer", "nothing", timeout_s=30.0)
 
     def close(self) -> Endings:
@@ -150,7 +151,7 @@ def prepare(store: kv.Client, directory: Path, **where: Any) -> tuple[Any, str]:
 
 
 def complaints(endings: Endings) -> list[str]:
-    """The calls of a newcomer that did not end in time, with the error that names the head, and without an effect."""
+    """Lists the calls that did not fail as required: in time, with `HeadUnreachable`, and without effect."""
     return [
         f"{name}: {ending}"
         for name, ending in endings.items()

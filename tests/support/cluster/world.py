@@ -1,7 +1,7 @@
-"""What the tests on real Ray share: killing, waiting without sleeping, a machine that counts, a load that remembers.
+"""Helpers for the tests on real Ray: polling, killing processes, inspecting a group, and generating load.
 
-Here:   helpers, usable by test modules and by the workers that unpickle their classes.
-Never:  fixtures (conftest.py), assertions about one feature.
+`Load` records how each operation ended, and the state machine `Tally` counts how often each was applied. Together they
+check exactly-once execution. Ray's workers import this module too, to unpickle its classes.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ T = TypeVar("T")
 
 REPOSITORY: Final = Path(__file__).resolve().parents[3]
 FOR_WORKERS: Final = Path(__file__).with_name("workers")
-"""What Ray's workers in tests load first, and nobody else."""
+"""The folder of `sitecustomize.py`, for the PYTHONPATH of Ray's workers only."""
 FORKED_AGENTS: Final = {"RAFT_ACTORS_TEST_FORK_AGENTS": "1", "RAY_enable_pipe_based_agent_to_parent_health_check": "1"}
 """Makes a node's two agents forks, too. They must watch the raylet by a pipe, because it is not their parent."""
 NO_FORKS: Final = {"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": ""}}
@@ -47,17 +47,17 @@ NO_FORKS: Final = {"env_vars": {"RAFT_ACTORS_TEST_FORKSERVERS": ""}}
 FAST: Final = raft_actors.RaftConfig(
     heartbeat_interval_ms=100, election_timeout_ms_min=400, election_timeout_ms_max=800, check_quorum_ms=800
 )
-"""Elections in about a second, for tests that do not mean the defaults."""
+"""Elections take about a second. For tests that do not depend on the default timeouts."""
 PATIENCE_S: Final = 240.0
-"""How long anything may take on two cores at a load of 45. A test that waits this long has failed."""
+"""The default timeout of waits, which is enough for two cores at a load average of 45."""
 KILL_S: Final = 10.0
-"""What a peer's own `kill()` is given. One that had to give something up takes longer."""
+"""The timeout of a peer's `kill()`. Only a peer that cannot stop cleanly takes longer."""
 POLL_INTERVALS_S: Final = 0.02, 0.2
-"""Between two looks, at first and in the end: to look may ask all members, who have something better to do."""
+"""The first and the longest pause between two polls. Polling backs off, because a poll may call every member."""
 
 
 def eventually(poll: Callable[[], T], within_s: float = PATIENCE_S) -> T:
-    """What `look` returns once it is true; fails with what it returned or raised last."""
+    """Calls `poll` until it returns a true value, and returns that. On timeout, fails with the last value or error."""
     deadline_s = time.monotonic() + within_s
     pause_s, pause_s_max = POLL_INTERVALS_S
     while True:
@@ -75,24 +75,24 @@ def eventually(poll: Callable[[], T], within_s: float = PATIENCE_S) -> T:
 
 @contextlib.contextmanager
 def forkservers(count: int) -> Iterator[str]:
-    """Addresses of the servers that fork Ray's workers; tests/support/cluster/workers/forkserver.py says why.
+    """Starts fork servers (workers/forkserver.py), and yields their addresses.
 
-    With more than one, members do not all share one order of sets, as they would not elsewhere.
+    With several servers, the members have different hash seeds, as they do in production.
     """
     with contextlib.ExitStack() as all_of_them:
-        directory = Path(all_of_them.enter_context(tempfile.TemporaryDirectory()))  # short: it names sockets
+        directory = Path(all_of_them.enter_context(tempfile.TemporaryDirectory()))  # socket paths must be short
         addresses = [str(directory / str(number)) for number in range(count)]
-        around = {**os.environ, "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}"}  # as the workers'
+        around = {**os.environ, "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}"}  # the same as in the workers
         for address in addresses:
             command = [sys.executable, str(FOR_WORKERS / "forkserver.py"), address]
             server = all_of_them.enter_context(subprocess.Popen(command, env=around, stdin=subprocess.PIPE))
             assert server.stdin is not None
-            all_of_them.callback(server.stdin.close)  # which ends it
+            all_of_them.callback(server.stdin.close)  # this stops the server
         yield os.pathsep.join(addresses)
 
 
 def kill_process(*pids: int | None) -> None:
-    """SIGKILL all of them at once, and wait until they are gone."""
+    """Sends SIGKILL to all the processes, and waits until they are gone."""
     assert None not in pids, f"a process without a pid in {pids}"
     processes = [psutil.Process(pid) for pid in pids]
     for process in processes:
@@ -114,7 +114,7 @@ def keeper_of(group: str) -> object:
 
 @contextlib.contextmanager
 def shutting_down(group: str) -> Iterator[str]:
-    """Shut the group down in the end, whatever became of it, and see that no actor of it is left."""
+    """Shuts the group down after the block, in any state, and asserts that none of its actors remains."""
     try:
         yield group
     finally:
@@ -124,7 +124,7 @@ def shutting_down(group: str) -> Iterator[str]:
 
 
 def all_running(group: str) -> tuple[MemberStatus, ...]:
-    """The members' statuses if all run with their applications and one leads, else nothing."""
+    """Returns the members' statuses if all peers and applications run and there is a leader, and otherwise ()."""
     members = kv.status(group).members
     leads = [member for member in members if member.role == "leader"]
     well = all(member.state == "running" and member.server_pid is not None for member in members)
@@ -132,7 +132,7 @@ def all_running(group: str) -> tuple[MemberStatus, ...]:
 
 
 def query_member(group: str, member: int, request: bytes) -> bytes | None:
-    """What this member's own state answers, old as it may be; None: it has none, or nobody is there."""
+    """Makes a stale read at one member. Returns None if the member has no state or cannot be reached."""
     query = encode_query(Query(requests=[request], consistency="stale", timeout_ms=1000))
     try:
         server = ray.get_actor(server_name(group, MemberId(member)), namespace=NAMESPACE)
@@ -143,22 +143,22 @@ def query_member(group: str, member: int, request: bytes) -> bytes | None:
 
 
 def row_of(group: str, member: int) -> MemberStatus:
-    """How this member is now."""
+    """Returns the member's current status."""
     return next(row for row in kv.status(group).members if row.id == member)
 
 
 def leader_of(group: str) -> int:
-    """Who leads, once all run and somebody does."""
+    """Waits until all members run and one leads, and returns the leader's id."""
     return eventually(lambda: [row for row in all_running(group) if row.role == "leader"])[0].id
 
 
 def others_of_three(member: int) -> list[int]:
-    """The two besides it."""
+    """Returns the other two members of a group of three."""
     return [each for each in range(3) if each != member]
 
 
 class Tally:
-    """A state machine that counts each command it is given; the result is how often it came, as text."""
+    """A state machine that counts how often each command was applied, and returns that count as text."""
 
     def __init__(self) -> None:
         self._counts: Counter[str] = Counter()
@@ -179,9 +179,9 @@ class Tally:
 
 
 class Load:
-    """Threads that do one operation after the other while processes die, and remember how each ended.
+    """Threads that run operations in a loop, and record the outcome of each.
 
-    With a breath between them: what comes back needs the processor more than the load does.
+    The threads pause between operations, to leave CPU time for processes that are restarting.
     """
 
     _names = itertools.count()
@@ -219,13 +219,13 @@ class Load:
         assert not self._failures, self._failures
 
     def wait_for_more(self, count: int = 10, within_s: float = PATIENCE_S) -> None:
-        """Until `count` more operations are acknowledged."""
+        """Waits until `count` more operations are acknowledged."""
         enough = len(self.acknowledged) + count
         eventually(lambda: self._failures or len(self.acknowledged) >= enough, within_s)
         assert not self._failures, self._failures
 
     def wait_for_more_of_each(self, count: int, within_s: float = PATIENCE_S) -> None:
-        """Until each thread has `count` more acknowledged."""
+        """Waits until each thread has had `count` more operations acknowledged."""
         enough = [done + count for done in self._acknowledged_by]
         eventually(
             lambda: (
@@ -236,7 +236,7 @@ class Load:
         assert not self._failures, self._failures
 
     def check(self, counts: dict[str, int]) -> None:
-        """Every acknowledged operation is there once, none twice, and none that certainly did not happen."""
+        """Asserts that each acknowledged operation was applied, none twice, and none that was reported as not done."""
         assert [label for label in self.acknowledged if counts.get(label) != 1] == []
         assert [label for label, count in counts.items() if count != 1] == []
         assert [label for label in self.not_done if label in counts] == []
@@ -258,8 +258,10 @@ class Load:
 
 
 def killed_in_time(peer: Any, *, may_be_gone: bool = False) -> bool:
-    """This peer's own `kill()` returned, or raised what the peer had recorded. `may_be_gone`: or its actor was removed
-    before."""
+    """Asserts that the peer's `kill()` returns in time, or raises the peer's recorded failure.
+
+    With `may_be_gone`, an actor that is dead already is accepted too.
+    """
     refs, _ = ray.wait([peer.kill.remote(KILL_S)], timeout=KILL_S)
     assert refs, f"kill() did not return within {KILL_S:.0f} s"
     try:
@@ -273,7 +275,7 @@ def killed_in_time(peer: Any, *, may_be_gone: bool = False) -> bool:
 
 
 def run_script(path: Path, *arguments: str, environment: dict[str, str] | None = None, timeout_s: float = 90) -> str:
-    """Run a Python file in a process of its own, with our packages; what it printed. Fails if it failed."""
+    """Runs a Python file in a new process, asserts that it succeeds, and returns its output."""
     done = subprocess.run(
         [sys.executable, str(path), *arguments],
         env={**os.environ, **(environment or {})},
@@ -290,7 +292,7 @@ def run_script(path: Path, *arguments: str, environment: dict[str, str] | None =
 
 
 def run_scenario(program: str, directory: str) -> dict[str, Any]:
-    """What a program beside this file saw, which has Rays of its own: JSON, behind the word SAW."""
+    """Runs a scenario script of this folder, and returns the JSON that it prints after the word SAW."""
     printed = run_script(
         Path(__file__).with_name(program), directory, environment={"PYTHONPATH": str(REPOSITORY)}, timeout_s=280
     )

@@ -1,10 +1,10 @@
-"""Valid states and matching effects for the tests of the core.
+"""Helpers for the tests of the Raft core: a `Peer` that a test drives event by event, and filters for its effects.
 
-Here:   a `Peer` around one `State` (every step is followed by `check_state`), `follower`, `leader`, what they sent.
-Never:  fields poked from outside: every state is restored from what a disk could hold and brought on by `step`.
+`follower`, `candidate` and `leader` build peers in these roles. They never set a field: each state is restored from
+possible disk contents and advanced with `step`, so it is reachable. `check_state` runs after every step.
 
-The peer under test is member 0 unless said otherwise; member n serves the directory `directory(n)`, which starts with
-the byte n. A new election timer runs from timer_id 0, the clock stands at 10 s.
+By default the peer under test is member 0. Member n has the directory id `directory(n)`. The election timer starts with
+timer_id 0, and the clock at 10 s.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ T = TypeVar("T")
 
 
 def directory(member: int, *, wiped: int = 0) -> DirectoryId:
-    """The directory of a member; after `wiped` losses of its disk, another one."""
+    """Returns a member's directory id after it has lost its disk `wiped` times."""
     return DirectoryId(bytes([member, wiped]) + b"directory".ljust(14, b"."))
 
 
@@ -81,7 +81,7 @@ def log_of(*terms: int, after: int = 0) -> tuple[Entry, ...]:
 
 
 def without_heads(value: T) -> T:
-    """An equal entry, message in its envelope, or other value, whose entries were never encoded nor decoded."""
+    """Returns an equal value whose entries have no cached encoding."""
     if isinstance(value, Entry):
         return replace(value)
     if isinstance(value, Envelope) and isinstance(value.message, AppendEntries):
@@ -111,7 +111,7 @@ class Peer:
         self.records += some(effects, Persist)
         return effects
 
-    # what arrives
+    # messages from other members
 
     def ask(
         self, message: Message, sender: int = 1, *, start: int = 1, wiped: int = 0, cluster: bytes = CLUSTER_ID
@@ -131,7 +131,7 @@ class Peer:
         wiped: int = 0,
         cluster: bytes = CLUSTER_ID,
     ) -> list[Effect]:
-        """A reply arrives: to the given request, or to one that nobody remembers."""
+        """Delivers a reply to the request `to`, or by default to an unknown request."""
         rpc_id = to.rpc_id if to is not None else 0
         envelope = self._envelope(message, sender, incarnation(sender, start, wiped=wiped), cluster)
         return self.do(ReplyReceived(now_ms=self.now_ms, rpc_id=rpc_id, envelope=envelope))
@@ -147,7 +147,7 @@ class Peer:
         )
 
     def end(self, member: int, start: int, cluster: bytes = CLUSTER_ID) -> list[Effect]:
-        """The server beside this member says that its peer's process is gone."""
+        """Reports that the member's peer process has died, as that member's server does."""
         return self.do(
             IncarnationEnded(
                 now_ms=self.now_ms, cluster_id=cluster, member_id=member, incarnation=incarnation(member, start)
@@ -157,10 +157,10 @@ class Peer:
     def _envelope(self, message: Message, sender: int, who: Incarnation, cluster: bytes) -> Envelope:
         return Envelope(cluster_id=cluster, sender=sender, incarnation=who, to=self.state.member_id, message=message)
 
-    # what the shell says
+    # local events
 
     def wait(self, ms: int) -> Peer:
-        """Time passes; nothing happens."""
+        """Advances the clock without delivering an event."""
         self.now_ms += ms
         return self
 
@@ -171,7 +171,7 @@ class Peer:
         return self.do(HeartbeatDue(now_ms=self.now_ms, entry_due_ms=entry_due_ms, served_ms=self.now_ms))
 
     def sync(self, seq: int | None = None) -> list[Effect]:
-        """The disk has finished everything, or everything up to `seq`."""
+        """Reports all writes as durable, or those up to `seq`."""
         return self.do(Durable(now_ms=self.now_ms, seq=self.state.write_seq if seq is None else seq))
 
     def propose(self, data: bytes = b"x", proposal_id: int = 1, *, is_urgent: bool = False) -> list[Effect]:
@@ -187,7 +187,7 @@ class Peer:
         """A snapshot is durable in a file."""
         return self.do(SnapshotStored(now_ms=self.now_ms, snapshot=snapshot))
 
-    # answers to what it sent
+    # replies to this peer's requests
 
     def newest(self, to: int) -> SendRequest:
         """The newest request to this member."""
@@ -199,12 +199,12 @@ class Peer:
         return message
 
     def accepted(self, by: int, request: SendRequest | None = None, *, start: int = 1, wiped: int = 0) -> list[Effect]:
-        """The member answers this AppendEntries (the newest to it) with success."""
+        """Delivers a successful reply to `request`, by default the newest AppendEntries to member `by`."""
         request = request or self.newest(by)
         return self.answer(success(request), by, to=request, start=start, wiped=wiped)
 
     def rejected(self, by: int, conflict: EntryId, request: SendRequest | None = None) -> list[Effect]:
-        """The member answers this AppendEntries (the newest to it) with failure and a hint."""
+        """Delivers a rejection with a conflict hint to `request`, by default the newest AppendEntries to `by`."""
         request = request or self.newest(by)
         message = request.envelope.message
         assert isinstance(message, AppendEntries)
@@ -254,7 +254,7 @@ def append(
 def snapshot(
     term: int, index: int, *, members: Configuration | None = None, placed: EntryId = GENESIS_ID, stamp_ms: int = 0
 ) -> SnapshotMeta:
-    """Of the state after this entry; `placed`: where its configuration stood."""
+    """Builds the metadata of a snapshot up to this entry. `placed` is the id of its configuration entry."""
     return SnapshotMeta(
         last=EntryId(term, index),
         stamp_ms=stamp_ms,
@@ -309,7 +309,7 @@ def restored(
 
 
 def follower(size: int = 3, *, log: Sequence[Entry] = (), term: int = 1, commit: int = 0, leader: int = 1) -> Peer:
-    """A follower of member `leader` in `term`, heard just now, everything durable."""
+    """Returns a follower that has just heard from `leader` in `term`, and has no pending writes."""
     peer = restored(size, log=log, term=term)
     peer.ask(append(term, last_of(log), commit=commit), leader)
     peer.sync()
@@ -318,13 +318,13 @@ def follower(size: int = 3, *, log: Sequence[Entry] = (), term: int = 1, commit:
 
 
 def pre_candidate(peer: Peer) -> Peer:
-    """Let its leader be silent until it asks whether it could win."""
+    """Makes the peer a pre-candidate, by letting its election timer expire."""
     peer.wait(SETTINGS.check_quorum_ms).time_out()
     return peer
 
 
 def candidate(peer: Peer) -> Peer:
-    """Let it win the pre-votes that it needs; its own vote is not durable yet."""
+    """Makes the peer a candidate, by granting it pre-votes. Its own vote is not durable yet."""
     pre_candidate(peer)
     state = peer.state
     for voter in _other_voters(peer):
@@ -335,7 +335,7 @@ def candidate(peer: Peer) -> Peer:
 
 
 def elected(peer: Peer) -> Peer:
-    """Let it win the votes that it needs."""
+    """Makes the peer the leader, by granting it votes."""
     candidate(peer).sync()
     state = peer.state
     for voter in _other_voters(peer):
@@ -351,7 +351,7 @@ def leader(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSettings =
 
 
 def leader_of_all(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSettings = SETTINGS) -> Peer:
-    """A leader whose followers hold its whole log, all of it committed, nothing under way."""
+    """A leader whose followers hold its whole log, all of it committed, with no request in flight."""
     peer = leader(size, log=log, settings=settings)
     peer.sync()
     for _ in range(2):
@@ -365,7 +365,7 @@ def leader_of_all(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSet
 
 
 def compacted_leader(*, base: int = 4, covered: int = 8) -> Peer:
-    """A leader of three whose log of ten entries begins behind `base`; all of it is committed."""
+    """A leader of three whose log of ten entries is compacted up to `base`; all of it is committed."""
     peer = leader_of_all(log=log_of(*[1] * 10))
     peer.stored(snapshot(1, base))
     peer.stored(snapshot(1, covered))
@@ -394,7 +394,7 @@ def only(effects: Iterable[Effect], kind: type[E]) -> E:
 
 
 def requests(effects: Iterable[Effect], kind: type[M]) -> dict[int, M]:
-    """Requests of this kind by whom they go to."""
+    """Returns the requests of this kind, by recipient."""
     sent = [effect.envelope for effect in some(effects, SendRequest)]
     return {envelope.to: envelope.message for envelope in sent if isinstance(envelope.message, kind)}
 
@@ -407,14 +407,14 @@ def reply(effects: Iterable[Effect], kind: type[M]) -> M:
 
 
 def rejection(effects: Iterable[Effect]) -> object:
-    """Why the request was dropped; nothing else may have happened."""
+    """Asserts that the only effect is a `Reject`, and returns its reason."""
     (effect,) = effects
     assert isinstance(effect, Reject), effect
     return effect.reason
 
 
 def snapshot_of(peer: Peer) -> str:
-    """Everything a state holds, for "this changed nothing"."""
+    """Returns the peer's whole state as text, so that a test can assert that nothing has changed."""
     entries = [peer.state.log.entry_at(index + 1) for index in range(len(peer.state.log))]
     fields = {name: getattr(peer.state, name) for name in State.__slots__ if name not in ("log", "configurations")}
     return f"{fields} {entries} {peer.state.configurations.in_force}"

@@ -1,7 +1,6 @@
-"""Several cores driven by hand: who hears whom is said by the test, message by message.
+"""`Several`: a group of Raft cores in which the test decides which messages are delivered.
 
-Here:   `Several`, peers with one network of calls; a campaign among those whom it names.
-Never:  random numbers (random_world.py), one core alone (builders.py).
+The functions at the top build membership changes and leadership transfers, and pick their results out of the effects.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ def remove_slot(member: int) -> RemoveSlot:
 
 
 def change(peer: Peer, wanted: Change, *, made_for: int | None = None) -> list[Effect]:
-    """Somebody asks this peer for a change, made for the configuration in force unless said otherwise."""
+    """Requests a membership change, by default based on the peer's current configuration."""
     index = peer.state.configurations.in_force_index if made_for is None else LogIndex(made_for)
     return peer.do(ChangeRequested(now_ms=peer.now_ms, question_id=7, made_for=index, change=wanted))
 
@@ -60,7 +59,7 @@ def rejected(effects: Iterable[Effect]) -> ChangeRejected:
 
 
 def transfer(peer: Peer, to: DirectoryId | None = None) -> list[Effect]:
-    """Somebody asks this peer to hand leadership over."""
+    """Requests a leadership transfer."""
     return peer.do(TransferRequested(now_ms=peer.now_ms, question_id=9, to=to))
 
 
@@ -69,12 +68,12 @@ def ended(effects: Iterable[Effect]) -> TransferEnded:
 
 
 class Several:
-    """Peers by member id. Disks are quick: what a peer says is durable when it says it."""
+    """Peers by member id. A peer's writes become durable before its messages are delivered."""
 
     def __init__(
         self, members: Configuration, log: tuple[Entry, ...] = (), *, spare: Iterable[int] = (), term: int | None = None
     ) -> None:
-        """One peer for each line, and `spare` ones, which no configuration lists; all with this log."""
+        """Creates a peer with `log` for each member, and an empty peer outside the configuration for each `spare`."""
         listed = [member.member_id for member in members.members]
         self.peers = {
             member: restored(members=members, log=log if member in listed else (), member=member, term=term)
@@ -86,12 +85,12 @@ class Several:
         return self.peers[member]
 
     def wait(self, ms: int) -> None:
-        """Time passes for all."""
+        """Advances the clocks of all peers."""
         for peer in self.peers.values():
             peer.wait(ms)
 
     def carry(self, asker: int, *to: int) -> None:
-        """What `asker` says to these arrives and is answered, until it has nothing more to say; the rest is lost."""
+        """Delivers the requests of `asker` to the members `to`, and the replies, until it is quiet. Others fail."""
         peer = self.peers[asker]
         for _ in range(100):
             peer.sync()
@@ -112,13 +111,13 @@ class Several:
         raise AssertionError("a conversation without end")
 
     def beat(self, leader: int, *to: int) -> None:
-        """Heartbeats, two rounds: the second tells what the first committed."""
+        """Delivers two rounds of heartbeats. The second round announces what the first one committed."""
         for _ in range(2):
             self.peers[leader].beat()
             self.carry(leader, *to)
 
     def campaign(self, candidate: int, *voters: int) -> bool:
-        """All have been silent for long, so whoever led has given up; these hear the candidate. Whether it leads."""
+        """Lets any leader time out, then runs an election among the given members. Returns whether `candidate` won."""
         self.wait(SETTINGS.check_quorum_ms + 1)
         for member, peer in self.peers.items():
             if peer.state.role is Role.LEADER:

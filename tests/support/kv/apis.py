@@ -1,4 +1,4 @@
-"""One test for both the blocking calls and those of `store.aio`."""
+"""Adapters that let one test run against both the blocking API and `store.aio`."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ async def done(result: Any) -> Any:
 
 
 def outside(call: Callable[..., Any], *arguments: Any) -> Any:
-    """Calls as another thread would: outside of this one's open transaction, and of its event loop."""
+    """Runs the call in another thread, outside this thread's open transaction and event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(contextvars.Context().run, call, *arguments).result()
 
 
 class Api:
-    """Makes calls from a plain function. Those of `aio` run on one event loop, which stands still between them."""
+    """Makes blocking or `aio` calls from a plain function. The event loop runs only during a call."""
 
     def __init__(self, store: kv.Client, *, is_aio: bool) -> None:
         self.store: Any = store.aio if is_aio else store

@@ -1,4 +1,4 @@
-"""The clocks of a lease's holder and of the store, which a test moves."""
+"""Manual clocks for tests of leases: the test advances the holder's clock and the store's log time."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ class Clocks:
         self.store: kv.Client | None = None
 
     def pass_time(self, seconds: float, *, awake: bool = True) -> None:
-        """Step by step, as the thread that renews looks; or at once, when this process stands still."""
+        """Advances both clocks, and renews leases on the way.
+
+        With `awake=False`, jumps as if the process were paused.
+        """
         while seconds > 0:
             step_s = min(seconds, renewal.POLL_S) if awake else seconds
             seconds -= step_s
@@ -28,15 +31,15 @@ class Clocks:
             if awake:
                 renewal._renewer._poll()
                 if self.store is not None and self.servers.answering:
-                    self.store.get("a")  # its answer comes after that of the renewal
+                    self.store.get("a")  # waits for the renewal, which is answered first
 
     def pass_outage(self, seconds: float) -> None:
-        """The store is out of order for so long, log time stands still, and then all leases are renewed."""
+        """Simulates an outage of the store, in which log time stops. Then waits until all leases are renewed."""
         self.servers.answering = False
         for _ in range(round(seconds / renewal.POLL_S)):
             self.now_s += renewal.POLL_S
             renewal._renewer._poll()
-        time.sleep(1.1 * POLL_S)  # who waits looks, too
+        time.sleep(1.1 * POLL_S)  # gives waiting callers time to poll
         self.servers.answering = True
         while any(lease.until_s < self.now_s for lease in renewal._renewer.held()):
             time.sleep(0.01)
@@ -44,7 +47,7 @@ class Clocks:
 
 
 class ManualRenewer(renewal.ThreadedRenewer):
-    """Looks when a test says so."""
+    """A lease renewer that polls only when the test calls it."""
 
     def _run(self) -> None:
         pass

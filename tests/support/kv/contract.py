@@ -1,7 +1,7 @@
-"""What a store does, in memory and on Ray alike. A subclass supplies the fixtures `store` and `elapse`.
+"""Contract tests that both the in-memory store and a store on Ray must pass.
 
-The tests may share one store, so each has names of its own. `elapse(seconds)` returns when at least so much of the
-store's time has passed.
+A subclass supplies the fixtures `store` and `elapse`. `elapse(seconds)` returns when at least that much of the store's
+time has passed. The tests may share one store, so each uses its own keys.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Elapse = Callable[[float], None]
 
 
 class StoreContract:
-    def test_connect_start_and_a_pickle_find_it(self, store: kv.Client) -> None:
+    def test_connect_start_and_an_unpickled_client_reach_the_same_store(self, store: kv.Client) -> None:
         started = kv.start(store.group)
         for client in (started, kv.connect(store.group), pickle.loads(pickle.dumps(store))):
             with client:
@@ -70,7 +70,7 @@ class StoreContract:
             list(threads.map(add, range(20)))
         assert store.get("threads") == 20
 
-    def test_coroutines_wait_for_items_and_for_each_other(self, store: kv.Client) -> None:
+    def test_coroutines_can_wait_on_a_queue_and_a_barrier(self, store: kv.Client) -> None:
         async def consume() -> int:
             await store.aio.barrier("aio", parties=2).wait()
             async with await store.aio.queue("aio").claim() as claim:
@@ -86,14 +86,14 @@ class StoreContract:
 
         asyncio.run(main())
 
-    def test_a_watch_sees_a_key_come_and_expire(self, store: kv.Client, elapse: Elapse) -> None:
+    def test_a_watch_reports_a_put_and_its_expiry(self, store: kv.Client, elapse: Elapse) -> None:
         with store.watch("expires") as watch:
             store.put("expires", 1, ttl_s=0.1)
             elapse(0.1)
             assert "expires" not in store
             assert [next(watch).kind for _ in range(2)] == ["put", "expired"]
 
-    def test_a_failing_item_backs_off_and_dies(self, store: kv.Client, elapse: Elapse) -> None:
+    def test_a_failing_item_backs_off_and_becomes_a_dead_letter(self, store: kv.Client, elapse: Elapse) -> None:
         jobs = store.queue("failing", tries=2, backoff_s=(0.1, 0.1))
         jobs.put("job")
         jobs.put("later", delay_s=3600)
@@ -106,7 +106,9 @@ class StoreContract:
         with pytest.raises(kv.Empty):
             jobs.get(timeout=0.01)
 
-    def test_crashed_holders_expire_and_living_ones_stay(self, store: kv.Client, elapse: Elapse) -> None:
+    def test_leases_of_crashed_holders_expire_while_live_holders_keep_theirs(
+        self, store: kv.Client, elapse: Elapse
+    ) -> None:
         jobs, dying = store.queue("crashes"), kv.connect(store.group)
         jobs.put("job")
         with ThreadPoolExecutor(1) as thread, store.lock("living", ttl_s=5) as living:

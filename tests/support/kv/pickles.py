@@ -1,4 +1,4 @@
-"""A value for tests of readers that cannot open a pickle."""
+"""A value that its writer can pickle but no reader can unpickle, as when the reader lacks a module."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ _UNOPENED: set[str] = set()
 
 
 class OnlyItsWriterReads:
-    """Each of its pickles opens once, in the writer's trial: as if only the writer had the code that it needs."""
+    """Each pickle of this class loads only once, and the writer's own check uses up that one time."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         _UNOPENED.add(token := uuid.uuid4().hex)

@@ -1,4 +1,4 @@
-"""One machine's queues, spoken to in Python values."""
+"""`QueueStore`: applies queue commands directly to a `KVMachine`, with Python values as arguments and results."""
 
 from __future__ import annotations
 
@@ -45,14 +45,14 @@ class QueueStore(Store):
         return queues.decode_granted(self.apply(queues.encode_claim(command, limits=GENEROUS)))
 
     def claimed(self, **options: Any) -> int:
-        """The lease of a claim that must get an item."""
+        """Claims an item, asserts that there was one, and returns the claim's lease id."""
         granted = self.claim(**options)
         assert granted is not None
         assert granted.item_count
         return granted.lease_id
 
     def wait(self, process: int = 0, waiter: int = 0, *, name: str = "q") -> int:
-        """The lease of a consumer that must wait."""
+        """Adds a consumer, asserts that it has to wait, and returns its lease id."""
         granted = self.claim(name=name, wait=Wait(waiter, process.to_bytes(8), True))
         assert granted is not None
         assert not granted.item_count
@@ -63,7 +63,7 @@ class QueueStore(Store):
         return queues.decode_granted(self.apply(queues.encode_await_capacity(asked)))
 
     def take(self) -> Any:
-        """The value of an item that is done at once."""
+        """Claims and acknowledges one item. Returns its value, or None if there is none."""
         claimed = self.claim()
         if claimed is None:
             return None
@@ -83,7 +83,7 @@ class QueueStore(Store):
         return queues.decode_queue(self.machine.query(queues.encode_queue_query(name.encode())))
 
     def copy(self) -> QueueStore:
-        """A member that has restored the snapshot."""
+        """Returns a new store that was restored from this one's snapshot."""
         copy = QueueStore()
         copy.machine.restore(map(memoryview, self.snapshot()))
         copy.machine.now_ms = self.machine.now_ms

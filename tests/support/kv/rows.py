@@ -1,4 +1,4 @@
-"""A recorder that keeps its rows, and a value that only a pickle carries."""
+"""Two fakes for tests of the client: an in-memory recorder, and a value that notes which thread unpickles it."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raft_actors.recording.schema import FRAMES, Row
 
 
 class Opaque:
-    """Not native; opening its pickle says in which thread that happened."""
+    """A value that must be pickled. Unpickling it stores the thread's name in `opened_in`."""
 
     opened_in: str | None = None
 
@@ -24,7 +24,7 @@ def _open() -> str:
 
 
 class Rows:
-    """A recorder that keeps what it is given."""
+    """A recorder that keeps its rows in a list."""
 
     enabled = True
 

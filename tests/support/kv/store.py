@@ -1,8 +1,4 @@
-"""A store of one member without log or network: commands and queries as a client makes them, straight to the machine.
-
-Here:   `Store`, which the tests of the machine talk to.
-Never:  assertions.
-"""
+"""`Store`: a client-like wrapper around one `KVMachine`, for tests of the state machine without Raft or a network."""
 
 from __future__ import annotations
 
@@ -40,7 +36,7 @@ from raft_actors.kv.protocol.values import decode, encode
 from raft_actors.kv.server.machine import KVMachine
 
 GENEROUS = Limits(key_bytes_max=2**20, value_bytes_max=2**22, batch_bytes_max=2**24)
-"""What the client's side checks against: more than any machine of these tests allows, so that the machine decides."""
+"""Client-side limits above those of any tested machine, so that the machine's own checks decide."""
 
 
 GONE = object()
@@ -48,7 +44,7 @@ VALUE_KINDS = (ConditionKind.VALUE_IS, ConditionKind.VALUE_IS_NOT)
 
 
 class Store:
-    """One machine, spoken to in Python values."""
+    """Encodes each call as a client does, applies it directly to the machine, and decodes the result."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.machine = KVMachine(limits or Limits())
@@ -76,14 +72,14 @@ class Store:
         return decode_version(self.apply(encode_grant(ttl_ms, holder, limits=GENEROUS)))
 
     def renew(self, *leases: int) -> list[int]:
-        """Those that have ended."""
+        """Renews the leases, and returns those that have already ended."""
         return decode_ended(self.apply(encode_renew(leases)))
 
     def end(self, lease: int) -> bool:
         return decode_number(self.apply(encode_for_lease(Opcode.END_LEASE, lease))) > 0
 
     def pass_time(self, stamp_ms: int) -> None:
-        """An entry without commands, at this log time."""
+        """Applies an empty entry with this log time."""
         self.index += 1
         self.machine.begin_entry(self.index, stamp_ms)
 
@@ -94,7 +90,7 @@ class Store:
         otherwise: Mapping[str, Any],
         leases: Mapping[str, int] = MappingProxyType({}),
     ) -> tuple[int | None, dict[str, int]]:
-        """A value `GONE` removes its key. The condition that failed, and the number of each change."""
+        """Returns the failed condition, if any, and the version of each change. The value `GONE` deletes a key."""
         changes = [
             {key: None if value is GONE else to_encoded(value) for key, value in each.items()}
             for each in (then, otherwise)
@@ -109,7 +105,7 @@ class Store:
         return committed.failed, committed.versions
 
     def get_versioned(self, *keys: str) -> list[Versioned[Any] | None]:
-        """Of several keys at once."""
+        """Reads several keys in one query."""
         result = self.machine.query(encode_get_many(keys, limits=GENEROUS))
         return [found and Versioned(decode(found.value), found.version) for found in decode_found_many(result, keys)]
 

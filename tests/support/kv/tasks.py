@@ -18,7 +18,7 @@ from raft_actors.serve.tasks import Tasks
 from tests.support.kv.waiters import LONG_S, until
 
 EXPIRY_S = 16
-"""After which the claims of a dead consumer have ended."""
+"""The time after which the claims of a dead consumer have expired."""
 
 
 def behind_a_decorator(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -95,7 +95,7 @@ class App:
         return consumer
 
     def crash(self, consumer: Consumer) -> None:
-        """The store gets nothing from it any more."""
+        """Cuts the consumer off from the store, as if its process had died."""
         testing.crash(run_blocking(self._consumers[consumer].connect()))
 
     def close(self) -> None:

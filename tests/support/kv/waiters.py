@@ -1,4 +1,4 @@
-"""Waiting for a condition, and for the contenders of a lock."""
+"""Helpers for tests of blocking calls such as locks: add and count contenders, restore the store, poll a condition."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ LONG_S = 10.0
 
 
 def contender_count(store: kv.Client) -> int:
-    """How many stand in any line."""
+    """Returns the number of holders and waiters under all names."""
     return len(store._calls.wait(store._requests.contenders("", None)))
 
 
 def entry(name: str, ttl_ms: int = 15_000, holder: bytes = b"", *, waits: bool = True, **settings: int) -> Enter:
-    """An entry for a lock; with `permits` for a semaphore, with `parties` for a barrier."""
+    """Builds the `Enter` command for a lock; with `permits` for a semaphore, with `parties` for a barrier."""
     role = ContenderRole.PARTY if "parties" in settings else ContenderRole.PERMIT if settings else ContenderRole.LOCK
     return Enter(role, name.encode(), Declared(settings, is_first_use=bool(settings)), ttl_ms, waits, holder)
 

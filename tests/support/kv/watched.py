@@ -1,8 +1,4 @@
-"""A group without a network whose servers can be watched.
-
-Here:   `WatchedServers`.
-Never:  assertions.
-"""
+"""Fake servers that support watches, for client tests without a network."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from tests.support.client.world import FakeGroup, FakeServers
 
 
 class WatchedServers(FakeServers):
-    """Each member answers watchers from its own machine. The time for which they wait passes with `pass_time`."""
+    """Each member answers watch requests from its own state machine. Requests time out only at `pass_time`."""
 
     def __init__(self) -> None:
         super().__init__(FakeGroup(machine=lambda: KVMachine(Limits())))
@@ -37,12 +33,12 @@ class WatchedServers(FakeServers):
             return member_id in self._silent or MemoryServers.begin(self, member_id, method, data, done)
 
     def silence(self, *members: int) -> None:
-        """These answer no watcher from now on, also none who waits; all others do."""
+        """Makes exactly these members ignore watch requests, including pending ones."""
         with self.lock:
             self._silent = set(members)
             for member in members:
                 self.watchers[MemberId(member)]._waiting.clear()
 
     def pass_time(self) -> None:
-        """Those who wait hear that nothing happened."""
+        """Times out all pending watch requests, which return no events."""
         self.expire(NO_DEADLINE_MS)

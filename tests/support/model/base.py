@@ -1,4 +1,4 @@
-"""What the models of all primitives share: log time, leases, settings, and the causes of a rejection."""
+"""The parts that all reference models share: log time, leases, settings and expected rejections."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from raft_actors.kv.errors import OperationRejected, Rejection
 from raft_actors.kv.protocol.names import Declared, Settings
 
 GRACE_PERCENT: Final = 3
-"""The store counts a lease's time so much longer than its holder does."""
+"""The store keeps a lease this much longer than its TTL."""
 
 
 class Rejected(Exception):
@@ -26,7 +26,7 @@ def reject_if(causes: dict[Rejection[OperationRejected], Any]) -> None:
 
 
 def differs(stored: Settings, declared: Declared) -> bool:
-    """Only a handle's first use compares, and only the settings that both sides have."""
+    """Whether the settings conflict. Only a handle's first use is checked, and only settings that both sides have."""
     return declared.is_first_use and any(stored.get(each, value) != value for each, value in declared.settings.items())
 
 
@@ -54,7 +54,7 @@ class Event(NamedTuple):
 
 @dataclass
 class Shared:
-    """The state that is no single primitive's."""
+    """The state that all primitives share."""
 
     now_ms: int = 0
     paused_until_ms: int = 0
@@ -63,7 +63,7 @@ class Shared:
     next_id: int = 0
     """The id of the lease that the present command may grant. The store chooses it."""
     counts: Counter[str] = field(default_factory=Counter)
-    """The cases that were met."""
+    """How often each case has occurred."""
     events: dict[bytes, list[Event]] = field(default_factory=dict)
     """What has happened to each holder and to each item, by its description or its value."""
 

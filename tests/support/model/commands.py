@@ -1,4 +1,7 @@
-"""Random commands for the primitives: a burst on one name of each kind, which also names stale or foreign leases."""
+"""Generates random commands for locks, barriers, queues, rate limiters and transactions, to test against the model.
+
+All commands use one name, so that they contend. Some deliberately refer to an ended lease, or one of the wrong kind.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +36,9 @@ class RandomCommands:
         self._rng = rng
         self.model = model
         self.tag_count = 0
-        """Rises with each command that has a tag of its own, so that no other command has the same bytes."""
+        """The number of unique tags so far. A tag makes a command's bytes differ from those of all others."""
         self._kinds = rng.sample(list(NameKind), rng.choice((1, 1, 2, 4)))
-        """A few kinds get deeper into their states than all."""
+        """A run with fewer kinds of primitives reaches deeper states."""
         weights: dict[NameKind, dict[Callable[[], bytes], int]] = {
             NameKind.SEMAPHORE: {self._acquire: 10, self._withdraw: 4, self._end: 6, self._transact: 3},
             NameKind.BARRIER: {self._arrive: 6, self._confirm: 12, self._withdraw: 3, self._end: 1},
@@ -76,7 +79,7 @@ class RandomCommands:
         return self._rng.choice((1_000, 1_000, 2_000))
 
     def _one_of(self, lease_ids: Sequence[int]) -> int:
-        """Mostly one of these; else a lease of any kind, or one that has ended."""
+        """Usually returns one of `lease_ids`, and sometimes any lease, or one that has ended."""
         if not lease_ids or self._rng.random() < 0.1:
             lease_ids = [1, *self.model.shared.leases]
         return self._rng.choice(lease_ids)

@@ -1,4 +1,4 @@
-"""The model of a rate limiter (docs/internals/adr/0031)."""
+"""The reference model of a rate limiter, with which tests compare the store (docs/internals/adr/0031)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def _burst(settings: Settings) -> int:
 
 
 class Limiter:
-    """A bucket of tokens. A full one is forgotten, except for what was configured."""
+    """A token bucket. Once the bucket is full, only its explicitly configured settings are kept."""
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared

@@ -1,4 +1,4 @@
-"""The model of a queue (docs/internals/adr/0027)."""
+"""The reference model of a queue, with which tests compare the store (docs/internals/adr/0027)."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class Waiter:
 
 
 class WaitQueue:
-    """The consumers or the producers of a queue, in order of arrival. `supply` counts items or room."""
+    """The consumers or the producers of a queue, in order of arrival. `supply` counts items or capacity."""
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared
@@ -81,8 +81,7 @@ class WaitQueue:
         return [each for each in self.waiters if each.reservation_until_ms is not None]
 
     def available(self, supply: float, lease_id: int) -> float:
-        """What this caller may take: all that is not reserved for others, and one for its reservation, even a late
-        one."""
+        """Returns how much the caller may take: all that is unreserved, and one for its reservation, even if late."""
         waiter, free = self.find(lease_id), max(0, supply - len(self.reservations))
         if waiter is not None and not waiter.waits:
             return max(0, min(supply, max(1, free) if waiter.is_late else free + 1))
@@ -159,7 +158,7 @@ class Queue:
     # -- producers ----------------------------------------------------------------------------------------------------
 
     def new_items(self, command: Enqueue, done: Sequence[Item] = ()) -> list[NewItem]:
-        """The items that are no duplicates. Items that are `done` in the same command free their keys and room."""
+        """Returns the items that are not duplicates. Items `done` in the same command free their keys and capacity."""
         keys, added = [each.key for each in self.unfinished if each not in done], []
         for new in command.items:
             if not new.key or new.key not in keys:

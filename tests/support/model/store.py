@@ -1,7 +1,7 @@
-"""The model of a store: it predicts the result of each applied command, and the state that queries show afterwards.
+"""The reference model of a store, which predicts the result of each command and the state after it.
 
-A rejection needs a cause in the model, and a grant needs its right. The model changes nothing when it rejects, so the
-comparison of the states shows that the store does not either. Plain writes are left to the linearizability checker.
+The store may reject a command, or grant a lease, only if the model does. The model changes nothing when it rejects, so
+comparing the states shows that the store does not either. Plain writes are left to the linearizability checker.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.support.model.wait_queues import Barrier, Position, Semaphore, WaitQu
 T = TypeVar("T")
 
 PREFIX: Final = "modelled/"
-"""Of the keys that the model knows."""
+"""The prefix of the keys that the model tracks."""
 KINDS: Final = {
     NameKind.SEMAPHORE: Semaphore,
     NameKind.BARRIER: Barrier,
@@ -56,7 +56,7 @@ CASES: Final = (
     *(f"rejected: {rejection}" for rejection in ("Full", "ClaimLost", "LeaseEnded", "NotHeld", "GrantsPaused")),
     *(f"rejected: {rejection}" for rejection in ("RateExceeded", "BurstExceeded", "SettingsDiffer", "SettingMissing")),
 )
-"""What random commands must bring about, so that the model's silence means something."""
+"""The cases that random commands must reach. Without them, agreement with the model would show little."""
 
 
 class Disagreement(AssertionError):

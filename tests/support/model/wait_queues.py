@@ -1,4 +1,4 @@
-"""The models of a semaphore with its lock, and of a barrier (docs/internals/adr/0026)."""
+"""The reference models of a semaphore or lock, and of a barrier (docs/internals/adr/0026)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class Contender:
 
 
 class WaitQueue:
-    """Contenders in order of arrival. Their settings go with the last of them, unless they were configured."""
+    """Contenders in order of arrival. Unless configured, the settings are dropped when the last contender leaves."""
 
     def __init__(self, shared: Shared) -> None:
         self.shared = shared

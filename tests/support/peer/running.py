@@ -1,4 +1,4 @@
-"""Peers that run in one process: real threads and real time, no Ray. For the tests of daemons and of whole peers."""
+"""Runs real peers in one process, with real threads and time, but with in-memory disks and without Ray."""
 
 from __future__ import annotations
 
@@ -48,15 +48,15 @@ LONG_S = 20.0
 
 
 class InProcess:
-    """Calls between the peers of one process, each in a thread of a pool."""
+    """A transport between the peers of one process. Each call runs in a thread pool."""
 
     def __init__(self, peers: dict[MemberId, Peer], workers: ThreadPoolExecutor) -> None:
         self._peers = peers
         self._workers = workers
         self.cut_off = False
-        """Whoever calls from here, or calls who is cut off, gets no answer."""
+        """If set, calls from and to this peer get no answer."""
         self.missed: set[str] = set()
-        """What was called here meanwhile."""
+        """The methods that were called on this peer while it was cut off."""
 
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
         self._workers.submit(self._call, to, method, data, done)
@@ -82,11 +82,11 @@ class InProcess:
             done(runtime.receive(data))
 
     def close(self) -> None:
-        """The pool belongs to the test."""
+        """Does nothing: the test owns the pool."""
 
 
 class Application:
-    """A journal behind the product's host, called in the daemon's own thread."""
+    """A real `ApplicationHost` with a `Journal`, which the peer's daemon thread calls directly."""
 
     def __init__(self) -> None:
         self.journal = Journal()
@@ -96,7 +96,7 @@ class Application:
         self.answers: dict[int, object] = {}
         self.restores: queue.SimpleQueue[application_messages.Restore] = queue.SimpleQueue()
         self.gives: Callable[[int, Slice, memoryview], None] | None = None
-        """Takes slices of its state."""
+        """The callback that receives the slices of a snapshot."""
         self.closed = False
         self._slicer: StateSlicer | None = None
 
@@ -138,7 +138,7 @@ class Application:
 
 
 class Peer:
-    """One runtime and what it needs."""
+    """A peer's runtime with its disk, transport and application."""
 
     def __init__(self, number: int, genesis: Genesis, transport: InProcess, config: RaftConfig) -> None:
         self.disk = MemoryDisk(directory_id=directory_id(number))
@@ -152,7 +152,7 @@ class Peer:
         self.failed.set()
 
     def attach(self, application: Application | None = None, *, cluster_id: ClusterId | None = None) -> None:
-        """The application asks to be attached, without a state or with the one that it has."""
+        """Attaches the application to the peer, with the state that the application has, if any."""
         self.application = application or self.application
         self.application.gives = self.runtime.slice_arrived
         host, epoch = self.application.host, Epoch(os.urandom(16))
@@ -179,7 +179,7 @@ def runtime_of(
     config: RaftConfig,
     failed: Callable[[], None] = lambda: None,
 ) -> tuple[Runtime, list[str]]:
-    """A member's runtime on its disk, not started; and why it failed."""
+    """Returns a member's runtime, not yet started, and the list that collects its failures."""
     failures: list[str] = []
     storage = MemoryStorage.open(disk, group=GROUP, member_id=MemberId(number))
     storage.write_genesis(genesis)
@@ -211,7 +211,7 @@ def runtime_of(
 
 
 def wait_for(reached: Callable[[], object]) -> None:
-    """Look again and again; a starved machine gets all the time it needs."""
+    """Polls until `reached()` is true. The timeout is long enough for a busy machine."""
     deadline_s = time.monotonic() + LONG_S
     pause = threading.Event()
     while not reached():

@@ -1,4 +1,4 @@
-"""The code blocks of the manual."""
+"""Lists the manual's runnable pages, and extracts their code blocks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ DOCS = Path(__file__).resolve().parents[3] / "docs"
 GUIDE = sorted((DOCS / "guide").glob("*.md"))
 SERVE_PAGE = DOCS / "guide" / "serve-tasks.md"
 RUN_ELSEWHERE = ("analysing-a-run.md", "testing.md", SERVE_PAGE.name)
-"""By tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and `make test-libraries`."""
+"""Run by tests/repository/test_analysis_document.py, tests/unit/testing/test_plugin.py and `make test-libraries`."""
 PAGES_ON_RAY = [
     DOCS / "quickstart.md",
     DOCS / "concepts.md",

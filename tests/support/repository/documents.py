@@ -1,4 +1,4 @@
-"""The repository's documents, and the tests and commands that they name."""
+"""Finds broken references in the documents: links, tests and commands that do not exist."""
 
 from __future__ import annotations
 
@@ -40,7 +40,10 @@ def missing_links(document: Path) -> list[str]:
 
 @cache
 def names_in(path: Path) -> frozenset[tuple[str, str]]:
-    """(class, test) of a test file, with "" for what stands outside of classes or is the class itself."""
+    """Returns the (class, function) pairs of a file.
+
+    A top-level function or a class itself has "" as the other part.
+    """
     found = set()
     for node in ast.parse(path.read_text()).body:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):

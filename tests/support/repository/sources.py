@@ -1,7 +1,6 @@
-"""Our source files as the architecture tests see them: a path, a syntax tree, what it imports, what it uses.
+"""Parses the product's source files for the repository tests: syntax trees, imports and uses of imported names.
 
-Here:   reading and resolving. Names are absolute and dotted, paths are relative to the clone.
-Never:  rules (rules.py).
+Names are absolute and dotted. Paths are relative to the repository.
 """
 
 from __future__ import annotations

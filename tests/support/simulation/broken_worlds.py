@@ -1,4 +1,4 @@
-"""A group at rest, which a test breaks to see a check fail."""
+"""Helpers for testing the simulator's checks: build a healthy group, corrupt it, and expect a specific violation."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ D1, D2, D3, D4 = (directory(number) for number in (1, 2, 3, 4))
 
 @contextmanager
 def breaks(rule: str, text: str = "") -> Iterator[None]:
-    """What happens within breaks this rule, and no other one first."""
+    """Asserts that the first rule that the block violates is `rule`."""
     with pytest.raises(AssertionError) as failed:
         yield
     broken = failed.value if isinstance(failed.value, Violation) else failed.value.__cause__
@@ -52,6 +52,6 @@ def run_final_checks(group: Group, *numbers: int) -> None:
 
 
 def second_entry(group: Group) -> None:
-    """Member 1 has proposed one more, and no other one has heard of it."""
+    """Has member 1 append a second entry, which no other member has received."""
     group.propose(1, b"y")
     run_checks(group, 1)

@@ -1,13 +1,11 @@
-"""A file system in memory that loses what was not synced, tears it, and rejects calls.
+"""An in-memory file system that simulates kills, power cuts, I/O errors, and short reads and writes.
 
-Here:   one data directory, `/data/member`, as `Files`; kills, power cuts, errors, short reads and writes; copies that
-        are cheap enough to take one at every call.
-Never:  what must be true after a fault (campaigns/oracle.py, or the test that makes it).
+It implements `Files` for one data directory, `/data/member`. Each file has two contents: what a process sees (the page
+cache) and what is durable (the "platter"). A `Change` is a write or a name change that is not synced yet. A kill keeps
+the page cache. A power cut keeps those changes that the test chooses, in sectors of 512 bytes.
 
-The bytes that a process sees (the page cache) and the bytes on the platter are kept apart; between them stand the
-writes and name changes that were not synced. A power cut keeps any of those that a test chooses, in fragments of 512
-bytes; a kill keeps the page cache. It is less kind than real file systems: name changes reach the platter in any
-order, both halves of a rename alone too, and a file's sync does not bring its name along.
+The model is harsher than real file systems: name changes become durable in any order, half of a rename may survive, and
+syncing a file does not make its name durable.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ PATH = "/data/member"
 
 
 class MachineStopped(BaseException):
-    """The process or the machine ends here; nothing of ours may catch it."""
+    """Simulates the death of the process or the machine. The product must not catch it."""
 
 
 @dataclass(slots=True)
@@ -51,10 +49,10 @@ class Change:
 
 
 Keep: TypeAlias = Callable[[Change], Change | None]
-"""What of a change a power cut leaves."""
+"""Returns the part of a change that survives a power cut."""
 
 Watch: TypeAlias = Callable[[str], None]
-"""Told of every call that changes something, before it has any effect; of a read it hears nothing."""
+"""A callback that runs before each modifying call."""
 
 
 @dataclass(slots=True)
@@ -77,14 +75,14 @@ class FaultyFiles:
         self.platter_names: dict[str, Inode] = {}
         self.changes: list[Change] = []
         self.writing: Change | None = None
-        """The write that `watch` is being told of; none of it has happened."""
+        """The write that is about to happen while `watch` runs."""
         self.descriptors: dict[int, Descriptor] = {}
         self.next_descriptor = 3
         self.calls: list[str] = []
         self.read_calls = 0
         self.watch: Watch | None = None
         self.on_failure: Callable[[], None] | None = None
-        """Told of every call that fails."""
+        """A callback for each call that fails."""
         self.stop_at: int | None = None
         self.fail_at: int | None = None
         self.fail_for_ever = False
@@ -92,13 +90,13 @@ class FaultyFiles:
         self.fail_read_at: int | None = None
         self.error = errno.EIO
         self.failed_sync: Keep = nothing
-        """What of its file's changes a sync that fails has brought to the platter."""
+        """Chooses the changes that a failed sync still makes durable."""
         self.short_writes = False
         self.short_reads = False
         self.space_left = Space(free=1 << 40, total=1 << 40)
         self.counts_files = False
         self.foreign_bytes = 0
-        """What other programs take of a disk with a `limit`."""
+        """The space that other programs use on a disk with a `limit`."""
 
     # -- faults
 
@@ -123,14 +121,14 @@ class FaultyFiles:
         raise OSError(self.error, os.strerror(self.error))
 
     def kill(self) -> None:
-        """SIGKILL: descriptors and locks go, the page cache stays. What was to fail was that process's."""
+        """Simulates SIGKILL: drops descriptors, locks and pending faults, and keeps the page cache."""
         self.descriptors.clear()
         self.writing = None
         self.stop_at = self.fail_at = self.fail_read_at = None
         self.calls, self.read_calls = [], 0
 
     def power_cut(self, keep: Keep) -> None:
-        """Keep of each change what `keep` says, in the order of the changes; then start from the platter."""
+        """Makes the part of each change that `keep` returns durable, in order, and discards the page cache."""
         for change in self.changes:
             kept = keep(change)
             if kept is not None:
@@ -142,9 +140,9 @@ class FaultyFiles:
         self.kill()
 
     def copy(self) -> FaultyFiles:
-        """Another machine with the same files, changes and open descriptors; no fault waits in it, nobody watches it.
+        """Returns a copy with the same files, changes and descriptors, but without pending faults or callbacks.
 
-        Its random generator continues from a number drawn here, since their whole state is as large as a small log.
+        The copy's random generator gets a new seed, because a generator's state is too large to copy at every call.
         """
         inodes: dict[int, Inode] = {}
 
@@ -257,7 +255,7 @@ class FaultyFiles:
 
     @property
     def free_bytes(self) -> int:
-        """A file takes its room until it has no name and no descriptor."""
+        """A file occupies space until it has neither a name nor a descriptor."""
         if not self.counts_files:
             return self.space_left.free
         inodes = (*self.cached_names.values(), *(each.inode for each in self.descriptors.values()))
@@ -314,14 +312,14 @@ class FaultyFiles:
         try:
             self._call("write")
         except OSError:
-            count = count // 2  # what an error leaves behind is anybody's guess
+            count = count // 2  # a failed write may leave a part of its data
             raise
         finally:
             self.write_part(count)
         return count
 
     def write_part(self, count: int) -> None:
-        """The first bytes of the write that is under way reach the page cache, and it is under way no more."""
+        """Ends the current write after its first `count` bytes have reached the page cache."""
         write, self.writing = self.writing, None
         assert write is not None, "no write is under way"
         assert write.inode is not None, "a write is to a file"
@@ -342,7 +340,7 @@ class FaultyFiles:
         self._persist(inode, everything)
 
     def _persist(self, inode: Inode | None, keep: Keep) -> None:
-        """To the platter: what `keep` says of each change of a file, or of the names. The rest is forgotten."""
+        """Makes what `keep` returns of a file's or the directory's changes durable, and drops the rest."""
         for kept in filter(None, (keep(change) for change in self.changes if change.inode is inode)):
             self._to_platter(kept)
         self.changes = [change for change in self.changes if change.inode is not inode]
@@ -382,17 +380,17 @@ class FaultyFiles:
 
 
 def nothing(change: Change) -> Change | None:
-    """The platter as it was."""
+    """Keeps no unsynced change."""
     return None
 
 
 def everything(change: Change) -> Change | None:
-    """The disk was quick."""
+    """Keeps every unsynced change."""
     return change
 
 
 def first(count: int) -> Keep:
-    """The first changes, in order."""
+    """Keeps the first `count` changes."""
     left = count
 
     def keep(change: Change) -> Change | None:
@@ -404,14 +402,14 @@ def first(count: int) -> Keep:
 
 
 def only_sizes(change: Change) -> Change | None:
-    """Names and file sizes are there, the bytes are zeros."""
+    """Keeps names and file sizes, but zeroes the written bytes."""
     if change.inode is None:
         return change
     return Change(inode=change.inode, offset=change.offset, data=bytes(len(change.data)))
 
 
 def some(rng: random.Random) -> Keep:
-    """Any of the changes; of a write any of its sectors, the others as they were, or zeros where the file grew."""
+    """Keeps random changes, and random sectors of a write. Other sectors keep their old bytes, or are zero."""
 
     def keep(change: Change) -> Change | None:
         if change.inode is None:

@@ -1,4 +1,4 @@
-"""Values that the storage tests write."""
+"""Builders of the log records and snapshots that the storage tests write."""
 
 from __future__ import annotations
 
@@ -60,12 +60,12 @@ def meta(term: int, index: int) -> SnapshotMeta:
 
 
 def state_at(index: int) -> tuple[bytes, ...]:
-    """The state of an imaginary application after so many entries, in fragments."""
+    """Returns made-up snapshot contents for this index, in fragments."""
     return tuple(b"%d:%d " % (index, fragment) * 9 for fragment in range(index % 4))
 
 
 def take_snapshot(storage: Storage, term: int, index: int, *fragments: bytes) -> None:
-    """Write one, of that imaginary state unless fragments are given, and make it the newest."""
+    """Writes and commits a snapshot of the `fragments`, by default those of `state_at(index)`."""
     sink = storage.begin_snapshot(meta(term, index))
     for fragment in fragments or state_at(index):
         sink.write(fragment)

@@ -1,12 +1,13 @@
-"""Ray's workers in tests, five hundred in `make test-all`, are forks of a process that has loaded everything.
+"""A fork server that makes Ray's workers start faster in tests.
 
-To load Ray and our own modules takes a second of a processor and more, and was most of what those tests did.
-`sitecustomize.py` runs first in whatever Ray starts; there a worker asks for a fork that does its work, and waits until
-that has ended.
+The tests start hundreds of workers, and importing Ray and raft-actors costs each more than a second of CPU. This server
+imports them once. In each new worker, `sitecustomize.py` asks the server for a fork that runs the worker's command, and
+waits until the fork exits.
 
-`import ray` starts no thread and opens no connection, so a fork of who has only loaded it is as good as a new process.
-In two things it is not as new: all forks would draw the same random numbers if anybody here had drawn one before, which
-`tests/integration/cluster/test_workers.py` rules out, and they order sets alike, for which there are two servers.
+`import ray` starts no thread and opens no connection, so forking is safe. Forks differ from new processes in two ways:
+- They would all generate the same random ids if the server had used Ray's generator.
+  tests/integration/cluster/test_workers.py checks that they do not.
+- They share a hash seed, and so the order of sets. The tests therefore use two servers.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import socket
 import sys
 
 LARGEST_BYTES = 1 << 17
-"""Of a command and its environment."""
+"""The largest request: a command line and its environment."""
 LOADED = (
     "ray._private.workers.default_worker",
     "raft_actors.faults.injector",
@@ -33,7 +34,7 @@ LOADED = (
 
 
 def run_in_fork(address: str) -> None:
-    """Have the command that this process was started with run by a fork, and end with it. Returns if nobody listens."""
+    """Has a fork run this process's command, and exits when the fork does. Returns if no server listens."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asked:
         try:
             asked.connect(address)
@@ -41,13 +42,13 @@ def run_in_fork(address: str) -> None:
             return
         request = json.dumps([sys.argv, os.getcwd(), dict(os.environ)])
         socket.send_fds(asked, [request.encode()], [0, 1, 2])
-        asked.recv(1)  # nothing, once the last who has the other end is gone: the fork
+        asked.recv(1)  # returns when the fork exits, which closes the other end
     os._exit(0)
 
 
 def serve(address: str) -> list[str]:
-    """Fork for each who asks, until standard input ends. Returns in the forks only: the command to run."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # who has ended is gone at once
+    """Forks for each request, until stdin closes. Returns only in a fork, with the command to run."""
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leave no zombies
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listening:
         listening.bind(address)
         listening.listen(64)
@@ -63,7 +64,7 @@ def serve(address: str) -> list[str]:
                     break
             for stream in (*streams, asked.detach()):
                 os.close(stream)
-    asked.detach()  # open as long as this process is there
+    asked.detach()  # stays open until this fork exits
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     for number, stream in enumerate(streams):
         os.dup2(stream, number)
@@ -75,14 +76,14 @@ def serve(address: str) -> list[str]:
 
 
 def load(environment: dict[str, str]) -> None:
-    """What all forks need. Ray looks once at its settings, so it has to see those of the first who asks."""
+    """Imports the modules that all forks need, with the environment of the first request."""
     if "ray" in sys.modules:
         return
     os.environ.update(environment)
     import ray.actor  # only now: Ray reads its environment when it is imported
 
     class UrandomClassID:
-        """Each class that becomes an actor's gets a random identity."""
+        """Generates the ids of actor classes without using Ray's random generator, which the forks would inherit."""
 
         @staticmethod
         def from_random() -> ray.ActorClassID:

@@ -1,4 +1,4 @@
-"""Runs first in whatever Ray starts in tests: a worker has its work done by a fork of somebody who has loaded all."""
+"""Python runs this file first in each process that Ray starts in tests. It hands workers over to forkserver.py."""
 
 import os
 import sys
@@ -14,7 +14,7 @@ if addresses and sys.argv[0].endswith(forked):
     ours = addresses.split(os.pathsep)
     run_in_fork(ours[os.getpid() % len(ours)])
 
-# Ray loads these, in case that somebody needs them. No member does; who did would get an error, and a test fail.
+# Block slow imports that Ray makes in advance. Members do not need them; if one did, a test would fail.
 sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
 if not sys.argv[0].endswith("/autoscaler/v2/monitor.py"):  # the autoscaler checks its configuration with them
     sys.modules["requests"] = ModuleType("requests")
