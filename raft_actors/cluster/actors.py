@@ -51,6 +51,7 @@ from raft_actors.network.actors import (
 )
 from raft_actors.network.head import ask_head
 from raft_actors.network.names import member_of, peer_name, server_name
+from raft_actors.network.ray_internals import method_options
 from raft_actors.peer.actor import CONCURRENCY_GROUPS, RayPeer, peer_actor_options
 from raft_actors.peer.environment import PeerOptions
 from raft_actors.peer.membership import Membership
@@ -111,7 +112,7 @@ def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
 
     forward = call_async if inspect.iscoroutinefunction(method) else call
     forward.__name__ = forward.__qualname__ = name
-    vars(forward).update({option: value for option, value in vars(method).items() if option.startswith("__ray_")})
+    vars(forward).update(method_options(method))
     return forward
 
 

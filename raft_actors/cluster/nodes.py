@@ -20,6 +20,7 @@ from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageFailed
 from raft_actors.failures import last_line
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import answers_of, inherited_environment, this_node_id, wait_for_all, with_variables
 from raft_actors.network.head import ask_head
 from raft_actors.recording.recorder import boot_id
@@ -49,7 +50,6 @@ NOT_READ: Final = "the member's data directory was not read within"
 NO_MODULE: Final = "No module named"
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
-HEAD_RESOURCE: Final = "node:__internal_head__"
 MARKET_TYPE_LABEL: Final = "ray.io/market-type"
 SPOT_MARKET_TYPES: Final = ("spot", "preemptible")
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
@@ -76,32 +76,23 @@ class ActorState:
 
 def state_of(actor: Any) -> ActorState | None:
     """Returns the state of the actor with this handle, or None if this version of Ray does not report it."""
-    try:
-        rows = ray._private.state
-        data = ask_head(lambda: rows.state._connect_and_get_accessor().get_actor_info(actor._actor_id))
-        if data is None:
-            return None
-        row = rows.gcs_pb2.ActorTableData.FromString(data)
-        addresses = {name: amount for name, amount in row.required_resources.items() if name.startswith("node:")}
-        pin = {"resources": addresses, "label_selector": dict(row.label_selector)}
-        return ActorState(
-            state=rows.gcs_pb2.ActorTableData.ActorState.Name(row.state),
-            node_id=row.node_id.hex() or None,
-            pin={option: value for option, value in pin.items() if value},
-            ran_on=frozenset(process.node_id.hex() for process in getattr(row, "previous_incarnations", ())),
-            restarts=row.num_restarts,
-        )
-    except AttributeError:
+    if (row := ray_internals.find_actor_row(actor)) is None:
         return None
+    addresses = {name: amount for name, amount in row.resources.items() if name.startswith("node:")}
+    pin = {"resources": addresses, "label_selector": row.label_selector}
+    return ActorState(
+        state=row.state,
+        node_id=row.node_id,
+        pin={option: value for option, value in pin.items() if value},
+        ran_on=row.earlier_node_ids,
+        restarts=row.restarts,
+    )
 
 
 def draining_nodes() -> dict[str, float]:
     """Returns the nodes that Ray is about to stop: by node id, the seconds until the deadline, or `math.inf` if there
     is none. Empty if this version of Ray does not report them."""
-    try:
-        deadlines_ms: dict[str, int] = ask_head(ray._private.state.state.get_draining_nodes)
-    except AttributeError:
-        return {}
+    deadlines_ms = ray_internals.drain_deadlines_ms()
     return {node_id: at_ms / 1000 - time.time() if at_ms else math.inf for node_id, at_ms in deadlines_ms.items()}
 
 
@@ -171,7 +162,7 @@ def live_nodes() -> list[RayNode]:
             labels=dict(row.get("Labels") or {}),
             draining=row["NodeID"] in draining,
             stops_in_s=draining.get(row["NodeID"], math.inf),
-            is_head=HEAD_RESOURCE in row["Resources"],
+            is_head=ray_internals.is_head_node(row["Resources"]),
             has_gpu=row["Resources"].get("GPU", 0) > 0,
         )
         for row in ask_head(ray.nodes)

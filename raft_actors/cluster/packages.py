@@ -24,13 +24,13 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import ray
-from ray._private.runtime_env.py_modules import upload_py_modules_if_needed
 from ray.exceptions import RuntimeEnvSetupError
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors._version import __version__
-from raft_actors.errors import StartFailed
+from raft_actors.errors import StartFailed, UnsupportedEnvironment
 from raft_actors.failures import last_line
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment
 from raft_actors.network.head import ask_head, slices
 
@@ -205,13 +205,10 @@ def _upload(packages: Sequence[Package]) -> list[str]:
     actor names them. Ray's public way to upload, `ray.init`, is not available in a connected process."""
     if not packages:
         return []
-    files = {"py_modules": [package.path for package in packages], "excludes": ["__pycache__"]}
     try:
         with tempfile.TemporaryDirectory() as scratch:
-            # A .gitignore file typically excludes compiled extensions.
-            options = {"include_gitignore": False, "scratch_dir": scratch, "logger": UPLOAD_LOG}
-            return list(ask_head(lambda: upload_py_modules_if_needed(dict(files), **options))["py_modules"])
-    except (RuntimeEnvSetupError, OSError, ValueError) as failure:
+            return ray_internals.upload_modules([package.path for package in packages], scratch, UPLOAD_LOG)
+    except (RuntimeEnvSetupError, UnsupportedEnvironment, OSError, ValueError) as failure:
         raise StartFailed(
             f"some nodes lack {', '.join(package.name for package in packages)}, and the files could not be sent to "
             f"them ({last_line(failure)}): install these packages on every node"

@@ -72,6 +72,7 @@ APART: tuple[tuple[str, ...], ...] = (
 RAY_AT_THE_RIM = (
     "raft_actors/network/object_store.py",
     "raft_actors/network/actors.py",
+    "raft_actors/network/ray_internals.py",
     "raft_actors/peer/transport.py",
     "raft_actors/peer/actor.py",
     "raft_actors/application/actor.py",
@@ -330,6 +331,7 @@ BANS = (
             "raft_actors/_exports.py",
             "raft_actors/archive/real_bucket.py",  # obstore is an extra
             "raft_actors/cluster/packages.py",  # a task asks whether its node has our package
+            "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
             "kv/protocol/classes.py",  # the module that a stored class names
             "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
         ),

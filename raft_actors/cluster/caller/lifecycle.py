@@ -57,6 +57,7 @@ from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
 from raft_actors.failures import last_line
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
     actor_names,
     create_or_find,
@@ -125,6 +126,7 @@ def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadl
     `ConfigError`, `IncompatibleVersion`, `StartTimeout`, `StartFailed`, `NotFound` or `UnsupportedEnvironment`.
     """
     require_ray()
+    ray_internals.require_essential_abilities()
     given = {option: value for option, value in given.items() if option not in DYNAMIC_SETTINGS}
     options = replace(options, expected={option: value for option, value in given.items() if option in IN_THE_LOG})
     while True:
@@ -432,11 +434,6 @@ def waited_for(progress: StartProgress) -> dict[int, str]:
 
 PROGRAM: Final = "import sys; sys.path += sys.argv[1:]; from raft_actors.cluster.caller.lifecycle import main; main()"
 """The helper process. Its arguments are the folders of our packages, which only the caller's `sys.path` may name."""
-NOT_INHERITED: Final = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK")
-"""Variables through which Ray would still pass the parent's runtime environment to the helper process."""
-NO_UV: Final = {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
-"""If a driver's parent process is `uv run`, Ray gives the driver a runtime environment. This variable turns that
-off."""
 PROCESS_S_MIN: Final = 10.0
 """The minimum timeout of the helper process in seconds, however little time its caller has left."""
 PROCESS_S_MAX: Final = 86_400.0
@@ -520,14 +517,13 @@ def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> tu
     group = arguments[0]
     folders = {os.path.dirname(package.path) for package in packages_of(for_buckets=False)}
     order = ray.get_runtime_context().gcs_address, timeout_s, arguments
-    environment = {name: value for name, value in os.environ.items() if name not in NOT_INHERITED} | NO_UV
     try:
         done = subprocess.run(
             [sys.executable, "-c", PROGRAM, *sorted(folders)],
             input=msgpack.packb(order),
             capture_output=True,
             cwd="/",
-            env=environment,
+            env=ray_internals.without_runtime_env(os.environ),
             timeout=timeout_s,
             check=False,
         )

@@ -15,12 +15,9 @@ from dataclasses import asdict, dataclass, replace
 from hashlib import blake2b
 from typing import Any
 
-from ray.experimental import internal_kv
-
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.network.actors import runtime_context
-from raft_actors.network.head import ask_head
-from raft_actors.network.names import NAMESPACE
+from raft_actors.network.ray_internals import read_from_head, write_to_head
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,13 +66,12 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
 
 def write_start(group: str) -> None:
     """Records that this keeper's group has started. The record replaces that of an earlier keeper of the same name."""
-    keeper_id = runtime_context().get_actor_id()
-    ask_head(lambda: internal_kv._internal_kv_put(f"start:{group}", keeper_id, namespace=NAMESPACE), once=True)
+    write_to_head(f"start:{group}", runtime_context().get_actor_id())
 
 
 def has_start(group: str) -> bool:
     """Whether a process of this keeper has called `write_start`."""
-    stored = ask_head(lambda: internal_kv._internal_kv_get(f"start:{group}", namespace=NAMESPACE))
+    stored = read_from_head(f"start:{group}")
     return stored is not None and stored.decode() == runtime_context().get_actor_id()
 
 
@@ -110,13 +106,12 @@ def write_settings(options: GroupOptions, record: SettingsRecord) -> None:
 def _read(options: GroupOptions, name: str) -> Any:
     if options.archive is None:
         return None
-    stored = ask_head(lambda: internal_kv._internal_kv_get(_key(options, name), namespace=NAMESPACE))
+    stored = read_from_head(_key(options, name))
     return None if stored is None else json.loads(stored)
 
 
 def _write(options: GroupOptions, name: str, value: object) -> None:
-    key, stored = _key(options, name), json.dumps(value)
-    ask_head(lambda: internal_kv._internal_kv_put(key, stored, namespace=NAMESPACE), once=True)
+    write_to_head(_key(options, name), json.dumps(value))
 
 
 def _key(options: GroupOptions, name: str) -> str:

@@ -84,10 +84,8 @@ def _ray_calls() -> dict[str, object]:
     return {
         "ask_head": lambda question, once=False: question(),
         "slices": lambda timeout_s: [timeout_s],
-        "internal_kv": SimpleNamespace(
-            _internal_kv_get=lambda key, namespace: _ray().records.get(key),
-            _internal_kv_put=lambda key, value, namespace: _ray().record(key, value),
-        ),
+        "read_from_head": lambda key: _ray().records.get(key, None),
+        "write_to_head": lambda key, value: _ray().record(key, value),
         "runtime_context": lambda: SimpleNamespace(get_actor_id=lambda: _ray().keeper_id),
         "was_restarted": lambda: _ray().was_keeper_restarted,
         "about_this_cluster": lambda: {restorer.SESSION: _ray().session},

@@ -1,0 +1,503 @@
+"""Every private name of Ray that this package uses, and what happens when a release of Ray no longer has the name.
+
+For example, only a private function lists the nodes that Ray is draining. If Ray renames that function, the store still
+starts, `drain_deadlines_ms` logs one warning and reports no drains, and `raft-kv doctor` says that members stay on
+draining nodes.
+
+Each `Ability` below lists the names that it needs, and is followed by the functions that use them. Names are looked up
+on first use, so a missing name never breaks an import. A function then either continues after a warning
+(`Ability.find`), or raises `UnsupportedEnvironment` (`Ability.require`).
+
+Functions that ask Ray's head also raise `HeadUnreachable` (head.py).
+"""
+
+from __future__ import annotations
+
+import importlib
+import inspect
+import logging
+import re
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache, reduce
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+
+import ray
+
+from raft_actors.errors import UnsupportedEnvironment
+from raft_actors.network.head import ask_head
+from raft_actors.network.names import NAMESPACE
+
+LOG: Final = logging.getLogger(__name__)
+
+TESTED_RAY: Final = "2.61"
+"""A release of Ray that has all the names."""
+MISSING: Final = object()
+
+
+class Ability:
+    """Something that this package can do only with private names of Ray. A name has one of three forms:
+
+    "ray.module:a.b"        An attribute of a module.
+    "@ray.remote:a.b"       An attribute that Ray adds to every actor class.
+    "ray/file.py:word"      A word in Ray's source. This form is for strings that we share with Ray, and for Ray's
+                            libraries, which take seconds to import and need further packages.
+    """
+
+    def __init__(self, *names: str, loss: str, is_essential: bool = False) -> None:
+        """`loss` says what a user loses if a name is missing. No group starts without an essential ability."""
+        self.names, self.loss, self.is_essential = names, loss, is_essential
+        ABILITIES.append(self)
+
+    def problem(self) -> str | None:
+        """Returns a sentence that says what is missing, what is lost and what to do; None if Ray has all the names."""
+        if not (missing := [name for name in self.names if _look_up(name) is MISSING]):
+            return None
+        return (
+            f"Ray {ray.__version__} lacks the private name {missing[0]}, so {self.loss}; "
+            f"install Ray {TESTED_RAY}, or a release of raft-actors that supports this Ray"
+        )
+
+    def find(self) -> Sequence[Any] | None:
+        """Returns the objects with these names, in order. If one is missing, warns once and returns None."""
+        return _find(self)
+
+    def require(self) -> Sequence[Any]:
+        """Like `find`, but raises `UnsupportedEnvironment` if a name is missing."""
+        if (problem := self.problem()) is not None:
+            raise UnsupportedEnvironment(problem)
+        return [_look_up(name) for name in self.names]
+
+
+ABILITIES: Final[list[Ability]] = []
+
+
+def require_essential_abilities() -> None:
+    """Raises `UnsupportedEnvironment` if a group cannot run on this release of Ray."""
+    for ability in ABILITIES:
+        if ability.is_essential:
+            ability.require()
+
+
+@cache
+def _find(ability: Ability) -> Sequence[Any] | None:
+    try:
+        return ability.require()
+    except UnsupportedEnvironment as problem:
+        LOG.warning("%s", problem)
+        return None
+
+
+@cache
+def _look_up(name: str) -> Any:
+    place, _, path = name.partition(":")
+    try:
+        return reduce(getattr, path.split("."), _load(place))
+    except (ImportError, AttributeError, OSError):
+        return MISSING
+
+
+def _load(place: str) -> Any:
+    """Returns an object whose attributes are the names in `place`, which is the part of a name before the colon."""
+    if place == "@ray.remote":
+        return _sample_actor_class()
+    if place.endswith(".py"):
+        source = (Path(ray.__file__).parent.parent / place).read_text("utf-8")
+        return SimpleNamespace(**{word: word for word in re.findall(r"\w+", source)})
+    return importlib.import_module(place)
+
+
+@cache
+def _sample_actor_class() -> Any:
+    """Returns the subclass that Ray makes of a small actor class. This needs no connection to Ray."""
+
+    class Sample:
+        @ray.method(concurrency_group="sample")  # type: ignore[untyped-decorator]
+        def method(self) -> None:
+            """Has an option and no parameters."""
+
+    factory = ray.remote(concurrency_groups={"sample": 1})(Sample)
+    return next((each for each in Sample.__subclasses__() if each is not type(factory)), Sample)
+
+
+# -- nodes and packages ------------------------------------------------------------------------------------------------
+
+DRAINS: Final = Ability(
+    "ray._private.state:state.get_draining_nodes", loss="members stay on a draining node until the node stops"
+)
+
+
+def drain_deadlines_ms() -> Mapping[str, int]:
+    """Returns the deadline of each draining node in Unix milliseconds, by node id. 0 means no deadline."""
+    return {} if (found := DRAINS.find()) is None else ask_head(found[0])
+
+
+HEAD_NODE: Final = Ability(
+    "ray/_common/constants.py:__internal_head__",
+    loss="the head node may be taken for a worker node when the keeper and the members are placed",
+)
+
+
+def is_head_node(resources: Mapping[str, float]) -> bool:
+    HEAD_NODE.find()
+    return "node:__internal_head__" in resources
+
+
+UPLOADS: Final = Ability(
+    "ray._private.runtime_env.py_modules:upload_py_modules_if_needed",
+    loss="packages cannot be sent to the nodes that lack them",
+)
+
+
+def upload_modules(paths: Sequence[str], scratch_dir: str, logger: logging.Logger) -> list[str]:
+    """Stores these Python files or folders on Ray's head, and returns their URIs for `py_modules`."""
+    (upload,) = UPLOADS.require()
+    files = {"py_modules": list(paths), "excludes": ["__pycache__"]}
+    # A .gitignore file typically excludes compiled extensions.
+    uploaded = ask_head(lambda: upload(dict(files), include_gitignore=False, scratch_dir=scratch_dir, logger=logger))
+    return list(uploaded["py_modules"])
+
+
+JOB_VARIABLES: Final = Ability(
+    "ray/_private/runtime_env/constants.py:RAY_JOB_CONFIG_JSON_ENV_VAR",
+    "ray/_private/ray_constants.py:RAY_RUNTIME_ENV_HOOK",
+    "ray/_private/ray_constants.py:RAY_ENABLE_UV_RUN_RUNTIME_ENV",
+    loss="a store may inherit the runtime environment of the job that starts it",
+)
+
+
+def without_runtime_env(variables: Mapping[str, str]) -> dict[str, str]:
+    """Returns these environment variables, changed so that a new driver gets no runtime environment: neither from its
+    parent's job, nor from a hook, nor because it runs under `uv run`."""
+    JOB_VARIABLES.find()
+    dropped = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK")
+    kept = {name: value for name, value in variables.items() if name not in dropped}
+    return kept | {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
+
+
+# -- the tables of Ray's head (Ray's public state API needs the dashboard) ---------------------------------------------
+
+HEAD_STORAGE: Final = Ability(
+    "ray.experimental.internal_kv:_internal_kv_get",
+    "ray.experimental.internal_kv:_internal_kv_put",
+    loss="the keeper cannot save its progress on Ray's head, and no store can start",
+    is_essential=True,
+)
+
+
+def read_from_head(key: str) -> bytes | None:
+    get, _ = HEAD_STORAGE.require()
+    stored: bytes | None = ask_head(lambda: get(key, namespace=NAMESPACE))
+    return stored
+
+
+def write_to_head(key: str, value: str) -> None:
+    _, put = HEAD_STORAGE.require()
+    ask_head(lambda: put(key, value, namespace=NAMESPACE), once=True)
+
+
+def _fields(message: str, *fields: str) -> list[str]:
+    """Returns the names of the constants that protobuf defines for these fields of a message."""
+    return [f"ray.core.generated.gcs_pb2:{message}.{field.upper()}_FIELD_NUMBER" for field in fields]
+
+
+ACTOR_TABLE: Final = Ability(
+    "ray._private.state:state._connect_and_get_accessor",
+    "ray.core.generated.gcs_pb2:ActorTableData",
+    "ray._raylet:GlobalStateAccessor.get_actor_info",
+    "ray.actor:ActorHandle._actor_id",
+    *_fields("ActorTableData", "name", "ray_namespace", "state", "node_id", "address"),
+    *_fields("ActorTableData", "required_resources", "label_selector", "num_restarts", "max_restarts"),
+    loss="the keeper cannot see that a member's actor crashes or waits for a lost node, and durable actors may fail",
+)
+EARLIER_PROCESSES: Final = Ability(
+    *_fields("ActorTableData", "previous_incarnations"),
+    loss="it is unknown where a restarted actor ran before, and whether Ray's memory monitor killed it",
+)
+"""Only the doctor reports this loss, because Ray 2.56 is supported and lacks the field."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ActorTableRow:
+    """What Ray's head knows of an actor."""
+
+    name: str
+    namespace: str
+    state: str
+    """ALIVE, PENDING_CREATION, RESTARTING, DEPENDENCIES_UNREADY or DEAD."""
+    node_id: str | None
+    resources: Mapping[str, float]
+    label_selector: Mapping[str, str]
+    restarts: int
+    max_restarts: int
+    earlier_node_ids: frozenset[str]
+    ended_worker_ids: Sequence[bytes]
+    """The ids of the actor's processes that have ended, oldest first."""
+
+
+def actor_id_of(handle: Any) -> str:
+    ACTOR_TABLE.require()
+    return str(handle._actor_id.hex())
+
+
+def actor_row(actor_id: str) -> ActorTableRow | None:
+    """Returns None if Ray's head does not know the actor."""
+    tables, message, *_ = ACTOR_TABLE.require()
+    if (data := ask_head(lambda: tables().get_actor_info(ray.ActorID.from_hex(actor_id)))) is None:
+        return None
+    row = message.FromString(data)
+    state = message.ActorState.Name(row.state)
+    earlier = [] if EARLIER_PROCESSES.problem() else list(row.previous_incarnations)
+    ended = earlier if state == "ALIVE" else [*earlier, row.address]
+    return ActorTableRow(
+        name=row.name,
+        namespace=row.ray_namespace,
+        state=state,
+        node_id=row.node_id.hex() or None,
+        resources=dict(row.required_resources),
+        label_selector=dict(row.label_selector),
+        restarts=row.num_restarts,
+        max_restarts=row.max_restarts,
+        earlier_node_ids=frozenset(process.node_id.hex() for process in earlier),
+        ended_worker_ids=list(dict.fromkeys(process.worker_id for process in ended if process.worker_id)),
+    )
+
+
+def find_actor_row(handle: Any) -> ActorTableRow | None:
+    """Like `actor_row`, but also returns None if the table cannot be read with this release of Ray."""
+    return None if ACTOR_TABLE.find() is None else actor_row(actor_id_of(handle))
+
+
+WORKER_TABLE: Final = Ability(
+    "ray._private.state:state._connect_and_get_accessor",
+    "ray.core.generated.gcs_pb2:WorkerTableData",
+    "ray.core.generated.common_pb2:NODE_OUT_OF_MEMORY",
+    "ray._raylet:GlobalStateAccessor.get_worker_info",
+    *_fields("WorkerTableData", "exit_type", "end_time_ms", "worker_address"),
+    loss="kills by Ray's memory monitor are not reported",
+)
+
+
+def out_of_memory_kill(worker_id: bytes) -> tuple[str, float] | None:
+    """If Ray's memory monitor killed this process, returns the node's address and the Unix time of the kill."""
+    if (found := WORKER_TABLE.find()) is None:
+        return None
+    tables, message, out_of_memory, *_ = found
+    data = ask_head(lambda: tables().get_worker_info(ray.WorkerID(worker_id)))
+    if data is None or (row := message.FromString(data)).exit_type != out_of_memory:
+        return None
+    return row.worker_address.ip_address, row.end_time_ms / 1000
+
+
+# -- this process ------------------------------------------------------------------------------------------------------
+
+PROCESS_MODE: Final = Ability(
+    "ray._private.worker:global_worker",
+    "ray._private.worker:global_worker.mode",
+    loss="a task keeps its CPU while it waits for the store, and an exiting worker may not release its locks",
+)
+
+
+def is_worker_process() -> bool:
+    """Whether this process runs tasks or an actor, as opposed to a driver."""
+    return (found := PROCESS_MODE.find()) is not None and found[0].mode == ray.WORKER_MODE
+
+
+RAY_CLIENT: Final = Ability(
+    "ray.util.client:ray",
+    "ray.util.client:ray.is_connected",
+    loss="a call through Ray Client (ray://) fails without a clear error",
+)
+
+
+def is_ray_client() -> bool:
+    return (found := RAY_CLIENT.find()) is not None and bool(found[0].is_connected())
+
+
+QUIET_GET: Final = Ability(
+    "ray._private.worker:blocking_get_inside_async_warned",
+    loss="Ray may warn of a blocking call when an async actor connects to a store",
+)
+
+
+@contextmanager
+def no_blocking_get_warning() -> Iterator[None]:
+    """Within the block, `ray.get` does not use up Ray's one warning about blocking an async actor's event loop."""
+    if QUIET_GET.find() is None:
+        yield
+        return
+    worker = _load("ray._private.worker")
+    has_warned, worker.blocking_get_inside_async_warned = worker.blocking_get_inside_async_warned, True
+    try:
+        yield
+    finally:
+        worker.blocking_get_inside_async_warned = has_warned
+
+
+# -- actor classes -----------------------------------------------------------------------------------------------------
+
+METHOD_OPTIONS: Final = Ability(
+    "@ray.remote:method.__ray_concurrency_group__",
+    loss="Raft's messages cannot get their own threads, and no store can start",
+    is_essential=True,
+)
+
+
+def method_options(method: object) -> dict[str, Any]:
+    """Returns the attributes in which `ray.method` has stored a method's options."""
+    METHOD_OPTIONS.find()
+    return {name: value for name, value in vars(method).items() if name.startswith("__ray_")}
+
+
+@cache
+def added_parameters() -> Sequence[str]:
+    """Returns the parameters that Ray adds to the signature of every actor method, such as `_ray_trace_ctx`."""
+    return list(inspect.signature(_sample_actor_class().method).parameters)[1:]
+
+
+ACTOR_CLASSES: Final = Ability("@ray.remote:__ray_actor_class__", loss="durable actors cannot be used")
+
+
+def is_actor_class(cls: type) -> bool:
+    """Whether this is the subclass that Ray makes of the user's class, and instantiates in the actor's process."""
+    ACTOR_CLASSES.require()  # a wrong "no" would store a durable actor's state under another key
+    return hasattr(cls, "__ray_actor_class__")
+
+
+def users_class(cls: type) -> type:
+    """Returns the class that the user wrote, if `cls` is Ray's subclass of it; otherwise `cls`."""
+    original: type = vars(cls).get("__ray_actor_class__", cls)
+    return original
+
+
+FUNCTION_CALLS: Final = Ability(
+    "@ray.remote:__ray_call__",
+    loss="a function that is sent to a durable actor may return before its changes are saved",
+)
+
+
+def wrap_function_calls(cls: Any, wrap: Callable[[Any], Any]) -> None:
+    """Wraps the method of this actor class that runs any function in the actor: `actor.__ray_call__.remote(f)`."""
+    if FUNCTION_CALLS.find() is not None and "__ray_call__" in vars(cls):
+        cls.__ray_call__ = wrap(cls.__ray_call__)
+
+
+# -- Ray Serve and Ray Data --------------------------------------------------------------------------------------------
+
+LIBRARY_ACTORS: Final = Ability(
+    "ray/data/__init__.py:_map_actor_context",
+    "ray/serve/_private/common.py:SERVE_REPLICA",
+    "ray/serve/_private/constants.py:SERVE_DEPLOYMENT_ACTOR",
+    loss="a durable class may not be rejected in Ray Serve or Ray Data, where it would lose its state",
+)
+
+
+def library_role(actor_name: str) -> str | None:
+    """Returns "data worker", "serve replica" or "serve deployment actor" if this process's actor is one, else None."""
+    LIBRARY_ACTORS.find()
+    if getattr(sys.modules.get("ray.data"), "_map_actor_context", None) is not None:
+        return "data worker"
+    roles = {"SERVE_REPLICA": "serve replica", "SERVE_DEPLOYMENT_ACTOR": "serve deployment actor"}
+    return roles.get(actor_name.partition("::")[0])
+
+
+TASK_CONSUMERS: Final = Ability(
+    "ray/serve/task_consumer.py:initialize_callable",
+    loss="a consumer of Serve tasks may start before its replica is configured, and get no health checks",
+)
+
+
+def is_task_consumer(instance: object) -> bool:
+    """Whether the instance's class has Serve's `@task_consumer` decorator."""
+    TASK_CONSUMERS.find()
+    return hasattr(instance, "initialize_callable")
+
+
+# -- the command line --------------------------------------------------------------------------------------------------
+
+LOCAL_ADDRESS: Final = Ability(
+    "ray._private.services:canonicalize_bootstrap_address",
+    loss="raft-kv is slow to report that the Ray cluster on this machine is down",
+)
+
+
+def local_cluster_address() -> str | None:
+    """Returns the address that "auto" stands for, or None if the ability is lost. Raises `OSError` or `ValueError` if
+    no cluster was started on this machine."""
+    return None if (found := LOCAL_ADDRESS.find()) is None else str(found[0]("auto"))
+
+
+HEAD_PROBE: Final = Ability(
+    "ray._raylet:GcsClient",
+    "ray._raylet:InnerGcsClient.get_all_node_info",
+    *_fields("GcsNodeInfo", "node_manager_address"),
+    loss="raft-kv is slow to report a wrong token, or that this machine is not a node",
+)
+
+
+def node_addresses(head_address: str, timeout_s: float) -> list[str] | None:
+    """Asks a head for its nodes without `ray.init`. Returns None if the ability is lost. Raises `RayError`."""
+    if (found := HEAD_PROBE.find()) is None:
+        return None
+    nodes = found[0](address=head_address).get_all_node_info(timeout=timeout_s)
+    return [node.node_manager_address for node in nodes.values()]
+
+
+TOKEN_MODE: Final = Ability(
+    "ray._raylet:get_authentication_mode",
+    "ray._raylet:AuthenticationMode.TOKEN",
+    loss="raft-kv assumes that Ray sends no token unless RAY_AUTH_MODE is set",
+)
+
+
+def is_token_mode() -> bool:
+    if (found := TOKEN_MODE.find()) is None:
+        return False
+    current_mode, token_mode = found
+    return bool(current_mode() == token_mode)
+
+
+TOKEN_SETUP: Final = Ability(
+    "ray._private.authentication.authentication_token_setup:ensure_token_if_auth_enabled",
+    loss="Ray's messages about tokens may appear in the output of raft-kv",
+)
+
+
+def create_token_if_needed() -> None:
+    if (found := TOKEN_SETUP.find()) is not None:
+        found[0](create_token_if_missing=True)
+
+
+def hide_token_hints() -> None:
+    """Keeps `ray.init` from suggesting that tokens be disabled."""
+    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
+
+
+REPORT_FILTER: Final = Ability(
+    "ray._private.worker:print_to_stdstream", loss="Ray reports each process that the demo kills on purpose"
+)
+
+
+@contextmanager
+def reports_hidden(is_hidden: Callable[[str], bool]) -> Iterator[None]:
+    """Within the block, this driver does not print those of Ray's reports for whose text `is_hidden` is true. Ray has
+    no option for this: it reports each dead worker, whatever `log_to_driver` says."""
+    if REPORT_FILTER.find() is None:
+        yield
+        return
+    worker = _load("ray._private.worker")
+    print_report = worker.print_to_stdstream
+
+    def print_unless_hidden(report: Mapping[str, Any], *args: Any, **options: Any) -> None:
+        if not is_hidden(" ".join(report["lines"])):
+            print_report(report, *args, **options)
+
+    worker.print_to_stdstream = print_unless_hidden
+    try:
+        yield
+    finally:
+        worker.print_to_stdstream = print_report
