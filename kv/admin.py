@@ -13,19 +13,17 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raft_actors.client.timeouts import finite_s, limit_s
+from raft_actors.cluster.caller.arguments import (
+    binding_arguments,
+    build_options,
+    shared_arguments,
+)
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.group import MemberStatus, archive_problem, start_and_write, status_and_phase
 from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress, ignore_progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.shutdown import stop_group
-from raft_actors.cluster.options import (
-    MEMBERS_DEFAULT,
-    ArchiveArguments,
-    GroupOptions,
-    RestorePoint,
-    data_root,
-    run_root,
-)
+from raft_actors.cluster.options import GroupOptions, RestorePoint
 from raft_actors.errors import OperationError
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -47,28 +45,15 @@ A_STORE: Final[dict[str, Any]] = {
 """Options that make a group a store."""
 
 
-def store_options(
-    name: str,
-    config: Config,
-    *,
-    data_dir: str | None,
-    placement: Sequence[Mapping[str, str]] | None = None,
-    record_dir: str | None = None,
-    runtime_env: dict[str, Any] | None = None,
-    **others: Any,
-) -> GroupOptions:
-    """Options of the group that is this store; the arguments are those of `start`."""
-    return GroupOptions(
+def store_options(name: str, config: Config, **arguments: Any) -> GroupOptions:
+    """Returns the options of the group that is this store. `arguments` are those of `build_options`."""
+    return build_options(
+        **arguments,
         **A_STORE,
         group=name,
         config=config.raft,
-        data_dir=data_root(data_dir, runtime_env),
-        placement=None if placement is None else tuple(placement),
         allow_unsafe_data_dir=config.allow_unsafe_data_dir,
         settings=config.settings(),
-        record_dir=run_root(record_dir),
-        runtime_env=runtime_env,
-        **others,
     )
 
 
@@ -181,40 +166,10 @@ def start(
         client = connect(name, allow_pickle=allow_pickle)
         client.began = "running"
         return client
-    archive = ArchiveArguments(
-        storage_path=storage_path,
-        storage_options=storage_options,
-        upload_every_s=upload_every_s,
-        retain_s=retain_s,
-        retain_bytes_max=retain_bytes_max,
-        take_over=take_over,
-        restore_point=restore_point,
-        restore_from=restore_from,
-    )
-    options = store_options(
-        name,
-        config or Config(),
-        members=MEMBERS_DEFAULT if members is None else members,
-        data_dir=data_dir,
-        placement=placement,
-        record_dir=record_dir,
-        replace_after_s=replace_after_s,
-        recover_after_s=recover_after_s,
-        faults=faults,
-        must_exist=must_exist,
-        runtime_env=runtime_env,
-        **archive.group_options(runtime_env),
-    )
+    arguments = shared_arguments(locals())
+    options = store_options(name, config or Config(), **arguments)
     passed = {
-        "members": members,
-        "data_dir": data_dir,
-        **archive.passed(),
-        "placement": placement,
-        "record_dir": record_dir,
-        "replace_after_s": replace_after_s,
-        "recover_after_s": recover_after_s,
-        "faults": faults or None,
-        "runtime_env": runtime_env,
+        **binding_arguments(arguments),
         "config": config,
         "settings": None if config is None or config.settings() == Config().settings() else config,
         "allow_unsafe_data_dir": config,

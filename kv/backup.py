@@ -21,13 +21,17 @@ from raft_actors.archive.location import is_uri
 from raft_actors.archive.transfers import downloaded, local_path, uploaded
 from raft_actors.client.discovery import RunningOptions, group_options
 from raft_actors.client.timeouts import limit_s
+from raft_actors.cluster.caller.arguments import (
+    archive_options,
+    data_root,
+    options_of_running,
+)
 from raft_actors.cluster.caller.backup import Backup, OnCount, restore_group, save_group
 from raft_actors.cluster.caller.group import start_and_write
 from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.caller.recovery import RecoveryPlan, carry_out, stop_without_quorum
 from raft_actors.cluster.caller.recovery import plan_recovery as plan_of
-from raft_actors.cluster.options import NEWEST, GroupOptions, archive_options, data_root
-from raft_actors.config import RaftConfig
+from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
     BackupError,
@@ -309,7 +313,7 @@ def recover(
     with head_timeout(silence_s=start_timeout_s):
         running = _running(plan.group)
         if running:
-            options = _options_of_running(plan.group, running)
+            options = options_of_running(running, group=plan.group, **A_STORE)
         else:
             archive = archive_options(storage_path, storage_options, upload_every_s)
             options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=archive)
@@ -352,7 +356,7 @@ def recover_from_archive(
     with head_timeout(silence_s=start_timeout_s):
         if not (running := _running(name)):
             raise UnknownGroup.of(name)
-        options = _options_of_running(name, running)
+        options = options_of_running(running, group=name, **A_STORE)
         if options.archive is None:
             raise OperationError(
                 f"store {name!r} has no storage_path, and so no archive to restore: recover it from a member's data "
@@ -384,28 +388,6 @@ def _running(name: str) -> RunningOptions:
             f"{shell_command(name, 'shutdown')}, then recover the store"
         )
     return running
-
-
-def _options_of_running(name: str, running: RunningOptions) -> GroupOptions:
-    placement = running["placement"]
-    if placement is not None and len(placement) != running["members"]:
-        placement = None  # the membership changed since the start, so the placement no longer fits
-    return GroupOptions(
-        **A_STORE,
-        group=name,
-        members=running["members"],
-        config=RaftConfig(**running["config"]),
-        data_dir=running["data_dir"],
-        placement=None if placement is None else tuple(placement),
-        allow_unsafe_data_dir=running["allow_unsafe_data_dir"],
-        settings=bytes.fromhex(running["settings"] or ""),  # the settings in the data take precedence
-        record_dir=running["record_dir"],
-        replace_after_s=running["replace_after_s"],
-        recover_after_s=running["recover_after_s"],
-        faults=running["faults"],
-        runtime_env=running["runtime_env"],
-        archive=archive_options(running["storage_path"], running["storage_options"]),
-    )
 
 
 # -- reading a backup -------------------------------------------------------------------------------------------------

@@ -214,15 +214,16 @@ class ArchiveOptions:
     generation is restorable. The id is random, so that a member can store that fact for this start only."""
 
     def __post_init__(self) -> None:
-        check_archive_settings(self.retain_s, self.retain_bytes_max, self.upload_every_s)
+        check_archive_settings({name: getattr(self, name) for name in ARCHIVE_SETTINGS})
 
     def uri(self, group: str) -> str:
         """The path of this group's archive."""
         return f"{self.storage_path}/{group}"
 
 
-def check_archive_settings(retain_s: float | None, bytes_max: int | None, every_s: float | None) -> None:
-    """Raises `ConfigError` for an invalid `retain_s`, `retain_bytes_max` or `upload_every_s`."""
+def check_archive_settings(values: Mapping[str, Any]) -> None:
+    """Raises `ConfigError` if one of the `ARCHIVE_SETTINGS` has an invalid value. None is valid."""
+    retain_s, bytes_max, every_s = values["retain_s"], values["retain_bytes_max"], values["upload_every_s"]
     if every_s is not None and (type(every_s) not in (int, float) or not 0 < every_s < math.inf):
         raise ConfigError(f"upload_every_s={every_s!r} must be a number of seconds above 0")
     if retain_s is not None and (type(retain_s) not in (int, float) or not 0 <= retain_s <= RETAIN_S_MAX):
@@ -278,11 +279,12 @@ class ArchiveSettings:
         values = [fields["retain_s"], fields["retain_bytes_max"], *optional]
         if list(map(type, values)) != [float, int, float, str, int]:
             raise TypeError("a setting of the wrong type")
+        settings = cls(*values)
         try:
-            check_archive_settings(*values[:3])
+            check_archive_settings(asdict(settings))
         except ConfigError as rejection:
             raise ValueError(f"an invalid setting ({rejection})") from rejection
-        return cls(*values)
+        return settings
 
     @classmethod
     def from_annotations(cls, annotations: bytes) -> ArchiveSettings | None:

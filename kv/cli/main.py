@@ -220,22 +220,8 @@ def start(common: Common, **options: Any) -> None:
       raft-kv start
       raft-kv --name jobs start --members 5 --storage-path s3://bucket/stores
     """
-    own = (
-        "replace_after_s",
-        "recover_after_s",
-        "must_exist",
-        "retain_s",
-        "retain_bytes_max",
-        "restore_point",
-        "restore_from",
-    )
     with common.connected(), showing_progress() as on_progress:
-        kv.start(
-            common.name,
-            **start_arguments(common, options),
-            **{name: options[name] for name in own},
-            on_progress=on_progress,
-        ).close()
+        kv.start(common.name, **start_arguments(common, options), on_progress=on_progress).close()
         found = kv.status(common.name)
     common.show(found.rows(), STATUS_COLUMNS)
     if (members := len(found.members)) % 2 == 0:

@@ -310,18 +310,15 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def archive_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the archive's arguments for `kv.start`, `kv.restore_snapshot` and `kv.recover`."""
+    """Returns the archive's arguments for `kv.recover`."""
     return {name: given[name] for name in ("storage_path", "storage_options", "upload_every_s", "take_over")}
 
 
 def start_arguments(common: Common, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments for `kv.start` and `kv.restore_snapshot`."""
+    """Returns the arguments for `kv.start` and `kv.restore_snapshot`. An option is passed on under its own name."""
     record_dir = given["record_dir"]
     return {
-        "members": given["members"],
-        "data_dir": given["data_dir"],
-        "placement": given["placement"],
-        **archive_arguments(given),
+        **{name: value for name, value in given.items() if name != "allow_unsafe_data_dir"},
         "record_dir": os.path.abspath(record_dir) if record_dir else None,
         "config": kv.Config(allow_unsafe_data_dir=True) if given["allow_unsafe_data_dir"] else None,
         "start_timeout_s": common.timeout or START_TIMEOUT_S,

@@ -24,7 +24,10 @@ RECORDER_WAIT_S: Final = 10.0
 
 
 class RunningOptions(TypedDict, total=False):
-    """The options of a running group, as plain values that can be compared. Empty if no keeper answered."""
+    """The options of a running group, as plain values that can be compared. Empty if no keeper answered.
+
+    The dict has every key of `GroupOptions.public`. Only the keys that some code reads by name are listed here.
+    """
 
     members: int
     """Number of member slots in the newest configuration. Until one exists, the number passed to `start`."""
@@ -34,18 +37,11 @@ class RunningOptions(TypedDict, total=False):
     placement: list[dict[str, str]] | None
     allow_unsafe_data_dir: bool
     record_dir: str | None
-    replace_after_s: float | None
-    recover_after_s: float | None
     faults: bool
     runtime_env: dict[str, Any] | None
     storage_path: str | None
     storage_options: dict[str, str] | None
     """`storage_path` and `storage_options` are None for a group without an archive."""
-    upload_every_s: float | None
-    retain_s: float | None
-    retain_bytes_max: int | None
-    """The leader's status has the values in force. These three are only the arguments of the first `start`."""
-    restore_point: str | None
     settings: str | None
     """Settings of the state machine in hexadecimal; None until a member reports them."""
     version: str

@@ -10,13 +10,10 @@ import json
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
 
+from raft_actors.cluster.options import DYNAMIC_SETTINGS
 from raft_actors.config import ARCHIVE_ANNOTATION, ArchiveSettings
 from raft_actors.core.events import Annotate
-
-DYNAMIC_SETTINGS: Final[tuple[str, ...]] = ("replace_after_s", "recover_after_s")
-"""The keeper's options that a later start can change while the group runs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

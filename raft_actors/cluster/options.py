@@ -1,45 +1,41 @@
-"""A group's options, and the keeper's reports on those options and on the progress of a start.
+"""Declares each option of `start` once, as a field of `GroupOptions`: its default, its check and its `Lifetime`.
 
-See also: where members currently run (placement.py).
+For example, `replace_after_s` is declared `CHANGEABLE`. From that line alone, a start commits the value to the log, the
+keeper reports it, and a recovery keeps it. CONTRIBUTING.md lists the steps for a new option. The archive's settings are
+declared in raft_actors/config.py, because the members read them too.
 
+This file also has the keeper's two answers to a caller: `GroupOptions.public` and `StartProgress`.
 The keeper answers with plain dicts, not with instances of classes. A caller that runs another version of this package
 must be able to read `version` to report the mismatch, and a pickled class from another version may not load at all.
 """
 
+# ruff: noqa: RUF009 (`_option` and `_derived` return a `dataclasses.field`, not a shared default)
+
 from __future__ import annotations
 
 import math
-import os
 import re
 from collections.abc import Callable, Mapping
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime
-from typing import Any, Final, Literal, TypeAlias, TypedDict
+from dataclasses import dataclass, field, fields, replace
+from datetime import datetime
+from enum import Enum, auto
+from typing import Any, Final, Literal, TypeAlias, TypedDict, cast
 
 import ray
 
-from raft_actors import cluster
 from raft_actors._version import __version__
 from raft_actors.application.machine import MachineSource
 from raft_actors.client.discovery import RunningOptions
 from raft_actors.client.limits import require_capacity_for_batches
-from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
+from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig
 from raft_actors.errors import ConfigError, RaftActorsError
-from raft_actors.network.actors import inherited_environment
-from raft_actors.storage.inspection import root_without
 from raft_actors.storage.interface import OpenStorage
 from raft_actors.storage.wal import FileStorage
 
 MEMBERS_MAX: Final = 15
 """More voters would slow every write and protect against no realistic failure."""
-MEMBERS_DEFAULT: Final = 3
-REPLACE_AFTER_S_MIN: Final = 5.0
-RECOVER_AFTER_S_MIN: Final = 5.0
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 """Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
-IN_THE_LOG: Final = frozenset({"members", "settings"})
-"""Options that a resumed group takes from its members' logs."""
 NEWEST: Final = "newest"
 """The `restore_point` that selects the newest state in the archive."""
 
@@ -92,94 +88,144 @@ class StartProgress(TypedDict):
     """By member: the reason why the start waits for it."""
 
 
+# -- the checks of single options. Each raises `ConfigError` ----------------------------------------------------------
+
+Check: TypeAlias = Callable[[str, Any], None]
+"""Receives an option's name and its value, which is never None."""
+
+
+def _check_members(name: str, members: object) -> None:
+    if type(members) is not int or not 1 <= members <= MEMBERS_MAX:
+        raise ConfigError(f"{name}={members!r} must be a whole number from 1 to {MEMBERS_MAX}")
+
+
+def _check_absolute(name: str, path: str) -> None:
+    if not path.startswith(("/", "~", "$")):
+        raise ConfigError(
+            f"{name}={path!r} is a relative path, which may differ from node to node: begin it with /, ~ or a $VARIABLE"
+        )
+
+
+def _check_labels(name: str, selectors: tuple[Mapping[str, str], ...]) -> None:
+    for label, value in (pair for labels in selectors for pair in labels.items()):
+        if type(value) is not str or LABEL_VALUE.fullmatch(value) is None:
+            raise ConfigError(
+                f"{name}: {label}={value!r} is not a plain label value: give the exact value that a node has; "
+                "operators such as 'in(a, b)' and '!a' are not supported, because a member must restart where its "
+                "data is"
+            )
+
+
+def _check_runtime_env(name: str, runtime_env: dict[str, Any]) -> None:
+    try:
+        ray.remote(lambda: None).options(runtime_env=runtime_env)
+    except (ValueError, TypeError) as rejection:
+        raise ConfigError(
+            f"{name}=... is invalid, and Ray does not take it ({rejection}): correct it as described in "
+            "Ray's documentation of runtime environments"
+        ) from rejection
+
+
+def _at_least(seconds_min: float, risk: str) -> Check:
+    def check(name: str, seconds: float) -> None:
+        if not seconds >= seconds_min:  # also rejects NaN
+            raise ConfigError(f"{name}={seconds!r} must be at least {seconds_min:g} seconds, or the group would {risk}")
+
+    return check
+
+
+# -- the declarations -------------------------------------------------------------------------------------------------
+
+
+class Lifetime(Enum):
+    """How long an option's value holds, and so what happens if a later start passes another value."""
+
+    ONE_START = auto()
+    """A request to this start only. A recovery does not repeat the request."""
+    CHANGEABLE = auto()
+    """A later start changes the running group. The value is a `float` in the log's annotations (annotations.py)."""
+    UNTIL_SHUTDOWN = auto()
+    """Another value is a `ConfigError` while the group runs."""
+    WITH_THE_DATA = auto()
+    """Another value is a `ConfigError` even after a shutdown, because the members' logs hold the value."""
+
+
+def _option(default: Any, lifetime: Lifetime, check: Check | None = None) -> Any:
+    """Declares a parameter that `kv.start` and `raft_actors.start` both have under the field's name."""
+    return field(default=default, metadata={"is_parameter": True, "lifetime": lifetime, "check": check})
+
+
+def _derived(lifetime: Lifetime) -> Any:
+    """Declares an option that each of the two `start` functions computes from parameters of its own."""
+    return field(metadata={"lifetime": lifetime})
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GroupOptions:
-    """The options that a group is started with."""
+    """The options that a group is started with. The docstring of `kv.start` describes them for users."""
 
     group: str
-    members: int
-    config: RaftConfig
-    data_dir: str | None
-    """Root of the data directories, expanded on each node (`~`, `$VARIABLES`); None: the default."""
-    placement: tuple[Mapping[str, str], ...] | None
-    """One label selector for each member; None: spread over the nodes, pinned by address."""
-    allow_unsafe_data_dir: bool
     machine: MachineSource
     """Creates the state machine from its settings."""
     application: type[Any]
     """Plain class of the application actor (raft_actors.application.actor.ApplicationActor or a subclass)."""
-    settings: bytes
-    """The value of `Genesis.settings` if the start creates a new group."""
     open_storage: OpenStorage
     """The persister: opens a member's directory (raft_actors.storage)."""
-    record_dir: str | None
-    replace_after_s: float | None = None
-    """Seconds that a voter may be silent before the keeper replaces it; None: only if its node is gone (repairs.py)."""
-    recover_after_s: float | None = None
-    """Seconds after the loss of a majority's nodes at which the keeper recovers the group; None: only for a start."""
-    faults: bool = False
+
+    config: RaftConfig = _derived(Lifetime.UNTIL_SHUTDOWN)
+    allow_unsafe_data_dir: bool = _derived(Lifetime.UNTIL_SHUTDOWN)
+    settings: bytes = _derived(Lifetime.WITH_THE_DATA)
+    """The value of `Genesis.settings` if the start creates a new group."""
+
+    members: int = _option(3, Lifetime.WITH_THE_DATA, _check_members)
+    data_dir: str | None = _option(None, Lifetime.UNTIL_SHUTDOWN, _check_absolute)
+    """Root of the data directories, expanded on each node (`~`, `$VARIABLES`); None: the default."""
+    placement: tuple[Mapping[str, str], ...] | None = _option(None, Lifetime.UNTIL_SHUTDOWN, _check_labels)
+    """One label selector for each member; None: spread over the nodes, pinned by address."""
+    record_dir: str | None = _option(None, Lifetime.UNTIL_SHUTDOWN)
+    faults: bool = _option(False, Lifetime.UNTIL_SHUTDOWN)
     """Whether a fault injector may intercept the group's calls."""
-    must_exist: bool = False
-    """Whether the start must resume existing data and may not create a new group."""
-    runtime_env: dict[str, Any] | None = None
+    runtime_env: dict[str, Any] | None = _option(None, Lifetime.UNTIL_SHUTDOWN, _check_runtime_env)
     """Ray's runtime environment of the keeper, and so of all members; None: what is installed on the nodes."""
-    archive: ArchiveOptions | None = None
-    """Where and how the group is archived, so that it outlives its Ray cluster; None: the group has no archive."""
-    take_over: bool = False
+    replace_after_s: float | None = _option(
+        None, Lifetime.CHANGEABLE, _at_least(5, "replace members that are only restarting")
+    )
+    """Seconds that a voter may be silent before the keeper replaces it; None: only if its node is gone (repairs.py)."""
+    recover_after_s: float | None = _option(
+        None, Lifetime.CHANGEABLE, _at_least(5, "give up writes although its nodes are only restarting")
+    )
+    """Seconds after the loss of a majority's nodes at which the keeper recovers the group; None: only for a start."""
+    must_exist: bool = _option(False, Lifetime.ONE_START)
+    """Whether the start must resume existing data and may not create a new group."""
+    take_over: bool = _option(False, Lifetime.ONE_START)
     """Whether the start acquires the archive even if its owner is still running, or it holds another group's data."""
-    restore_point: str | None = None
+    restore_point: str | None = _option(None, Lifetime.ONE_START)
     """The name or the time (ISO 8601, UTC) of the restore point; None: the newest.
 
     If `restore_from` is set, this is a restore point in that archive. Otherwise it is a restore point in `archive`, and
     it replaces any local data.
     """
-    restore_from: ArchiveOptions | None = None
+    restore_from: ArchiveOptions | None = _option(None, Lifetime.ONE_START)
     """Another group's archive, which is only read. It is restored if the start would otherwise create an empty
     group."""
+
+    archive: ArchiveOptions | None = None
+    """The `ARCHIVE_PARAMETERS`: where and how the group is archived. None: the group has no archive."""
     expected: Mapping[str, Any] = field(default_factory=dict)
     """The `IN_THE_LOG` options that the caller passed explicitly. Existing data with other values is not resumed."""
     version: str = __version__
 
     def __post_init__(self) -> None:
-        if type(self.members) is not int or not 1 <= self.members <= MEMBERS_MAX:
-            raise ConfigError(f"members={self.members!r} must be a whole number from 1 to {MEMBERS_MAX}")
+        for option in fields(self):
+            if (check := option.metadata.get("check")) and (value := getattr(self, option.name)) is not None:
+                check(option.name, value)
         require_capacity_for_batches(self.config)
-        if self.data_dir is not None and not self.data_dir.startswith(("/", "~", "$")):
-            raise ConfigError(
-                f"data_dir={self.data_dir!r} is a relative path, which may differ from node to node: begin it with /, "
-                "~ or a $VARIABLE"
-            )
-        if self.replace_after_s is not None and not self.replace_after_s >= REPLACE_AFTER_S_MIN:
-            raise ConfigError(
-                f"replace_after_s={self.replace_after_s!r} must be at least {REPLACE_AFTER_S_MIN:g} seconds, or the "
-                "group would replace members that are only restarting"
-            )
-        if self.recover_after_s is not None and not self.recover_after_s >= RECOVER_AFTER_S_MIN:
-            raise ConfigError(
-                f"recover_after_s={self.recover_after_s!r} must be at least {RECOVER_AFTER_S_MIN:g} seconds, or the "
-                "group would give up writes although its nodes are only restarting"
-            )
         if self.placement is not None and len(self.placement) != self.members:
             raise ConfigError(
                 f"placement has {len(self.placement)} label selectors, but the group has {self.members} members: "
                 "give one for each"
             )
-        for label, value in (pair for labels in self.placement or () for pair in labels.items()):
-            if type(value) is not str or LABEL_VALUE.fullmatch(value) is None:
-                raise ConfigError(
-                    f"placement: {label}={value!r} is not a plain label value: give the exact value that a node has; "
-                    "operators such as 'in(a, b)' and '!a' are not supported, because a member must restart where its "
-                    "data is"
-                )
         self._check_archive()
-        if self.runtime_env is not None:
-            try:
-                ray.remote(lambda: None).options(runtime_env=self.runtime_env)
-            except (ValueError, TypeError) as rejection:
-                raise ConfigError(
-                    f"runtime_env=... is invalid, and Ray does not take it ({rejection}): correct it as described in "
-                    "Ray's documentation of runtime environments"
-                ) from rejection
 
     def _check_archive(self) -> None:
         archive, source = self.archive, self.restore_from
@@ -223,155 +269,49 @@ class GroupOptions:
         return getattr(self.open_storage, "__self__", None) is FileStorage
 
     def public(self) -> RunningOptions:
-        """Returns the options that can be compared and displayed, which excludes classes and functions."""
-        return {
-            "members": self.members,
+        """Returns the options of the running group, as plain values that can be compared and displayed."""
+        values = {name: getattr(self, name) for name in (*LASTING, "restore_point", "version")}
+        values |= {name: self.archive and getattr(self.archive, name) for name in ARCHIVE_PARAMETERS}
+        values |= {
             "config": self.config.to_dict(),
-            "data_dir": self.data_dir,
-            "placement": [dict(labels) for labels in self.placement] if self.placement is not None else None,
-            "allow_unsafe_data_dir": self.allow_unsafe_data_dir,
-            "record_dir": self.record_dir,
-            "replace_after_s": self.replace_after_s,
-            "recover_after_s": self.recover_after_s,
-            "faults": self.faults,
-            "runtime_env": self.runtime_env,
-            "storage_path": None if self.archive is None else self.archive.storage_path,
-            "storage_options": None if self.archive is None else dict(self.archive.storage_options),
-            "upload_every_s": None if self.archive is None else self.archive.upload_every_s,
-            "retain_s": None if self.archive is None else self.archive.retain_s,
-            "retain_bytes_max": None if self.archive is None else self.archive.retain_bytes_max,
-            "restore_point": self.restore_point,
             "settings": self.settings.hex(),
-            "version": self.version,
+            "placement": None if self.placement is None else [dict(labels) for labels in self.placement],
+            "storage_options": self.archive and dict(self.archive.storage_options),
         }
+        return cast(RunningOptions, values)
 
     def request(self) -> dict[str, Any]:
         """Returns all options that determine whether a keeper rejects a start."""
         return {
             **self.public(),
-            "must_exist": self.must_exist,
-            "take_over": self.take_over,
-            "restore_from": None if self.restore_from is None else self.restore_from.storage_path,
+            **{name: getattr(self, name) for name in ONE_START},
+            "restore_from": self.restore_from and self.restore_from.storage_path,
             "expected": dict(self.expected),
         }
 
-
-def archive_options(
-    storage_path: str | os.PathLike[str] | None,
-    storage_options: Mapping[str, str] | None = None,
-    upload_every_s: float | None = None,
-    runtime_env: Mapping[str, Any] | None = None,
-) -> ArchiveOptions | None:
-    """Builds `ArchiveOptions` from these arguments of `start`; None without a `storage_path`.
-
-    A folder's path is expanded by `data_root`. Raises `ConfigError`.
-    """
-    if storage_path is None:
-        if storage_options is not None or upload_every_s is not None:
-            raise ConfigError(
-                "storage_options and upload_every_s apply only to an archive: give its storage_path too, or leave "
-                "them out"
-            )
-        return None
-    if not isinstance(storage_path, str | os.PathLike):
-        raise ConfigError(
-            "an archive's path (storage_path or restore_from) must be a URI or a folder's path, not "
-            f"{type(storage_path).__name__}: pass a str or os.PathLike"
-        )
-    location = cluster.parse_location(data_root(os.fspath(storage_path), runtime_env) or "", storage_options)
-    return ArchiveOptions(
-        storage_path=location.uri.rstrip("/") or "/",
-        storage_options=location.options,
-        upload_every_s=upload_every_s,
-    )
+    def without_requests(self) -> GroupOptions:
+        """Returns the options for a recovery: each `ONE_START` option has its default."""
+        defaults: dict[str, Any] = {option.name: option.default for option in fields(self) if option.name in ONE_START}
+        return replace(self, **defaults, expected={})
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ArchiveArguments:
-    """The arguments of `start` that concern an archive, as the caller gave them."""
-
-    storage_path: str | os.PathLike[str] | None
-    storage_options: Mapping[str, str] | None
-    upload_every_s: float | None
-    retain_s: float | None
-    retain_bytes_max: int | None
-    take_over: bool
-    restore_point: RestorePoint | None
-    restore_from: str | os.PathLike[str] | None
-
-    def group_options(self, runtime_env: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Returns the fields of `GroupOptions` that these arguments determine. Raises `ConfigError`."""
-        own_options, source_options = self._options_of_each()
-        check_archive_settings(self.retain_s, self.retain_bytes_max, self.upload_every_s)
-        # Without a `storage_path`, the settings may be meant for the archive of a running group.
-        archive = archive_options(self.storage_path, own_options, None, runtime_env)
-        settings = {name: getattr(self, name) for name in ARCHIVE_SETTINGS}
-        return {
-            "archive": None if archive is None else replace(archive, **settings),
-            "restore_from": archive_options(self.restore_from, source_options, None, runtime_env),
-            "take_over": self.take_over,
-            "restore_point": _point_text(self.restore_point),
-        }
-
-    def passed(self) -> dict[str, object]:
-        """Returns the arguments that must match a running group, or that change its settings.
-
-        `restore_from` is not among them, because it applies only to a group that does not exist yet.
-        """
-        return {
-            "storage_path": self.storage_path,
-            "storage_options": self._options_of_each()[0],
-            "upload_every_s": self.upload_every_s,
-            "retain_s": self.retain_s,
-            "retain_bytes_max": self.retain_bytes_max,
-            "restore_point": self.restore_point if self.restore_from is None else None,
-        }
-
-    def _options_of_each(self) -> tuple[Mapping[str, str] | None, Mapping[str, str] | None]:
-        """Returns the `storage_options` for `storage_path` and for `restore_from`. If one path is a bucket and the
-        other a folder, only the bucket gets them."""
-        own, source = (
-            isinstance(path, str) and "://" in path and not path.lower().startswith("file:")
-            for path in (self.storage_path, self.restore_from)
-        )
-        return self.storage_options if own or not source else None, self.storage_options if source else None
+def _names_with(*lifetimes: Lifetime) -> tuple[str, ...]:
+    return tuple(option.name for option in fields(GroupOptions) if option.metadata.get("lifetime") in lifetimes)
 
 
-def _point_text(point: RestorePoint | None) -> str | None:
-    """Returns a restore point's name unchanged, or its time in UTC: the nodes may not be in the caller's time zone."""
-    try:
-        if isinstance(point, str):
-            with suppress(ValueError):
-                point = datetime.fromisoformat(point)
-        elif isinstance(point, int | float) and not isinstance(point, bool):
-            point = datetime.fromtimestamp(point, UTC)
-        if isinstance(point, datetime):
-            return point.astimezone(UTC).isoformat()
-    except (ValueError, OverflowError, OSError) as failure:
-        raise ConfigError(
-            f"restore_point={point!r} is not a valid time ({failure}): give a datetime, or seconds since 1970"
-        ) from None
-    if point is None or isinstance(point, str):
-        return point
-    raise ConfigError(f"restore_point must be a restore point's name, a datetime or seconds since 1970, not {point!r}")
+ONE_START: Final = _names_with(Lifetime.ONE_START)
+DYNAMIC_SETTINGS: Final = _names_with(Lifetime.CHANGEABLE)
+IN_THE_LOG: Final = _names_with(Lifetime.WITH_THE_DATA)
+LASTING: Final = _names_with(Lifetime.CHANGEABLE, Lifetime.UNTIL_SHUTDOWN, Lifetime.WITH_THE_DATA)
+ARCHIVE_PARAMETERS: Final = ("storage_path", "storage_options", *ARCHIVE_SETTINGS)
+PARAMETERS: Final = (
+    *(each.name for each in fields(GroupOptions) if "is_parameter" in each.metadata),
+    *ARCHIVE_PARAMETERS,
+)
+"""The parameters that `kv.start` and `raft_actors.start` share."""
 
 
-def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None) -> str | None:
-    """Expands the variables in `data_dir` that come from a runtime environment, so that every job gets the same path.
-
-    Members do not inherit this job's variables, and other jobs do not have the members' variables.
-    """
-    variables = {
-        name: value
-        for environment in (inherited_environment(), runtime_env or {})
-        for name, value in (environment.get("env_vars") or {}).items()
-    }
-    return root_without(variables, data_dir)
-
-
-def run_root(record_dir: str | None) -> str | None:
-    """Returns `record_dir` as an absolute path, valid in any process on this machine."""
-    return None if record_dir is None else os.path.abspath(os.path.expanduser(os.path.expandvars(record_dir)))
+# -- comparing a start's options with those of an existing group ------------------------------------------------------
 
 
 def differences(

@@ -24,8 +24,12 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import MemberAnswers
-from raft_actors.cluster.annotations import DYNAMIC_SETTINGS
 from raft_actors.cluster.caller.archive_settings import change_archive_settings
+from raft_actors.cluster.caller.arguments import (
+    binding_arguments,
+    build_options,
+    shared_arguments,
+)
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import (
     ASK_TIMEOUT_S,
@@ -46,16 +50,7 @@ from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.memory import memory_kill
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.options import (
-    MEMBERS_DEFAULT,
-    ArchiveArguments,
-    Began,
-    GroupOptions,
-    RestorePoint,
-    StartProgress,
-    data_root,
-    run_root,
-)
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions, RestorePoint, StartProgress
 from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
 from raft_actors.cluster.placement import members_named, shared_machines
 from raft_actors.cluster.recorder import start_recorder
@@ -202,49 +197,18 @@ def start(
         group.submit(b"5")
     """
     check_group(name)
-    settings = encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b""))
-    archive = ArchiveArguments(
-        storage_path=storage_path,
-        storage_options=storage_options,
-        upload_every_s=upload_every_s,
-        retain_s=retain_s,
-        retain_bytes_max=retain_bytes_max,
-        take_over=take_over,
-        restore_point=restore_point,
-        restore_from=restore_from,
-    )
-    options = GroupOptions(
+    arguments = shared_arguments(locals())
+    options = build_options(
+        **arguments,
         group=name,
-        members=MEMBERS_DEFAULT if members is None else members,
-        config=config or RaftConfig(),
-        data_dir=data_root(data_dir, runtime_env),
-        placement=tuple(placement) if placement is not None else None,
-        allow_unsafe_data_dir=allow_unsafe_data_dir,
         machine=state_machine,
         application=ApplicationActor,
-        settings=settings,
         open_storage=storage,
-        record_dir=run_root(record_dir),
-        replace_after_s=replace_after_s,
-        recover_after_s=recover_after_s,
-        faults=faults,
-        must_exist=must_exist,
-        runtime_env=runtime_env,
-        **archive.group_options(runtime_env),
+        config=config or RaftConfig(),
+        allow_unsafe_data_dir=allow_unsafe_data_dir,
+        settings=encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b"")),
     )
-    passed = {
-        "members": members,
-        "data_dir": data_dir,
-        **archive.passed(),
-        "placement": placement,
-        "config": config,
-        "settings": sessions,
-        "record_dir": record_dir,
-        "replace_after_s": replace_after_s,
-        "recover_after_s": recover_after_s,
-        "faults": faults or None,
-        "runtime_env": runtime_env,
-    }
+    passed = {**binding_arguments(arguments), "config": config, "settings": sessions}
     start_timeout_s = limit_s(start_timeout_s)
     with head_timeout(start_timeout_s):
         began = start_and_write(options, passed, start_timeout_s, on_progress)

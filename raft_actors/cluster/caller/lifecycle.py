@@ -36,12 +36,11 @@ from raft_actors.cluster.actors import (
     peers_of,
     peers_were_made_with,
 )
-from raft_actors.cluster.annotations import DYNAMIC_SETTINGS
 from raft_actors.cluster.caller.shutdown import end_keeper
 from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
 from raft_actors.cluster.keeper.admission import nothing_to_recover_from
 from raft_actors.cluster.nodes import preferably_on_the_head, usable_node_ids
-from raft_actors.cluster.options import IN_THE_LOG, Began, GroupOptions, StartProgress, differences
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, IN_THE_LOG, Began, GroupOptions, StartProgress, differences
 from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import (
     AWAITING_NODES,

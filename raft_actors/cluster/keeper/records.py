@@ -61,7 +61,7 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
     assert options.archive is not None, "a group without an archive is never recovered by its keeper"
     start_id = blake2b(f"{options.archive.start_id} {record.number}".encode(), digest_size=8).hexdigest()
     archive = replace(options.archive, start_id=start_id, recovers=options.archive.recovers or options.archive.start_id)
-    return replace(options, archive=archive, take_over=False, restore_point=None, restore_from=None, expected={})
+    return replace(options.without_requests(), archive=archive)
 
 
 def write_start(group: str) -> None:

@@ -27,10 +27,10 @@ from itertools import chain, count
 from typing import Final, Literal, TypeAlias
 
 from raft_actors.cluster import placement
-from raft_actors.cluster.annotations import DYNAMIC_SETTINGS, Annotations
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import plan
 from raft_actors.cluster.nodes import NodeReport, RayNode
-from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Move
 from raft_actors.core.events import BeginMove, Change, RemoveMember, RemoveSlot

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +19,7 @@ from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.archive_start import STALLED_S, Excuses, local_state, why_pending
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory
-from raft_actors.cluster.options import NEWEST, ArchiveArguments, archive_options
+from raft_actors.cluster.options import NEWEST
 from raft_actors.cluster.restore import probing, restorer
 from raft_actors.cluster.restore.restorer import Decision, Restorer
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
@@ -553,60 +552,3 @@ def test_a_start_gains_the_time_that_is_excused_while_it_waits() -> None:
     for total_s in (100, 130, 0, 5):  # the keeper was restarted
         deadline.excuse(total_s)
     assert deadline.at_s == pytest.approx(before_s + 35)
-
-
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ("archive",),
-        ("ftp://host/archive",),
-        (7,),
-        ("/archive", None, 0),
-        (None, None, 5),
-        ("s3://b/x", {"secret_key": "hush"}),
-    ],
-)
-def test_bad_options_are_rejected_by_the_starter(arguments: Any) -> None:
-    with pytest.raises(ConfigError) as rejection:
-        archive_options(*arguments)
-    assert "hush" not in str(rejection.value)
-
-
-def arguments(**given: Any) -> ArchiveArguments:
-    return ArchiveArguments(**dict.fromkeys(ArchiveArguments.__annotations__) | {"storage_path": "/archive"} | given)
-
-
-def test_a_time_means_the_same_on_every_node() -> None:
-    local = datetime(2026, 3, 1, 14, 30)
-    times = (local, local.astimezone(timezone(timedelta(hours=-7))), local.timestamp(), "2026-03-01 14:30")
-    texts = {arguments(restore_point=each).group_options(None)["restore_point"] for each in times}
-    assert texts == {local.astimezone(UTC).isoformat()}
-    assert arguments(restore_point="3-1204-9f2c01").group_options(None)["restore_point"] == "3-1204-9f2c01"
-
-
-@pytest.mark.parametrize(
-    "given",
-    [
-        {"restore_point": True},
-        {"restore_point": 1e99},
-        {"retain_s": -1},
-        {"retain_bytes_max": 1.5},
-        {"storage_path": None, "retain_s": -5},
-    ],
-    ids=str,
-)
-def test_bad_times_and_retentions_are_rejected_by_the_starter(given: Any) -> None:
-    with pytest.raises(ConfigError, match=list(given)[-1]):
-        arguments(**given).group_options(None)
-
-
-def test_storage_options_go_to_whichever_path_is_a_bucket() -> None:
-    given = arguments(restore_from="s3://b/x", storage_options={"region": "here"})
-    options = given.group_options(None)
-    assert (options["archive"].storage_options, options["restore_from"].storage_options) == ({}, {"region": "here"})
-    assert given.passed()["storage_options"] is None
-
-
-def test_spellings_of_one_path_are_one_option() -> None:
-    assert archive_options("/shared/x/") == archive_options(Path("/shared/x")) == archive_options("file:///shared/x")
-    assert archive_options("s3://b/x/") == archive_options("s3://b/x")

@@ -1,0 +1,142 @@
+"""Turns the arguments of `start` into `GroupOptions`, which mean the same in every process and on every node.
+
+For example, `record_dir="runs"` becomes an absolute path, and a `restore_point` in local time becomes UTC. An argument
+that needs no conversion is not named here: it goes to the field of its name (cluster/options.py).
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from typing import Any
+
+from raft_actors import cluster
+from raft_actors.cluster.options import ARCHIVE_PARAMETERS, LASTING, ONE_START, PARAMETERS, GroupOptions, RestorePoint
+from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
+from raft_actors.errors import ConfigError
+from raft_actors.network.actors import inherited_environment
+from raft_actors.storage.inspection import root_without
+
+
+def shared_arguments(variables: Mapping[str, Any]) -> dict[str, Any]:
+    """Picks the `PARAMETERS` from the `locals()` of `start`. Raises `KeyError` if its signature lacks one."""
+    return {name: variables[name] for name in PARAMETERS}
+
+
+def build_options(**arguments: Any) -> GroupOptions:
+    """Takes `PARAMETERS` and other fields of `GroupOptions`. None selects the default. Raises `ConfigError`."""
+    runtime_env = arguments.get("runtime_env")
+    own_options, source_options = _storage_options_of_each(arguments)
+    settings: dict[str, Any] = {name: arguments.get(name) for name in ARCHIVE_SETTINGS}
+    check_archive_settings(settings)  # without a `storage_path`, they may be meant for the archive of a running group
+    values = {name: value for name, value in arguments.items() if name not in ARCHIVE_PARAMETERS and value is not None}
+    if archive := archive_options(arguments.get("storage_path"), own_options, None, runtime_env):
+        values["archive"] = replace(archive, **settings)
+    values["restore_from"] = archive_options(values.get("restore_from"), source_options, None, runtime_env)
+    values["restore_point"] = _point_text(values.get("restore_point"))
+    values["data_dir"] = data_root(values.get("data_dir"), runtime_env)
+    if "record_dir" in values:
+        values["record_dir"] = os.path.abspath(os.path.expanduser(os.path.expandvars(values["record_dir"])))
+    if "placement" in values:
+        values["placement"] = tuple(values["placement"])
+    return GroupOptions(**values)
+
+
+def binding_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the arguments that a running group must match, or that change it. None and False mean "omitted"."""
+    binding = {name: value for name, value in arguments.items() if name not in ONE_START}
+    binding["storage_options"], _ = _storage_options_of_each(arguments)
+    if arguments.get("restore_from") is None:  # a running group cannot go back to another point of its own archive
+        binding["restore_point"] = arguments.get("restore_point")
+    return {name: value for name, value in binding.items() if value is not None and value is not False}
+
+
+def options_of_running(running: Mapping[str, Any], **others: Any) -> GroupOptions:
+    """Reverses `GroupOptions.public`, to start a group again with its options. `others` are its name and its code."""
+    placement = running["placement"]
+    if placement is not None and len(placement) != running["members"]:
+        placement = None  # the membership changed since the start, so the placement no longer fits
+    values: dict[str, Any] = {
+        **{name: running[name] for name in LASTING},
+        "config": RaftConfig(**running["config"]),
+        "settings": bytes.fromhex(running["settings"] or ""),  # the settings in the data take precedence
+        "placement": None if placement is None else tuple(placement),
+        "archive": archive_options(running["storage_path"], running["storage_options"]),  # it stores its own settings
+    }
+    return GroupOptions(**values, **others)
+
+
+def archive_options(
+    storage_path: str | os.PathLike[str] | None,
+    storage_options: Mapping[str, str] | None = None,
+    upload_every_s: float | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+) -> ArchiveOptions | None:
+    """Builds `ArchiveOptions` from these arguments of `start`; None without a `storage_path`.
+
+    A folder's path is expanded by `data_root`. Raises `ConfigError`.
+    """
+    if storage_path is None:
+        if storage_options is not None or upload_every_s is not None:
+            raise ConfigError(
+                "storage_options and upload_every_s apply only to an archive: give its storage_path too, or leave "
+                "them out"
+            )
+        return None
+    if not isinstance(storage_path, str | os.PathLike):
+        raise ConfigError(
+            "an archive's path (storage_path or restore_from) must be a URI or a folder's path, not "
+            f"{type(storage_path).__name__}: pass a str or os.PathLike"
+        )
+    location = cluster.parse_location(data_root(os.fspath(storage_path), runtime_env) or "", storage_options)
+    return ArchiveOptions(
+        storage_path=location.uri.rstrip("/") or "/",
+        storage_options=location.options,
+        upload_every_s=upload_every_s,
+    )
+
+
+def _storage_options_of_each(arguments: Mapping[str, Any]) -> tuple[Mapping[str, str] | None, Mapping[str, str] | None]:
+    """Returns the `storage_options` for `storage_path` and for `restore_from`. If one path is a bucket and the other a
+    folder, only the bucket gets them."""
+    own_is_bucket, source_is_bucket = (
+        isinstance(path, str) and "://" in path and not path.lower().startswith("file:")
+        for path in (arguments.get("storage_path"), arguments.get("restore_from"))
+    )
+    options = arguments.get("storage_options")
+    return options if own_is_bucket or not source_is_bucket else None, options if source_is_bucket else None
+
+
+def _point_text(point: RestorePoint | None) -> str | None:
+    """Returns a restore point's name unchanged, or its time in UTC: the nodes may not be in the caller's time zone."""
+    try:
+        if isinstance(point, str):
+            with suppress(ValueError):
+                point = datetime.fromisoformat(point)
+        elif isinstance(point, int | float) and not isinstance(point, bool):
+            point = datetime.fromtimestamp(point, UTC)
+        if isinstance(point, datetime):
+            return point.astimezone(UTC).isoformat()
+    except (ValueError, OverflowError, OSError) as failure:
+        raise ConfigError(
+            f"restore_point={point!r} is not a valid time ({failure}): give a datetime, or seconds since 1970"
+        ) from None
+    if point is None or isinstance(point, str):
+        return point
+    raise ConfigError(f"restore_point must be a restore point's name, a datetime or seconds since 1970, not {point!r}")
+
+
+def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None) -> str | None:
+    """Expands the variables in `data_dir` that come from a runtime environment, so that every job gets the same path.
+
+    Members do not inherit this job's variables, and other jobs do not have the members' variables.
+    """
+    variables = {
+        name: value
+        for environment in (inherited_environment(), runtime_env or {})
+        for name, value in (environment.get("env_vars") or {}).items()
+    }
+    return root_without(variables, data_dir)

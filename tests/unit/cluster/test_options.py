@@ -1,0 +1,163 @@
+"""The options of `start`: both signatures and the command line agree with the declarations in cluster/options.py, and
+each argument is checked, converted and passed on. No group is started."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta, timezone
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+import raft_actors
+from raft_actors import kv
+from raft_actors.cluster.caller.arguments import archive_options, binding_arguments, options_of_running
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, ONE_START, PARAMETERS, GroupOptions
+from raft_actors.errors import ConfigError
+from raft_actors.kv.admin import A_STORE, store_options
+from raft_actors.kv.cli.main import start as start_command
+
+OWN_PARAMETERS = {
+    kv.start: {"allow_pickle"},
+    raft_actors.start: {"state_machine", "sessions", "storage", "allow_unsafe_data_dir"},
+}
+EXAMPLES: dict[str, Any] = {
+    "members": 1,
+    "data_dir": "/data",
+    "placement": [{"zone": "a"}],
+    "record_dir": "/runs",
+    "faults": True,
+    "runtime_env": {"env_vars": {"A": "b"}},
+    "replace_after_s": 7.0,
+    "recover_after_s": 8.0,
+    "must_exist": True,
+    "take_over": True,
+    "restore_point": "newest",
+    "restore_from": "/another",
+    "storage_path": "s3://bucket/stores",
+    "storage_options": {"region": "here"},
+    "retain_s": 0,
+    "retain_bytes_max": 10,
+    "upload_every_s": 11.0,
+}
+"""For each option, a value other than its default."""
+
+each_start = pytest.mark.parametrize("start", OWN_PARAMETERS, ids=["kv", "raft_actors"])
+
+
+def with_archive(**given: Any) -> GroupOptions:
+    return store_options("g", kv.Config(), **{"storage_path": "/archive"} | given)
+
+
+def intercept(start: Callable[..., Any], **given: Any) -> tuple[GroupOptions, set[str]]:
+    """Returns the options that `start` builds, and the names of those that a running group must match or adopt."""
+    start_and_write = Mock()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(inspect.getmodule(start), "start_and_write", start_and_write)
+        patch.setattr(inspect.getmodule(start), "connect", Mock())
+        start("g", *([] if start is kv.start else [object]), **given)
+    options, passed, *_ = start_and_write.call_args.args
+    return options, {name for name, value in passed.items() if value is not None}
+
+
+@each_start
+def test_signature_has_exactly_the_declared_options(start: Callable[..., Any]) -> None:
+    own = {"name", "config", "start_timeout_s", "on_progress", *OWN_PARAMETERS[start]}
+    assert inspect.signature(start).parameters.keys() - own == set(PARAMETERS)
+
+
+def test_both_signatures_give_an_option_the_same_type_and_default() -> None:
+    of_store, of_group = (inspect.signature(start).parameters for start in OWN_PARAMETERS)
+    assert [of_store[name] for name in PARAMETERS] == [of_group[name] for name in PARAMETERS]
+
+
+def test_command_line_has_exactly_the_declared_options() -> None:
+    names = {option.name for option in start_command.params if option.expose_value}
+    only_in_python = {"faults", "runtime_env"}
+    assert names - {"allow_unsafe_data_dir"} == set(PARAMETERS) - only_in_python
+
+
+def test_changeable_options_are_optional_floats_because_the_log_stores_floats() -> None:
+    assert {GroupOptions.__annotations__[name] for name in DYNAMIC_SETTINGS} == {"float | None"}
+
+
+@each_start
+def test_every_argument_reaches_the_keeper(start: Callable[..., Any]) -> None:
+    options, binding = intercept(start, **EXAMPLES)
+    assert {name: options.request()[name] for name in PARAMETERS} == EXAMPLES
+    assert binding == EXAMPLES.keys() - ONE_START
+
+
+@each_start
+def test_start_without_arguments_uses_the_defaults_and_attaches_to_any_group(start: Callable[..., Any]) -> None:
+    options, binding = intercept(start)
+    assert (options.members, binding) == (3, set())
+
+
+def test_running_group_must_match_a_restore_point_of_its_own_archive() -> None:
+    assert intercept(kv.start, storage_path="/archive", restore_point="newest")[1] == {"storage_path", "restore_point"}
+
+
+def test_recovery_keeps_every_option_but_the_requests_of_the_first_start() -> None:
+    first = with_archive(**EXAMPLES)
+    recovered = options_of_running(first.public(), group="g", **A_STORE)
+    archive = archive_options(EXAMPLES["storage_path"], EXAMPLES["storage_options"])
+    assert recovered == replace(first.without_requests(), archive=archive)
+    assert (recovered.replace_after_s, recovered.take_over, recovered.restore_point) == (7, False, None)
+
+
+def test_storage_options_go_to_whichever_path_is_a_bucket() -> None:
+    given = {"storage_path": "/archive", "restore_from": "s3://b/x", "storage_options": {"region": "here"}}
+    options = with_archive(**given)
+    assert (options.archive.storage_options, options.restore_from.storage_options) == ({}, {"region": "here"})
+    assert "storage_options" not in binding_arguments(given)
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("archive",),
+        ("ftp://host/archive",),
+        (7,),
+        ("/archive", None, 0),
+        (None, None, 5),
+        ("s3://b/x", {"secret_key": "hush"}),
+    ],
+)
+def test_bad_options_are_rejected(arguments: Any) -> None:
+    with pytest.raises(ConfigError) as rejection:
+        archive_options(*arguments)
+    assert "hush" not in str(rejection.value)
+
+
+def test_a_time_means_the_same_on_every_node() -> None:
+    local = datetime(2026, 3, 1, 14, 30)
+    times = (local, local.astimezone(timezone(timedelta(hours=-7))), local.timestamp(), "2026-03-01 14:30")
+    texts = {with_archive(restore_point=each).restore_point for each in times}
+    assert texts == {local.astimezone(UTC).isoformat()}
+    assert with_archive(restore_point="3-1204-9f2c01").restore_point == "3-1204-9f2c01"
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"restore_point": True},
+        {"restore_point": 1e99},
+        {"retain_s": -1},
+        {"retain_bytes_max": 1.5},
+        {"storage_path": None, "retain_s": -5},
+    ],
+    ids=str,
+)
+def test_bad_times_and_retentions_are_rejected(given: Any) -> None:
+    with pytest.raises(ConfigError, match=list(given)[-1]):
+        with_archive(**given)
+
+
+def test_spellings_of_one_path_are_one_option() -> None:
+    assert archive_options("/shared/x/") == archive_options(Path("/shared/x")) == archive_options("file:///shared/x")
+    assert archive_options("s3://b/x/") == archive_options("s3://b/x")
