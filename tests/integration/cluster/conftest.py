@@ -1,6 +1,6 @@
-"""One Ray for all tests on real processes, torn down at the end; a name and a data root for each group.
+"""Fixtures for the tests on real Ray: one shared Ray cluster, and a unique group name and data folder for each test.
 
-Every module here marks itself `cluster`. Fixtures only; helpers are in world.py.
+Every test module here has the mark `cluster`. Helpers are in tests/support/cluster/world.py.
 """
 
 from __future__ import annotations
@@ -20,20 +20,20 @@ from raft_actors.storage.files import Files
 from tests.support.cluster.world import FOR_WORKERS, REPOSITORY, forkservers, shutting_down
 
 OBJECT_STORE_BYTES = 100 * 1024 * 1024
-NOBODY_READS_LOGS = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "86400"}
-"""Ray looks for new files of all its workers ten times a second, which costs more the more there were."""
-STARTS_ARE_NOT_STARVED = {"RAY_worker_niceness": "0"}
-"""Whatever else runs here. Members ask for this themselves, but only once they have started."""
+NO_LOG_MONITOR = {"RAY_LOG_MONITOR_MANY_FILES_THRESHOLD": "0", "LOG_NAME_UPDATE_INTERVAL_S": "86400"}
+"""Stops Ray from scanning for new log files ten times a second, which gets slower with each worker."""
+NORMAL_PRIORITY = {"RAY_worker_niceness": "0"}
+"""Starts workers at normal priority. Members raise their own priority, but only once they have started."""
 
 
 @pytest.fixture(scope="session")
 def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """A Ray of two cores. Its workers inherit this process's environment: our packages, and no data in the home."""
+    """Starts Ray with two CPUs. Its workers inherit a PYTHONPATH with our packages, and a temporary data root."""
     with pytest.MonkeyPatch.context() as patch, forkservers(2) as addresses:
         patch.setenv("RAFT_ACTORS_TEST_FORKSERVERS", addresses)
         patch.setenv("PYTHONPATH", str(REPOSITORY), prepend=os.pathsep)  # also when nothing is installed
         patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
-        for name, value in (NOBODY_READS_LOGS | STARTS_ARE_NOT_STARVED).items():
+        for name, value in (NO_LOG_MONITOR | NORMAL_PRIORITY).items():
             patch.setenv(name, value)
         with pytest.MonkeyPatch.context() as for_workers:
             for_workers.setenv("PYTHONPATH", str(FOR_WORKERS), prepend=os.pathsep)
@@ -51,7 +51,7 @@ def ray_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def a_real_disk(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """Durability is not shown on a file system that forgets."""
+    """Fails unless the temporary folder is on a real disk, which tests of durability need."""
     try:
         open_data_directory(
             str(tmp_path_factory.mktemp("disk") / "probe" / "0"),
@@ -78,6 +78,6 @@ def data_dir(tmp_path: Path, a_real_disk: None) -> str:
 
 @pytest.fixture
 def group_name(ray_cluster: None) -> Iterator[str]:
-    """A name nobody else has; whatever runs under it is shut down afterwards."""
+    """A unique group name. The group is shut down after the test."""
     with shutting_down(f"g{secrets.token_hex(4)}") as name:
         yield name

@@ -1,4 +1,4 @@
-"""The verdict on what a test's clients were told."""
+"""A context manager that checks the run that a test has recorded for linearizability."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from raft_actors.analysis.checker.search import Judgement
 
 
 @contextmanager
-def judged(runs: Path) -> Iterator[None]:
-    """What happens to a group inside, and is recorded there, has an order. The group has to be shut down inside."""
+def checking_linearizability(runs: Path) -> Iterator[None]:
+    """After the block, asserts that the one run in `runs` is linearizable. The block must shut the group down."""
     yield
     (directory,) = runs.iterdir()
     verdict = check_run(load_run(directory))

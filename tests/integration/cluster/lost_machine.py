@@ -1,6 +1,6 @@
-"""A program: a store on three nodes, one of which is lost by the fault injector. Prints what it saw as JSON.
+"""Scenario: a store runs on three nodes, and the fault injector kills one node.
 
-Run by test_faults.py in a process of its own, because it connects to a Ray of its own.
+test_faults.py runs this script, which starts its own Ray cluster, and checks the JSON that it prints.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ PATIENT_S = 30.0
 
 
 def main(root: Path) -> dict[str, Any]:
-    """The story; what is returned is what the test judges."""
+    """Runs the scenario, and returns the observations that the test checks."""
     nodes = Nodes(root, RACKS)
     with kv.start(NAME, **OPTIONS, faults=True) as store:
         eventually(lambda: all_running(NAME))
         inject = faults.connect(NAME)
         with contextlib.suppress(FaultFailed):
-            inject.kill_node(0)  # the injector's own
+            inject.kill_node(0)  # the injector's own node, which it must spare
         spared = row_of(NAME, 0).state == "running"
         inject.kill_node(2)
         version = store.put("without it", 1, timeout_s=PATIENT_S)
@@ -45,7 +45,7 @@ def main(root: Path) -> dict[str, Any]:
         }
         inject.close()
     kv.shutdown(NAME, delete_data=True)
-    with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+    with contextlib.suppress(Exception):  # ignore errors of Ray's own shutdown
         nodes.close()
     return saw
 

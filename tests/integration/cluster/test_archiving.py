@@ -1,4 +1,7 @@
-"""The archive of a running group, on real processes: flushes, a bucket that fails, a drain, a successor (ADR 38)."""
+"""Tests on real Ray that a running group uploads its log to its archive at `storage_path` (ADR 38).
+
+They cover `flush`, a failing bucket, a leader's death, a drain, and a newer store that takes the archive over.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,9 @@ def test_a_bucket_that_fails_fails_only_the_flush(group_name: str, data_dir: str
             assert kv.status(group_name).archive_lag_s == 0
 
 
-def test_flushes_across_a_leaders_death_and_then_a_successor(group_name: str, data_dir: str, tmp_path: Path) -> None:
+def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
+    group_name: str, data_dir: str, tmp_path: Path
+) -> None:
     name, uri = group_name, str(tmp_path / "archive" / group_name)
     kv.start(name, data_dir=data_dir, config=CONFIG, storage_path=tmp_path / "archive", upload_every_s=NEVER_S).close()
     with kv.connect(name, timeout_s=PATIENCE_S) as store, ThreadPoolExecutor(1) as thread:

@@ -1,4 +1,4 @@
-"""A store saved while it serves, restored into another one, and recovered from one member when the others are lost."""
+"""Tests on real Ray of saving a backup, restoring it into another store, and recovering from one surviving member."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ VALUE = "v" * 30_000
 
 @pytest.fixture(scope="module")
 def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
-    """Three members that the tests of this module share, but for those that end them."""
+    """A store of three members, shared by the tests that do not destroy their store."""
     with (
         shutting_down(NAME),
         kv.start(NAME, members=3, data_dir=module_data_dir, config=CONFIG) as client,
@@ -60,7 +60,7 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 
 @pytest.fixture
 def other(ray_cluster: None) -> Iterator[str]:
-    """A name for what is restored."""
+    """A group name for the restored store."""
     with shutting_down("restored") as name:
         yield name
 
@@ -82,11 +82,10 @@ def run(name: str, *words: str, stdin: str | None = None) -> Result:
 
 
 class TestSaveAndRestore:
-    def test_what_was_acknowledged_before_is_in_it_and_continues_in_another_store(
+    def test_a_restored_store_has_every_write_acknowledged_before_the_backup(
         self, store: kv.Client, tmp_path: Path, other: str, s3: S3
     ) -> None:
-        """Under load, from a follower; the restored one has the same versions, and a generation of its own, in which no
-        number of an earlier one is given again, whoever kept it."""
+        """The backup is taken from a follower, under load. The restored store keeps the versions, and reuses none."""
         for future in [store.submit_put(f"big{number:03}", VALUE, timeout_s=60) for number in range(100)]:
             future.result()
         file = tmp_path / "saved.backup"
@@ -126,7 +125,9 @@ class TestSaveAndRestore:
             with pytest.raises(kv.VersionMismatch):
                 fresh.put("new", "mine", if_version=old)
 
-    def test_what_is_there_is_not_overwritten(self, store: kv.Client, tmp_path: Path, module_data_dir: str) -> None:
+    def test_save_and_restore_do_not_overwrite_an_existing_file_or_store(
+        self, store: kv.Client, tmp_path: Path, module_data_dir: str
+    ) -> None:
         file = tmp_path / "saved.backup"
         file.write_bytes(b"precious")
         said = run(NAME, "snapshot", "save", str(file))
@@ -142,7 +143,7 @@ class TestSaveAndRestore:
             kv.restore_snapshot(str(file), NAME, data_dir=module_data_dir)
         assert not (tmp_path / "data").exists()
 
-    def test_nobody_starts_a_group_whose_directory_is_being_restored(
+    def test_a_group_cannot_start_while_it_is_being_restored(
         self, other: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(restoring_module, "NAME_WAIT_S", 0.0)
@@ -157,7 +158,7 @@ class TestSaveAndRestore:
         assert not actors_of(other)
         assert not Path(data_dir).exists()
 
-    def test_a_file_that_is_not_whole_starts_nothing(self, store: kv.Client, tmp_path: Path) -> None:
+    def test_a_damaged_or_foreign_backup_starts_nothing(self, store: kv.Client, tmp_path: Path) -> None:
         file = tmp_path / "saved.backup"
         kv.save_snapshot(NAME, str(file))
         whole = file.read_bytes()
@@ -172,7 +173,7 @@ class TestSaveAndRestore:
         assert not (tmp_path / "data").exists()
         assert not actors_of("nothing")
 
-    def test_of_nobody_nothing_is_saved(self, ray_cluster: None, tmp_path: Path) -> None:
+    def test_saving_an_unknown_group_fails_and_writes_no_file(self, ray_cluster: None, tmp_path: Path) -> None:
         with pytest.raises(UnknownGroup, match="no group 'nobody' runs"):
             kv.save_snapshot("nobody", str(tmp_path / "file"))
         assert not list(tmp_path.iterdir())
@@ -183,7 +184,7 @@ def peer_of(name: str, member: int) -> Any:
 
 
 def lose(name: str, member: int, data_dir: Path, to: Path) -> None:
-    """The node of this member is gone, with its disk: no keeper finds it any more. The disk is kept elsewhere."""
+    """Simulates the loss of the member's node: kills its actors, and moves its directory to `to`."""
     to.mkdir(parents=True, exist_ok=True)
     shutil.move(data_dir / name / str(member), to / str(member))
     for actor in (peer_name(name, MemberId(member)), server_name(name, MemberId(member))):
@@ -206,8 +207,8 @@ def store_options(name: str, data_dir: str) -> GroupOptions:
     )
 
 
-def cut_off(name: str, data_dir: str) -> None:
-    """A recovery ends after the old directory was quarantined, and before the new one has its name."""
+def interrupt_recovery(name: str, data_dir: str) -> None:
+    """Simulates a recovery that crashed after quarantining the old directory, before renaming the new one."""
     path = member_path(data_dir, name, MemberId(0))
     place = RestoreTarget(
         path=path, group=name, member_id=MemberId(0), segment_bytes_max=1 << 20, allow_unsafe_data_dir=False
@@ -223,7 +224,7 @@ def cut_off(name: str, data_dir: str) -> None:
 
 
 class TestRecover:
-    def test_one_of_three_continues_and_the_lost_ones_are_rejected_for_ever(
+    def test_recovery_from_one_of_three_members_keeps_its_data_and_rejects_the_old_members(
         self, ray_cluster: None, data_dir: str, tmp_path: Path
     ) -> None:
         with shutting_down("lost") as name:
@@ -262,7 +263,7 @@ class TestRecover:
                 assert alive.append("log", "1") == alive.put("alive", 1) - 1
                 alive.close()
                 assert client.put("after", 1) > max(versions.values()) + 1000, "numbers of writes that were lost"
-                # the keeper fills the other places with empty directories, whatever lies there
+                # the keeper fills the other slots with empty directories, whatever data it finds there
                 eventually(lambda: [row.is_ for row in kv.membership(name).list()] == ["voter"] * 3)
                 assert len(eventually(lambda: all_running(name))) == 3
                 assert {path.name for path in (Path(data_dir) / name).iterdir()} >= {"0.aside", "2.aside"}
@@ -286,7 +287,7 @@ class TestRecover:
                 finally:
                     ray.kill(old, no_restart=True)
 
-    def test_what_was_cut_off_is_brought_to_its_end_and_a_person_is_asked(
+    def test_recover_asks_for_confirmation_and_completes_an_interrupted_recovery(
         self, ray_cluster: None, data_dir: str, tmp_path: Path
     ) -> None:
         with shutting_down("alone") as name:
@@ -299,7 +300,7 @@ class TestRecover:
             assert said.exit_code == 1
             assert "Aborted" in said.stderr
             assert sorted(path.name for path in (Path(data_dir) / name).iterdir()) == ["0"]
-            cut_off(name, data_dir)
+            interrupt_recovery(name, data_dir)
             with pytest.raises((StartTimeout, StartFailed)):
                 kv.start(name, members=1, data_dir=data_dir, config=CONFIG, start_timeout_s=1)
             eventually(lambda: "the recovery of member 0 was interrupted" in str(kv.status(name).members))

@@ -1,4 +1,4 @@
-"""Nodes that have only Ray get the starter's packages (ADR 52). Submitted jobs are in tests/integration/libraries."""
+"""Tests that members can run on a node where only Ray is installed, because `kv.start` ships the packages (ADR 52)."""
 
 from __future__ import annotations
 

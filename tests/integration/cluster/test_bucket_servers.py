@@ -1,4 +1,4 @@
-"""A store's whole use of a bucket, on each server of `make test-buckets`."""
+"""Tests archive, restore, backup and deletion against the object storage server that TEST_BUCKET_SERVER selects."""
 
 from __future__ import annotations
 

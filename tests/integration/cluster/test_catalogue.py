@@ -1,6 +1,7 @@
-"""Rows of the catalogue on real Ray actors: in `make catalogue`, because they bound real time.
+"""Runs the catalogue's Raft scenarios (tests/campaigns/catalogue) on real Ray actors, one test for each row.
 
-`make test-all` plays the one row that waits for no other member, so that the lab itself stays tested.
+The rows have wall-clock limits, so they carry the mark `catalogue` and run only on request. One row with a single
+member runs with the other integration tests, to keep the harness tested.
 """
 
 from __future__ import annotations
@@ -18,7 +19,10 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def kind(row: Row) -> tuple[bool, int, int, bool]:
-    """Rows that can share a group stand together, behind one that wants it new; the real-time ones come first."""
+    """The sort key.
+
+    Real-time rows come first. Rows that can share a group are adjacent, after one that needs a new group.
+    """
     return not row.real_time, row.size, row.snapshot_log_bytes or 0, not row.from_the_start
 
 
@@ -30,7 +34,7 @@ def marks(row: Row) -> list[pytest.MarkDecorator]:
 
 @pytest.fixture(scope="module")
 def labs(ray_cluster: None, module_data_dir: str) -> Iterator[RayLabs]:
-    """One group after the other."""
+    """Provides the groups on which the rows run, one at a time."""
     with closing(RayLabs(module_data_dir)) as labs:
         yield labs
 
@@ -40,5 +44,4 @@ def labs(ray_cluster: None, module_data_dir: str) -> Iterator[RayLabs]:
     [pytest.param(row, id=row.name, marks=marks(row)) for row in sorted(ALL_ROWS, key=kind)],
 )
 def test_row_timing_sensitive(row: Row, labs: RayLabs) -> None:
-    """What the row's function says."""
     labs.play(row)

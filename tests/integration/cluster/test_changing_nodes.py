@@ -1,4 +1,7 @@
-"""A store follows its nodes without an operator. tests/support/cluster/changing_nodes.py runs the scenario once."""
+"""Tests that the keeper moves a store's members by itself as nodes join, drain and die.
+
+tests/support/cluster/changing_nodes.py runs the scenario once. Each test checks some of its observations.
+"""
 
 from __future__ import annotations
 

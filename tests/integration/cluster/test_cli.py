@@ -1,4 +1,4 @@
-"""Every command of `raft-kv` against a running store: data on stdout, talk on stderr, true exit codes."""
+"""Tests the commands of `raft-kv` against a running store: their stdout, stderr and exit codes."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def shell(ray_cluster: None, module_data_dir: str) -> Iterator[Shell]:
 
 
 class TestKeysAndValues:
-    def test_a_string_goes_in_and_comes_out_as_it_was(self, shell: Shell) -> None:
+    def test_get_prints_the_string_that_put_wrote(self, shell: Shell) -> None:
         version = int(shell.out("put", "greeting", "hello\tworld"))
         assert shell.out("get", "greeting") == "hello\tworld"
         # any member answers a stale read, and one that lags a moment behind does not have the key yet
@@ -40,24 +40,24 @@ class TestKeysAndValues:
         assert int(shell.out("append", "greeting", "!")) > version
         assert shell.out("get", "greeting", "--format", "json") == '"hello\\tworld!"'
 
-    def test_json_goes_in_and_comes_out_as_json(self, shell: Shell) -> None:
+    def test_a_json_value_round_trips(self, shell: Shell) -> None:
         shell.out("put", "document", '{"a": [1, null]}', "--json")
         assert shell.rows("get", "document") == {"a": [1, None]}
 
-    def test_stdin_goes_in_and_comes_out_to_its_last_byte(self, shell: Shell) -> None:
+    def test_a_value_from_stdin_round_trips_byte_for_byte(self, shell: Shell) -> None:
         certificate = "-----BEGIN\r\n" + "x" * 200_000 + "\n"
         shell.out("put", "certificate", "-", stdin=certificate)
         assert shell.run("get", "certificate", "--raw").stdout_bytes == certificate.encode()
         shell.out("put", "balance", "-100")
         assert shell.out("get", "balance") == "-100"
 
-    def test_versions_can_be_seen_and_asked_for(self, shell: Shell) -> None:
+    def test_get_shows_versions_and_put_checks_if_version(self, shell: Shell) -> None:
         version = shell.rows("put", "once", "1", "--if-version", "0")["version"]
         assert "has version" in shell.fails("put", "once", "2", "--if-version", "0")
         assert shell.rows("get", "once", "--versioned") == {"key": "once", "version": version, "value": "1"}
         assert int(shell.out("put", "once", "2", "--if-version", str(version))) > version
 
-    def test_a_key_that_is_not_there_is_exit_code_1_and_a_sentence(self, shell: Shell) -> None:
+    def test_a_missing_key_gives_exit_code_1_and_a_message(self, shell: Shell) -> None:
         assert "no key 'nowhere'" in shell.fails("get", "nowhere")
         assert "no key 'nowhere'" in shell.fails("delete", "nowhere")
         shell.out("put", "gone", "x")
@@ -78,7 +78,7 @@ class TestKeysAndValues:
         assert "Pass --allow-pickle" in shell.fails("get", "pickled", code=2)
         assert shell.out("get", "pickled", "--allow-pickle") == '{"kv:repr": "{1}"}'
 
-    def test_what_the_store_rejects_is_one_sentence(self, shell: Shell) -> None:
+    def test_a_rejected_command_prints_the_reason(self, shell: Shell) -> None:
         assert "a key must be" in shell.fails("put", "", "x")
         assert "use put" in shell.fails("append", "document", "x")
 
@@ -90,18 +90,18 @@ class TestLoad:
         assert shell.rows("load", str(file)) == {"file": str(file), "written": 1200}
         assert len(shell.rows("scan", "w/", "--limit", "5000")) == 1200
 
-    def test_stdin_is_a_file_too(self, shell: Shell) -> None:
+    def test_load_reads_from_stdin(self, shell: Shell) -> None:
         shell.out("load", "-", "--input-format", "jsonl", stdin='{"key": "from-stdin", "value": [1]}\n')
         assert shell.rows("get", "from-stdin") == [1]
 
-    def test_a_bad_line_is_named_and_what_was_written_is_said(self, shell: Shell, tmp_path: Path) -> None:
+    def test_load_reports_a_bad_line_and_how_many_keys_it_wrote(self, shell: Shell, tmp_path: Path) -> None:
         file = tmp_path / "bad.txt"
         file.write_text("b/1 one\nb/2 two\nb/3\nb/4 four\n")
         said = shell.fails("load", str(file))
         assert f"{file}:3: expected a key, white space and a value (written: 2, unknown: 0, not written: 0)" in said
         assert [row["key"] for row in shell.rows("scan", "b/")] == ["b/1", "b/2"]
 
-    def test_a_value_that_the_store_does_not_take_is_named_by_its_line(self, shell: Shell, tmp_path: Path) -> None:
+    def test_load_reports_the_line_of_a_value_that_is_too_large(self, shell: Shell, tmp_path: Path) -> None:
         file = tmp_path / "large.txt"
         file.write_text("l/1 one\nl/2 " + "x" * 2_000_000 + "\nl/3 three\n")
         said = shell.fails("load", str(file))
@@ -110,7 +110,7 @@ class TestLoad:
 
 
 class TestDump:
-    def test_what_was_there_comes_back_exactly(self, shell: Shell, tmp_path: Path) -> None:
+    def test_dump_and_load_preserve_values_exactly(self, shell: Shell, tmp_path: Path) -> None:
         values = {"d/-": (1, 1.0, b"\xff", -0.0, {"b": "", "a": [None]}), "d/\n": "two\r\nlines\n", "d/p": {1}}
         file = tmp_path / "store.jsonl"
         with kv.connect(shell.name, allow_pickle=False) as closed, kv.connect(shell.name) as store:
@@ -128,7 +128,7 @@ class TestDump:
             assert store.get("d/p") == {1}
 
 
-class TestTheStore:
+class TestManagementCommands:
     def test_status_and_list_say_who_leads(self, shell: Shell) -> None:
         eventually(lambda: all_running(shell.name))
         assert "Keeper: supervising." in shell.run("status").stderr
@@ -137,7 +137,7 @@ class TestTheStore:
         ours = [row for row in shell.rows("list") if row["name"] == shell.name]
         assert ours == [{"name": shell.name, "members": 3, "running": 3, "leader": leader, "has_quorum": True}]
 
-    def test_start_attaches_to_what_runs_and_rejects_other_options(self, shell: Shell) -> None:
+    def test_start_attaches_to_a_running_store_and_rejects_other_options(self, shell: Shell) -> None:
         assert len(shell.rows("start")) == 3
         assert "members: given 5, running 3" in shell.fails("start", "--members", "5")
 
@@ -158,7 +158,7 @@ class TestTheStore:
         assert all(row["peer_ms"] > 0 and row["server_ms"] > 0 and row["data"] for row in found["members"])
         assert not list(Path(module_data_dir).glob("tmp*")), "what doctor measured with is gone"
 
-    def test_names_that_nobody_has(self, shell: Shell) -> None:
+    def test_an_unknown_store_or_member_is_named_in_the_error(self, shell: Shell) -> None:
         nobody = Shell("nobody")
         for words, code in ((["status"], 2), (["get", "k"], 2), (["shutdown"], 1), (["restart-member", "0"], 1)):
             assert "'nobody'" in nobody.fails(*words, code=code)
@@ -171,7 +171,7 @@ class TestTheStore:
         assert "is not running" in result.stderr
 
 
-class TestAProblemAndItsEnd:
+class TestUnhealthyStore:
     def test_a_stopped_member_is_seen_by_doctor_and_runs_again_when_restarted(
         self, shell: Shell, module_data_dir: str
     ) -> None:
@@ -214,7 +214,7 @@ class TestAProblemAndItsEnd:
 
 
 @pytest.mark.long
-def test_two_drivers_of_their_own_meet_in_the_store(shell: Shell) -> None:
+def test_one_cli_process_reads_what_another_wrote(shell: Shell) -> None:
     def raft_kv(*words: str) -> str:
         address = ray.get_runtime_context().gcs_address
         done = subprocess.run(
@@ -244,10 +244,10 @@ RAY_SENDS_UNASKED = [int(part) for part in ray.__version__.split(".")[:2]] >= [2
     ],
     ids=["unset", "disabled", "token"],
 )
-def test_a_token_that_lies_about_is_sent_when_ray_would_and_a_wrong_one_is_named_in_one_line(
+def test_an_auth_token_is_sent_when_ray_would_send_it_and_a_failure_is_one_line(
     ray_cluster: None, tmp_path: Path, mode: dict[str, str], said: str
 ) -> None:
-    """The tests' Ray wants a token, as every Ray does that `ray.init` starts."""
+    """The tests' Ray requires a token, like every Ray that `ray.init` starts."""
     (tmp_path / ".ray").mkdir()
     (tmp_path / ".ray" / "auth_token").write_text("0" * 64)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}

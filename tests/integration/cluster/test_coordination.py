@@ -1,6 +1,6 @@
-"""Locks, elections, queues and their like on real processes: what happens to others if one dies or stands still.
+"""Tests locks, elections, queues and barriers on real Ray, while holders or servers are killed or suspended.
 
-The accidents of users that these tests play are in docs/internals/hazards.md (schedules 24 to 33).
+docs/internals/hazards.md describes these failures (schedules 24 to 33).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 NAME = "coordination"
 TTL_S = 5.0
 SLOW_S = 30.0
-"""What one operation may take while processes die on a busy machine."""
+"""The timeout of one operation, long enough for a failover on a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 
 @ray.remote(num_cpus=0)
 class Holder:
-    """Has everything of one name that a process can have."""
+    """An actor that holds a lock, an election, a queue item and a leased key."""
 
     def __init__(self, name: str) -> None:
         self.store = kv.connect(NAME, timeout_s=SLOW_S)
@@ -60,7 +60,7 @@ class Holder:
         return self.held.alive and self.term.alive and self.item.alive
 
     def write(self, key: str) -> str:
-        """What becomes of a write with the fence: by a holder that looks at the clock, and by one that does not."""
+        """Tries a fenced write with the lock, and with a bare token that skips the local check. Returns the errors."""
         token: Any = kv.LeaseToken(NAME, self.held.id)
         told = []
         for fence in (self.held, token):
@@ -71,8 +71,8 @@ class Holder:
         return " ".join(told)
 
 
-def next_ones(store: kv.Client, name: str) -> tuple[kv.Permit, kv.Permit, kv.Claim]:
-    """Who gets the lock, the election and the item that somebody else has now."""
+def take_over(store: kv.Client, name: str) -> tuple[kv.Permit, kv.Permit, kv.Claim]:
+    """Waits for the lock, the election and the item that a `Holder` has, and returns them."""
     with ThreadPoolExecutor(3) as threads:
         held = threads.submit(store.lock(name, ttl_s=TTL_S).acquire, timeout_s=SLOW_S)
         term = threads.submit(store.election(f"{name}/election", ttl_s=TTL_S).lead().acquire, timeout_s=SLOW_S)
@@ -82,14 +82,14 @@ def next_ones(store: kv.Client, name: str) -> tuple[kv.Permit, kv.Permit, kv.Cla
         return held.result(), term.result(), claim
 
 
-class TestAHolder:
-    def test_that_is_killed_lets_the_next_ones_in(self, store: kv.Client) -> None:
+class TestHolderFailures:
+    def test_a_killed_holders_lock_election_and_item_pass_to_the_next_caller(self, store: kv.Client) -> None:
         store.queue("killed").put("job")
         holder = Holder.remote("killed")
         fence, pid = ray.get([holder.fence.remote(), holder.pid.remote()], timeout=SLOW_S)
         began_s = time.monotonic()
         kill_process(pid)
-        held, term, item = next_ones(store, "killed")
+        held, term, item = take_over(store, "killed")
         assert time.monotonic() - began_s < TTL_S + SLOW_S / 2
         assert held.fence > fence
         assert (item.value, item.tries) == ("job", 2)
@@ -97,7 +97,7 @@ class TestAHolder:
         for each in (held, term, item):
             each.end()
 
-    def test_that_ends_in_order_lets_the_next_ones_in_at_once(self, store: kv.Client) -> None:
+    def test_a_holder_that_exits_normally_releases_at_once(self, store: kv.Client) -> None:
         store.queue("orderly").put("job")
         holder = Holder.remote("orderly")
         ray.get(holder.pid.remote())
@@ -105,15 +105,15 @@ class TestAHolder:
         with store.lock("orderly", timeout_s=TTL_S / 2), store.election("orderly/election").lead():
             assert store.get("orderly/alive") is None
 
-    def test_that_stands_still_cannot_write_when_it_wakes(self, store: kv.Client) -> None:
-        """A lock alone does not keep it from that: only the fence does."""
+    def test_a_suspended_holder_cannot_write_after_it_has_lost_the_lock(self, store: kv.Client) -> None:
+        """The fence prevents the write. The lock alone would not."""
         store.queue("stopped").put("job")
         holder = Holder.remote("stopped")
         pid = ray.get(holder.pid.remote(), timeout=SLOW_S)
         process = psutil.Process(pid)
         process.suspend()
         try:
-            held, term, item = next_ones(store, "stopped")
+            held, term, item = take_over(store, "stopped")
             store.put("result", "new", fence=held)
         finally:
             process.resume()
@@ -123,7 +123,7 @@ class TestAHolder:
             each.end()
         ray.kill(holder)
 
-    def test_keeps_what_it_has_while_leaders_die_and_servers_stand_still(self, store: kv.Client) -> None:
+    def test_a_holder_keeps_its_lock_while_leaders_stall_and_die(self, store: kv.Client) -> None:
         store.put("kept/begin", -1)
         with store.lock("kept", ttl_s=TTL_S) as held, store.watch("kept/") as watch:
             assert next(watch).value == -1
@@ -141,8 +141,8 @@ class TestAHolder:
             assert [change.value for change in seen] == [0, 0, 1, 1, None]
             assert [change.version for change in seen] == sorted({change.version for change in seen})
 
-    def test_keeps_what_it_has_while_all_servers_stand_still(self, store: kv.Client) -> None:
-        """hazards.md#stalled-servers. A holder that consults its clock meanwhile cannot know that, and gives up."""
+    def test_a_holder_keeps_its_leases_while_all_servers_are_suspended(self, store: kv.Client) -> None:
+        """See hazards.md#stalled-servers. Only a holder that checks `alive` during the stall gives its lease up."""
         store.queue("stalled").put("job")
         holder = Holder.remote("stalled")
         ray.get(holder.pid.remote(), timeout=SLOW_S)
@@ -163,9 +163,9 @@ class TestAHolder:
         ray.kill(holder)
 
 
-class TestAShutdown:
-    def test_logs_the_time(self, group_name: str, data_dir: str) -> None:
-        """Seen by a lease that nobody renews: the entries of an idle store are 2 s apart, and the first is not due."""
+class TestShutdown:
+    def test_shutdown_records_the_elapsed_log_time(self, group_name: str, data_dir: str) -> None:
+        """An idle store logs the time only every 2 s, so only the shutdown can have shortened this lease."""
 
         def remaining_ms(client: kv.Client) -> int:
             (lease,) = client.contenders()
@@ -180,9 +180,9 @@ class TestAShutdown:
             assert remaining_ms(client) < granted_ms - 250
 
 
-class TestMany:
-    def test_1500_wait_for_one_semaphore_and_a_release_gets_through(self, store: kv.Client) -> None:
-        """An accident that stopped a product's indexing for five days: those who waited kept the releasing ones out."""
+class TestManyCallers:
+    def test_a_release_is_not_delayed_by_1500_waiters_of_a_semaphore(self, store: kv.Client) -> None:
+        """Waiters must not use up the capacity that a release needs, or they would wait forever."""
 
         async def main() -> float:
             semaphore = store.aio.semaphore("many", permits=2, timeout_s=100)
@@ -195,7 +195,8 @@ class TestMany:
                     await asyncio.sleep(100)
 
             waiting = [asyncio.create_task(work()) for _ in range(1500)]
-            while len(await store.aio.contenders("many", limit=1000, timeout_s=SLOW_S)) < 1000:  # as many as it tells
+            # the most that one call lists
+            while len(await store.aio.contenders("many", limit=1000, timeout_s=SLOW_S)) < 1000:
                 await asyncio.sleep(0.1)
             await asyncio.sleep(1)
             began_s = time.monotonic()
@@ -210,7 +211,7 @@ class TestMany:
         assert asyncio.run(main()) < 5
         eventually(lambda: not store.contenders("many", limit=1, timeout_s=SLOW_S))
 
-    def test_tasks_meet_and_count_and_share_work(self, store: kv.Client) -> None:
+    def test_tasks_share_a_barrier_a_counter_and_a_queue(self, store: kv.Client) -> None:
         @ray.remote(num_cpus=0)
         def work(store: kv.Client) -> tuple[int, int, list[int]]:
             rank = store.barrier("meeting", parties=3, timeout_s=SLOW_S).wait()

@@ -1,4 +1,7 @@
-"""The demo, small, on real processes: it kills a leader, restarts everything, kills a worker, finds nothing lost."""
+"""Runs a small version of the demo on real Ray, and checks its output and the run that it records.
+
+The demo kills a leader, a worker and a durable actor, restarts the store, and verifies that nothing is lost.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ import ray
 from raft_actors import analysis
 from raft_actors.analysis.wording import number
 from raft_actors.kv.cli.demo_kills import kill_process, own_kills_unreported
-from tests.integration.cluster.conftest import STARTS_ARE_NOT_STARVED
+from tests.integration.cluster.conftest import NORMAL_PRIORITY
 from tests.support.cluster.world import REPOSITORY, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -29,11 +32,11 @@ def directory(tmp_path_factory: pytest.TempPathFactory, a_real_disk: None) -> Pa
 
 @pytest.fixture(scope="module")
 def output(directory: Path) -> str:
-    """All that one demo prints. It starts its own Ray, as `make demo` does, for a user who has no token yet."""
+    """The output of one demo. The demo starts its own Ray, as for a new user without an auth token."""
     arguments = ["--keys=2500", "--seconds=4", "--clients=4"]
     places = [f"--data-dir={directory / 'data'}", f"--record-dir={directory / 'runs'}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("RAY_AUTH")}
-    environment |= STARTS_ARE_NOT_STARVED | {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
+    environment |= NORMAL_PRIORITY | {"HOME": str(directory), "PYTHONPATH": str(REPOSITORY)}
     environment["MPLCONFIGDIR"] = matplotlib.get_cachedir()  # a new home would list all fonts again
     command = [sys.executable, "-m", "raft_actors.kv", "demo", *arguments, *places]
     done = subprocess.run(
@@ -43,7 +46,7 @@ def output(directory: Path) -> str:
     return done.stdout
 
 
-def test_the_demo_prints_no_line_of_ray(output: str) -> None:
+def test_the_demo_prints_no_log_lines_of_ray(output: str) -> None:
     assert not re.findall(r".*(?:raylet|A worker died|token|\.cc:\d+|\.py:\d+).*", output)
 
 

@@ -1,6 +1,6 @@
-"""Durable actors are plain Ray actors: what only Ray can show of their identity, their call ids and their ends.
+"""Tests the behaviour of `@kv.durable` that needs real Ray: actor names, retried calls, restarts and handles.
 
-Never:  what needs no Ray (tests/unit/kv/durable_actors), random kills (tests/campaigns/durable_actors).
+The tests without Ray are in tests/unit/kv/durable_actors.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def get(reference: Any) -> Any:
 
 
 def counter_class(store_name: str = STORE, **settings: Any) -> Any:
-    """A class that travels by value, as one from a user's script does."""
+    """Returns a local class, which is pickled by value like a class of a user's script."""
 
     @kv.durable(store_name, **settings)
     class Counter:
@@ -81,7 +81,7 @@ def counter_class(store_name: str = STORE, **settings: Any) -> Any:
     return Counter
 
 
-def test_a_call_whose_answer_died_with_the_process_counts_once(store: kv.Client, tmp_path: Path) -> None:
+def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client, tmp_path: Path) -> None:
     counter = ray.remote(**RESTARTING)(counter_class()).options(name="counter", namespace="app").remote()
     pid = get(counter.pid.remote())
     calls = [counter.add.remote(), counter.add.remote(str(tmp_path / "died")), counter.add.remote()]

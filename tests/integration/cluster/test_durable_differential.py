@@ -1,6 +1,6 @@
-"""Classes of the differential test as real Ray actors, whose processes die before and after commits.
+"""Runs the classes of the differential test as real Ray actors, and kills them just before or after a commit.
 
-Never:  generated schedules (tests/unit/kv/durable_actors/test_differential.py).
+Callers must get the answers that an actor without crashes would give.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ def test_rays_queue_keeps_its_items_and_its_waiters() -> None:
     ray.kill(queue)
 
 
-def test_a_call_that_has_counted_and_waits_is_interrupted_and_one_that_only_waits_continues() -> None:
+def test_a_restart_interrupts_a_waiting_call_only_if_it_has_already_committed_a_change() -> None:
     meeting = start("Rendezvous")
     watcher, first = meeting.wait_for_count.remote(2), meeting.arrive.remote()
     assert get(meeting.wait_for_count.remote(1)) == 1

@@ -1,4 +1,4 @@
-"""Everything ends: cycles of a group leave nothing behind, and a group ends in its time whatever is done to it."""
+"""Tests that a shutdown leaks no process, actor or object, and finishes in time during any injected fault."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 CYCLES = 20
 DEADLINE_S = 30.0
-"""What `kv.shutdown` gives the members to end in."""
-ASKING_S = 25.0
-"""For the keeper, the recorder and the injector before, and for what Ray takes."""
+"""How long `kv.shutdown` waits for the members."""
+OVERHEAD_S = 25.0
+"""The additional time for stopping the keeper, the recorder and the injector, and for Ray itself."""
 PATIENT_S = 20.0
 
 
 def processes_of_actors() -> set[int]:
-    """Pids of our Ray's workers that are no idle ones."""
+    """Returns the pids of the Ray workers that are not idle."""
     found = set()
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -44,7 +44,7 @@ def processes_of_actors() -> set[int]:
 
 
 def objects() -> int:
-    """How many the node's object store holds now, as its raylet writes down every ten seconds."""
+    """Returns the number of objects in the object store, from the raylet's next debug dump (every 10 s)."""
     (path,) = Path(ray._private.worker._global_node.get_session_dir_path()).glob("logs/debug_state.txt")
     asked_s = time.time()
     eventually(lambda: path.stat().st_mtime > asked_s)
@@ -53,17 +53,17 @@ def objects() -> int:
 
 
 def peers_of(group: str) -> list[Any]:
-    """Handles of those that Ray knows."""
+    """Returns the handles of the group's peers."""
     return [ray.get_actor(name, namespace=NAMESPACE) for name in actors_of(group) if ":peer:" in name]
 
 
 def save_snapshot(peer: Any) -> None:
-    """A member whose application is still on its way asks to be asked again."""
+    """Takes a snapshot. Retries while the member's application is still starting."""
     eventually(lambda: ray.get(peer.save_snapshot.remote(20.0), timeout=30.0) is not None)
 
 
-def live_once(name: str, data_dir: str) -> None:
-    """Started, written to, every member's snapshot taken through the object store, shut down."""
+def start_and_shut_down(name: str, data_dir: str) -> None:
+    """Starts a store, writes to it, has each member take a snapshot, and shuts the store down."""
     with kv.start(name, data_dir=data_dir) as store:
         store.put_many({f"k{number}": "x" * 10_000 for number in range(30)})
         for peer in peers_of(store.group):
@@ -72,32 +72,33 @@ def live_once(name: str, data_dir: str) -> None:
 
 
 @pytest.mark.catalogue
-def test_cycles_leave_nothing(ray_cluster: None, group_name: str, data_dir: str) -> None:
-    """Twenty times: no process, no name, no object."""
-    live_once(group_name, data_dir)
+def test_repeated_starts_and_shutdowns_leak_no_process_actor_or_object(
+    ray_cluster: None, group_name: str, data_dir: str
+) -> None:
+    start_and_shut_down(group_name, data_dir)
     eventually(lambda: not actors_of(group_name))
     processes, held = processes_of_actors(), objects()
     for _ in range(CYCLES):
-        live_once(group_name, data_dir)
+        start_and_shut_down(group_name, data_dir)
         eventually(lambda: not actors_of(group_name))
     eventually(lambda: processes_of_actors() <= processes)
     eventually(lambda: objects() <= held)
 
 
-def leads(injector: Faults) -> int:
-    """Who does. Not all need run: the same fault may have cost a member before."""
+def current_leader(injector: Faults) -> int:
+    """Waits for a leader, and returns its id. Other members may be down from an earlier fault."""
     return eventually(lambda: [row.id for row in kv.status(injector.group).members if row.role == "leader"])[0]
 
 
-def one_each(injector: Faults) -> None:
-    """One member is cut off, one stands still, one is kept down."""
+def fault_each_member(injector: Faults) -> None:
+    """Isolates one member, pauses the second, and kills the third."""
     injector.isolate(0)
     injector.pause(1)
     injector.kill(2, stay_down=True)
 
 
 def save_snapshots(injector: Faults, *members: int) -> None:
-    """Two of each of these: a log begins at the one before the newest."""
+    """Takes two snapshots on each member, because a log is compacted only up to the second newest."""
     with kv.connect(injector.group) as client:
         for number in range(2):
             client.put("saved", number, timeout_s=PATIENT_S)
@@ -106,9 +107,9 @@ def save_snapshots(injector: Faults, *members: int) -> None:
                 save_snapshot(peer)
 
 
-def fetch(injector: Faults) -> None:
-    """A member that lacks what the others have forgotten waits for a slice of their snapshot."""
-    behind = others_of_three(leads(injector))[0]
+def stall_snapshot_fetch(injector: Faults) -> None:
+    """Leaves a lagging member stuck in the middle of fetching a snapshot."""
+    behind = others_of_three(current_leader(injector))[0]
     injector.kill(behind, stay_down=True)
     save_snapshots(injector, *others_of_three(behind))
     injector.cut(None, behind, part=Part.REPLY, held=True, method="read_snapshot")
@@ -117,7 +118,7 @@ def fetch(injector: Faults) -> None:
 
 
 def damage_snapshot(injector: Faults) -> None:
-    """The newest of one member."""
+    """Damages the newest snapshot of member 0."""
     save_snapshots(injector, 0)
     injector.damage(0, "snapshot")
 
@@ -125,39 +126,39 @@ def damage_snapshot(injector: Faults) -> None:
 FAULTS: dict[str, Callable[[Faults], object]] = {
     "a partition": lambda injector: injector.partition([0, "s0"], [1, 2, "s1", "s2"]),
     "a partition that holds messages": lambda injector: injector.partition([0], [1], [2], held=True),
-    "hanging calls": lambda injector: (injector.isolate(leads(injector)), injector.long_delays()),
-    "a leader that is heard and hears nobody": lambda injector: injector.cut(None, leads(injector)),
+    "hanging calls": lambda injector: (injector.isolate(current_leader(injector)), injector.long_delays()),
+    "a leader that is heard and hears nobody": lambda injector: injector.cut(None, current_leader(injector)),
     "loss, delay, reordering and copies": lambda injector: (
         injector.unreliable(),
         injector.long_reordering(),
         injector.duplicate(0.5),
     ),
-    "the leader stands still": lambda injector: injector.pause(leads(injector)),
+    "the leader stands still": lambda injector: injector.pause(current_leader(injector)),
     "all peers stand still": lambda injector: [injector.pause(member, only="peer") for member in range(3)],
     "all servers stand still": lambda injector: [injector.pause(member, only="server") for member in range(3)],
     "all are slow": lambda injector: [injector.slow(member, stop_ms=200) for member in range(3)],
-    "a disk that fails": lambda injector: injector.fail_disk(leads(injector)),
+    "a disk that fails": lambda injector: injector.fail_disk(current_leader(injector)),
     "all are kept down": lambda injector: injector.kill(0, 1, 2, stay_down=True),
     "all were just killed": lambda injector: injector.kill(0, 1, 2),
-    "a disk that is gone": lambda injector: injector.wipe(leads(injector)),
-    "a damaged log": lambda injector: injector.damage(leads(injector)),
+    "a disk that is gone": lambda injector: injector.wipe(current_leader(injector)),
+    "a damaged log": lambda injector: injector.damage(current_leader(injector)),
     "a damaged snapshot": damage_snapshot,
-    "a snapshot on its way": fetch,
+    "a snapshot on its way": stall_snapshot_fetch,
     "a full object store": lambda injector: injector.fill_object_store(0),
-    "actors that are gone": lambda injector: injector.remove_actor(leads(injector)),
-    "one fault of each member": one_each,
+    "actors that are gone": lambda injector: injector.remove_actor(current_leader(injector)),
+    "one fault of each member": fault_each_member,
 }
 
 
 def wake_peers(injector: Faults) -> None:
-    """A process that stands still answers nobody before it continues."""
+    """Resumes the paused peers, which could not answer `kill()` otherwise."""
     for fault in injector.faults():
         if fault["kind"] == "pause" and fault["params"]["only"] != "server":
             injector.resume(int(fault["target"]))
 
 
 def killed_in_the_middle_of(fault: str, group_name: str, data_dir: str) -> Load:
-    """Each peer's own `kill()` returns in its time while the fault lasts. What clients were told until then."""
+    """Asserts that each peer's `kill()` returns in time during the fault. Returns the load that ran until then."""
     with kv.start(group_name, data_dir=data_dir, faults=True) as store:
         injector = faults.connect(group_name)
         with Load(lambda label: store.put(label, 1, timeout_s=1.0)) as load, ThreadPoolExecutor() as pool:
@@ -172,7 +173,10 @@ def killed_in_the_middle_of(fault: str, group_name: str, data_dir: str) -> Load:
 
 
 def shut_down_in_the_middle_of(fault: str, group_name: str, data_dir: str) -> dict[str, Any]:
-    """It returns in its time, says what members recorded if they did, and leaves no actor. What was there before."""
+    """Asserts that a shutdown during the fault ends in time and leaves no actor.
+
+    Returns the store's earlier contents.
+    """
     with kv.start(group_name, data_dir=data_dir, faults=True) as store:
         injector = faults.connect(group_name)
         found = dict(store.scan_iter())
@@ -182,7 +186,7 @@ def shut_down_in_the_middle_of(fault: str, group_name: str, data_dir: str) -> di
         began_s = time.monotonic()
         with contextlib.suppress(PeerFailed):
             kv.shutdown(group_name)
-        assert time.monotonic() - began_s <= DEADLINE_S + ASKING_S
+        assert time.monotonic() - began_s <= DEADLINE_S + OVERHEAD_S
         with contextlib.suppress(kv.OperationError):
             pending.result(timeout=10.0)
         assert pending.done()
@@ -192,11 +196,11 @@ def shut_down_in_the_middle_of(fault: str, group_name: str, data_dir: str) -> di
 
 @pytest.mark.catalogue
 @pytest.mark.parametrize("fault", FAULTS)
-def test_kill_and_shutdown_in_the_middle_of(fault: str, group_name: str, data_dir: str) -> None:
-    """One after the other; what was acknowledged before the first is there before the second."""
+def test_kill_and_shutdown_finish_in_time_during_a_fault(fault: str, group_name: str, data_dir: str) -> None:
+    """Also, the writes that were acknowledged before the kill must survive it."""
     load = killed_in_the_middle_of(fault, group_name, data_dir)
     load.check(shut_down_in_the_middle_of(fault, group_name, data_dir))
 
 
-def test_shutdown_in_the_middle_of_one_fault_of_each_member(group_name: str, data_dir: str) -> None:
+def test_shutdown_finishes_in_time_while_each_member_has_a_different_fault(group_name: str, data_dir: str) -> None:
     shut_down_in_the_middle_of("one fault of each member", group_name, data_dir)

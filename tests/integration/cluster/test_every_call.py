@@ -1,6 +1,6 @@
-"""Each public call of the store works on a real Ray, blocking and awaited. A new call fails here until it is added.
+"""A smoke test of every public call of the store on real Ray, both blocking and through `aio`.
 
-Never:  what a call does at its edges (tests/unit/kv, and the other files here).
+The tests compare the calls that they made with the public API, so they fail until a new call is added here.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.cluster
 
 CONFIG = kv.Config(raft=FAST)
 STEADY = raft_actors.RaftConfig(election_timeout_ms_min=2000, election_timeout_ms_max=4000, check_quorum_ms=4000)
-"""A member may stall for a second or two, and no leader or transfer is given up."""
+"""Long timeouts, so that a stall of a second or two causes no election and no failed transfer."""
 DURABLE_ACTORS = [name for name in kv.__all__ if ".durable_actors." in getattr(getattr(kv, name), "__module__", "")]
 """test_durable_actors.py uses these."""
 CLASSES = [
@@ -49,8 +49,8 @@ def calls_of(owner: Any) -> set[str]:
     return {f"{owner.__name__}.{name}" for name, _ in inspect.getmembers(owner, inspect.isfunction) if name[0] != "_"}
 
 
-class Noted:
-    """Stands for a blocking object or its twin on `aio`: each call is awaited, and its name is noted."""
+class Spy:
+    """A proxy for a blocking or an async object, which makes each call awaitable and records its name."""
 
     def __init__(self, real: Any, called: set[str]) -> None:
         self.real = real
@@ -65,7 +65,7 @@ class Noted:
             elif isinstance(result, Future):
                 result = result.result()
             is_ours = type(result).__name__.removeprefix("Async") in (*CLASSES, "Members")
-            return Noted(result, self._called) if is_ours else result
+            return Spy(result, self._called) if is_ours else result
 
         return call
 
@@ -79,7 +79,7 @@ async def first(items: Any) -> Any:
     return await anext(items) if hasattr(items, "__anext__") else next(items)
 
 
-async def keys(store: Noted) -> None:
+async def keys(store: Spy) -> None:
     version = await store.put("k/a", "1")
     assert await store.append("k/a", "2") > version
     assert await store.get("k/a") == (await store.get_versioned("k/a")).value == "12"
@@ -104,8 +104,8 @@ async def keys(store: Noted) -> None:
     await watch.close()
 
 
-async def transactions(store: Noted) -> None:
-    async def body(t: Noted) -> None:
+async def transactions(store: Spy) -> None:
+    async def body(t: Spy) -> None:
         assert (await t.get("k/b"), await t.get_many(["k/d"]), await t.scan("k/d")) == (1, {"k/d": 3}, {"k/d": 3})
         await t.put("k/e", 4)
         await t.delete("k/d")
@@ -130,7 +130,7 @@ async def transactions(store: Noted) -> None:
     await jobs.shutdown()
 
 
-async def leases(store: Noted) -> None:
+async def leases(store: Spy) -> None:
     for ends_itself in (True, False):
         lease = await store.lease()
         await store.put("leased", 1, lease=lease.real)
@@ -162,7 +162,7 @@ async def leases(store: Noted) -> None:
     await election.cancel()
 
 
-async def queues(store: Noted) -> None:
+async def queues(store: Spy) -> None:
     jobs = await store.queue("jobs", 5, tries=1)
     await jobs.put(0)
     await jobs.put_nowait(1)
@@ -197,7 +197,7 @@ async def queues(store: Noted) -> None:
     assert await limiter.delete()
 
 
-async def futures(store: Noted) -> None:
+async def futures(store: Spy) -> None:
     assert await store.submit_put("f/a", "1") < await store.submit_append("f/a", "2")
     assert await store.submit_get("f/a") == (await store.submit_get_versioned("f/a")).value == "12"
     assert await store.submit_put_many({"f/b": 1})
@@ -218,29 +218,29 @@ def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
 
 
 @pytest.mark.parametrize("prefix", ["", "Async"], ids=["blocking", "aio"])
-def test_each_call_of_a_client(running: str, prefix: str) -> None:
+def test_every_client_call_works(running: str, prefix: str) -> None:
     called: set[str] = set()
     client = kv.connect(running, timeout_s=PATIENCE_S)
     client.commit(then=dict.fromkeys(client.scan(), kv.MISSING))
 
     async def tour() -> None:
-        store = Noted(client.aio if prefix else client, called)
+        store = Spy(client.aio if prefix else client, called)
         for part in (keys, transactions, leases, queues, *(() if prefix else (futures,))):
             await part(store)
 
     (asyncio.run if prefix else run_blocking)(tour())
     if not prefix:
-        asyncio.run(Noted(client.queue("jobs"), called).put_async("a"))
-        assert asyncio.run(Noted(client.queue("jobs"), called).get_async()) == "a"
-    run_blocking(Noted(client, called).close())
+        asyncio.run(Spy(client.queue("jobs"), called).put_async("a"))
+        assert asyncio.run(Spy(client.queue("jobs"), called).get_async()) == "a"
+    run_blocking(Spy(client, called).close())
     assert set().union(*(calls_of(getattr(kv, prefix + name)) for name in CLASSES)) - called == set()
 
 
-def test_each_call_of_an_operator(group_name: str, data_dir: str, tmp_path: Path) -> None:
+def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: Path) -> None:
     without_ray = ("value_of", "version_of", "inspect_archive", "verify_archive", "delete_archive")
     called = {f"{kv.__name__}.{name}" for name in without_ray}
     called |= {f"{kv.__name__}.{name}" for name in DURABLE_ACTORS}
-    admin, backup = Noted(kv, called), str(tmp_path / "backup")
+    admin, backup = Spy(kv, called), str(tmp_path / "backup")
 
     async def tour() -> None:
         store = await admin.start(group_name, members=2, data_dir=data_dir, config=kv.Config(raft=STEADY))

@@ -1,7 +1,6 @@
-"""What the documents show runs, as a reader would run it: a process of its own that joins a running Ray.
+"""Runs the code of the README, the quickstart, the guide and docs/examples, and checks what it prints.
 
-Here:   the Python blocks of the README, the quickstart and the guide, docs/examples/*.py, and what they print.
-Never:  what is behind them (the other tests here).
+Each program runs in its own process, which joins the tests' Ray cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from tests.support.repository.blocks import PAGES_ON_RAY, blocks
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 EXAMPLES = sorted(set((REPOSITORY / "docs" / "examples").glob("*.py")) - {SERVE_CAP, SERVE_DURABLE})
-"""But the one that tests/integration/libraries runs."""
+"""Without the examples for Ray Serve, which tests/integration/libraries runs."""
 PRINTS = {
     "configuration.py": "v1 [True, True, True]\nv2 [True, True, True]\n",
     "counter.py": "counted 6\n",
@@ -39,15 +38,15 @@ PRINTS = {
 
 @pytest.fixture(scope="module")
 def environment(ray_cluster: None, a_real_disk: None) -> dict[str, str]:
-    """Of a reader's process: it joins the Ray of these tests, and finds our packages."""
+    """The environment of an example's process, which makes it join the tests' Ray cluster."""
     joins = {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     return (
         dict(os.environ) | joins | {"RAY_AUTH_MODE": "token"}
-    )  # what naming an address asks for: docs/reference/security.md
+    )  # an explicit address needs the auth mode: docs/reference/security.md
 
 
 def printed_by(program: Path, environment: dict[str, str]) -> str:
-    """Its stdout, without Ray's own remarks on killed workers."""
+    """Runs the program, and returns its stdout without Ray's messages about killed workers."""
     ended = subprocess.run(
         [sys.executable, str(program)],
         cwd=program.parent,

@@ -1,4 +1,4 @@
-"""A start that cannot succeed says why, long before its timeout; `status` and `doctor` say the same."""
+"""Tests that a start that cannot succeed reports the cause early, and that `status` and `doctor` report it too."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_an_exception_that_repeats_reaches_start_status_and_doctor(
 
 
 def test_a_start_right_after_the_repair_succeeds(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    """The member's last exception is still on record, for it waits between its attempts."""
+    """The start must ignore the member's last exception, which stays on record until the member's next attempt."""
     repaired = tmp_path / "repaired"
 
     def disk(*arguments: Any, **options: Any) -> Any:
@@ -134,12 +134,12 @@ class TestARejectionStartsNothing:
                 assert store.began == "created"
         assert isinstance(error := rejected.exception(), StartFailed) or error_cases.OPTIONS_DIFFER.matches(error)
 
-    def test_a_record_dir(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def test_an_unusable_record_dir_is_rejected(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         (tmp_path / "file").touch()
         options: dict[str, Any] = {"data_dir": data_dir, "record_dir": f"{tmp_path}/file/runs"}
         assert "record_dir" in self.rejected(lambda: kv.start(group_name, **options), ConfigError, group_name)
 
-    def test_other_options_than_the_data_has_alone_and_in_a_burst_of_callers(
+    def test_options_that_differ_from_the_stored_ones_are_rejected_for_single_and_concurrent_starts(
         self, group_name: str, data_dir: str
     ) -> None:
         def start(**options: Any) -> object:

@@ -1,4 +1,8 @@
-"""The fault injector on real processes: faults take effect, end, are written down, and are nowhere unasked."""
+"""Tests the fault injector (`raft_actors.faults`) on real Ray.
+
+Each network, process and disk fault must take effect, end when it is healed, and be recorded. A group that was started
+without `faults=True` must accept no faults.
+"""
 
 from __future__ import annotations
 
@@ -59,11 +63,11 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 
 @pytest.fixture
 def injector(store: kv.Client) -> Iterator[Faults]:
-    """Of the group that the module's tests share; all is well again afterwards."""
+    """The injector of the shared group. After the test, ends all faults and waits until all members run."""
     found = faults.connect(NAME, seed=7)
     yield found
     found.close()
-    eventually(lambda: len(all_running(NAME)) == len(ALL))  # one without actors has no row
+    eventually(lambda: len(all_running(NAME)) == len(ALL))  # a member without actors is missing from the status
 
 
 @pytest.fixture
@@ -80,8 +84,8 @@ def c2(injector: Faults) -> Iterator[kv.Client]:
         yield client
 
 
-class TestWhoMay:
-    def test_a_group_without_faults_has_no_door_for_them(self, group_name: str, data_dir: str) -> None:
+class TestConnecting:
+    def test_a_group_started_without_faults_accepts_none(self, group_name: str, data_dir: str) -> None:
         with kv.start(group_name, members=1, data_dir=data_dir):
             with pytest.raises(FaultFailed, match="faults=True"):
                 faults.connect(group_name)
@@ -89,11 +93,13 @@ class TestWhoMay:
             peer = ray.get_actor(f"raft:{group_name}:peer:0", namespace=NAMESPACE)
             assert [name for name in dir(peer) if "fault" in name or "set_rules" in name] == []
 
-    def test_without_a_group_there_is_nothing_to_connect_to(self, ray_cluster: None) -> None:
+    def test_connecting_to_an_unknown_group_fails(self, ray_cluster: None) -> None:
         with pytest.raises(UnknownGroup):
             faults.connect("nobody", timeout_s=0.1)
 
-    def test_all_members_and_all_clients_follow(self, injector: Faults, c1: kv.Client, c2: kv.Client) -> None:
+    def test_all_members_and_clients_subscribe_to_the_injector(
+        self, injector: Faults, c1: kv.Client, c2: kv.Client
+    ) -> None:
         assert {*ALL, "c1", "c2"} <= set(injector.followers())
 
     def test_a_second_connect_finds_the_same_injector(self, injector: Faults) -> None:
@@ -104,7 +110,6 @@ class TestWhoMay:
 
 class TestLinks:
     def test_a_partition_leaves_each_client_with_its_side(self, injector: Faults, c1: kv.Client, c2: kv.Client) -> None:
-        """Links join members, servers and clients."""
         alone = leader_of(NAME)
         injector.partition([alone, "c1"], [*others_of_three(alone), "c2"])
         assert c2.put("side", 2, timeout_s=PATIENT_S) > 0
@@ -113,7 +118,7 @@ class TestLinks:
         injector.heal()
         assert c1.get("side", timeout_s=PATIENT_S) == 2
 
-    def test_what_is_cut_does_not_arrive_and_what_is_not_does(self, injector: Faults, c1: kv.Client) -> None:
+    def test_an_isolated_member_gets_no_entries_until_the_network_heals(self, injector: Faults, c1: kv.Client) -> None:
         cut_off = others_of_three(leader_of(NAME))[0]
         injector.isolate(cut_off)
         before = row_of(NAME, cut_off).commit_index
@@ -123,8 +128,8 @@ class TestLinks:
         eventually(lambda: row_of(NAME, cut_off).commit_index == row_of(NAME, leader_of(NAME)).commit_index)
 
     @pytest.mark.long
-    def test_a_lost_reply_leaves_an_outcome_that_happened_once(self, injector: Faults, c1: kv.Client) -> None:
-        """The handler has run; the client asks again, and its session knows it (exactly once)."""
+    def test_a_write_whose_reply_is_lost_is_applied_once(self, injector: Faults, c1: kv.Client) -> None:
+        """The client retries, and its session recognizes the retry."""
         key = f"replies-{time.monotonic_ns()}"
         injector.drop(reply=0.3, dst="c1")
         for number in range(6):
@@ -132,7 +137,7 @@ class TestLinks:
         injector.heal()
         assert c1.get(key, timeout_s=PATIENT_S) == "".join(f"{number}," for number in range(6))
 
-    def test_duplicates_happen_once(self, injector: Faults, c1: kv.Client) -> None:
+    def test_duplicated_writes_are_applied_once(self, injector: Faults, c1: kv.Client) -> None:
         key = f"copies-{time.monotonic_ns()}"
         injector.duplicate(1.0, late_ms=(0, 30))
         for number in range(10):
@@ -143,8 +148,7 @@ class TestLinks:
 
     @pytest.mark.long
     def test_on_an_unreliable_network_four_calls_in_five_succeed(self, injector: Faults) -> None:
-        """labrpc's own test: 81 %, strictly between 75 and 85 (a thousand calls; here two thousand, of heartbeats and
-        puts, so that chance alone misses it once in 400,000 runs)."""
+        """81 % should succeed. With 2,000 calls, chance alone leaves the range of 75 to 85 % once in 400,000 runs."""
 
         def write(client: kv.Client) -> None:
             for _ in range(20):
@@ -153,15 +157,15 @@ class TestLinks:
         with ExitStack() as stack:
             clients = [stack.enter_context(kv.connect(NAME, label=f"u{number}")) for number in range(8)]
             pool = stack.enter_context(ThreadPoolExecutor(len(clients)))
-            before = legs_of(injector)
+            before = message_counts(injector)
             injector.unreliable()
-            while (legs := legs_of(injector) - before)[Part.REQUEST, "offered"] < 2000:
+            while (legs := message_counts(injector) - before)[Part.REQUEST, "offered"] < 2000:
                 list(pool.map(write, clients))
         kept = [1 - legs[part, "dropped"] / legs[part, "offered"] for part in Part]
         assert 0.75 < kept[0] * kept[1] < 0.85
 
     def test_a_member_that_comes_up_in_a_partition_does_not_talk_across_it(self, injector: Faults) -> None:
-        """Its first message meets the rules: nothing of it passes, not even its hello."""
+        """The rules apply even to the member's first message, its hello."""
         apart = others_of_three(leader_of(NAME))[0]
         injector.isolate(apart)
         passed = requests_of(injector, apart)["untouched"]
@@ -172,7 +176,7 @@ class TestLinks:
         assert requests_of(injector, apart)["untouched"] == passed
         injector.check()
 
-    def test_words_that_make_no_sense_are_rejected(self, injector: Faults) -> None:
+    def test_invalid_faults_are_rejected(self, injector: Faults) -> None:
         with pytest.raises(ValueError, match="probability"):
             injector.duplicate(1.5)
         with pytest.raises(ValueError, match="two sides"):
@@ -194,8 +198,8 @@ class TestLinks:
         assert injector.set_rules() is None, "none of these left a rule"
 
 
-def legs_of(injector: Faults) -> Counter[tuple[Part, str]]:
-    """How many requests and replies there were, and how many of them were lost by chance."""
+def message_counts(injector: Faults) -> Counter[tuple[Part, str]]:
+    """Counts the requests and replies that were offered, and those that were dropped at random."""
     found = Counter[tuple[Part, str]]()
     for row in injector.counts():
         found.update({(Part(row["part"]), name): row[name] for name in ("offered", "dropped")})
@@ -203,11 +207,11 @@ def legs_of(injector: Faults) -> Counter[tuple[Part, str]]:
 
 
 ELECTIONS = 4
-"""So many campaigns of a member that is cut off, two requests each: more than it begins with."""
+"""How many campaigns of an isolated member to wait for. Each sends two requests."""
 
 
 def requests_of(injector: Faults, member: int) -> Counter[str]:
-    """What became of this member's requests."""
+    """Counts the member's requests that were cut, and those that passed."""
     found = Counter[str]()
     for row in injector.counts():
         if row["src"] == member and row["part"] == Part.REQUEST:
@@ -216,7 +220,7 @@ def requests_of(injector: Faults, member: int) -> Counter[str]:
 
 
 class TestSingleMessages:
-    def test_one_reply_that_is_held_is_let_go_while_the_link_stays_cut(self, injector: Faults, c1: kv.Client) -> None:
+    def test_a_held_reply_can_be_delivered_while_the_link_stays_cut(self, injector: Faults, c1: kv.Client) -> None:
         leads = leader_of(NAME)
         for follower in others_of_three(leads):
             injector.cut(follower, leads, part=Part.REPLY, held=True, method="append_entries")
@@ -229,19 +233,19 @@ class TestSingleMessages:
         assert write.result(PATIENT_S) > 0
         assert injector.held() == []
 
-    def test_one_that_is_lost_never_arrives(self, injector: Faults, c1: kv.Client) -> None:
+    def test_a_read_succeeds_after_its_held_request_is_dropped(self, injector: Faults, c1: kv.Client) -> None:
         injector.cut("c1", None, part=Part.REQUEST, held=True, method="query")
         read = c1.submit_get("warm", timeout_s=PATIENT_S)
         injector.lose(*injector.wait_for_held(1, src="c1", method="query"))
         injector.heal()
         assert read.result(PATIENT_S) is not None
 
-    def test_waiting_for_a_message_that_nobody_sends_says_so(self, injector: Faults) -> None:
+    def test_wait_for_held_times_out_if_no_such_message_is_sent(self, injector: Faults) -> None:
         with pytest.raises(FaultFailed, match="0 of the 1 expected messages"):
             injector.wait_for_held(1, method="install_snapshot", timeout_s=0.1)
 
 
-def is_there(pid: int | None) -> bool:
+def is_alive(pid: int | None) -> bool:
     """Whether this process lives."""
     assert pid is not None
     with contextlib.suppress(psutil.NoSuchProcess):
@@ -255,31 +259,31 @@ class TestProcesses:
         victim = leader_of(NAME)
         pid = row_of(NAME, victim).pid
         injector.kill(victim)
-        assert not is_there(pid)
+        assert not is_alive(pid)
         c1.put("killed", 1, timeout_s=PATIENT_S)
         eventually(lambda: all_running(NAME) and row_of(NAME, victim).pid != pid)
 
-    def test_one_that_is_kept_down_runs_only_when_it_may(self, injector: Faults, c1: kv.Client) -> None:
+    def test_a_member_killed_with_stay_down_runs_only_after_restart(self, injector: Faults, c1: kv.Client) -> None:
         down = others_of_three(leader_of(NAME))[0]
-        for _ in range(2):  # the second time the one that waits for its directory
+        for _ in range(2):  # the second kill hits the process that waits for the directory
             pid = row_of(NAME, down).pid
             injector.kill(down, stay_down=True)
-            assert not is_there(pid)
+            assert not is_alive(pid)
             eventually(lambda: "in use by" in (row_of(NAME, down).error or ""))
         c1.put("down", 1, timeout_s=PATIENT_S)
         assert row_of(NAME, down).state == "starting"
         injector.restart(down)
         eventually(lambda: row_of(NAME, down).state == "running")
         assert all(row["t_end"] for row in injector.faults()[-2:])
-        eventually(lambda: down in injector.followers())  # it runs before it first asks for orders
+        eventually(lambda: down in injector.followers())  # the member runs before it subscribes
         injector.kill(f"s{down}")
         assert down in injector.followers(), "what was killed before is not this one"
 
-    def test_actors_that_are_gone_for_good_are_recreated_by_the_keeper(self, injector: Faults, c1: kv.Client) -> None:
+    def test_the_keeper_recreates_removed_actors(self, injector: Faults, c1: kv.Client) -> None:
         gone = others_of_three(leader_of(NAME))[0]
         pids = row_of(NAME, gone).pid, row_of(NAME, gone).server_pid
         injector.remove_actor(gone)
-        assert not any(is_there(pid) for pid in pids)
+        assert not any(is_alive(pid) for pid in pids)
         c1.put("gone", 1, timeout_s=PATIENT_S)
         eventually(lambda: len(all_running(NAME)) == len(ALL))
         c1.put("made anew", 1, timeout_s=PATIENT_S)
@@ -297,7 +301,7 @@ class TestProcesses:
         assert not injector.resume(stopped)
         eventually(lambda: row_of(NAME, stopped).role == "follower")
 
-    def test_a_pause_that_nobody_ends_ends_by_itself_and_is_written_down_as_it_was(self, injector: Faults) -> None:
+    def test_a_timed_pause_ends_by_itself_and_its_real_times_are_recorded(self, injector: Faults) -> None:
         stopped = others_of_three(leader_of(NAME))[0]
         process = psutil.Process(row_of(NAME, stopped).pid)
         looks_ns, answered_ns = [time.monotonic_ns()], []
@@ -311,11 +315,11 @@ class TestProcesses:
             pause.result()
         asked_ns = eventually(lambda: time.monotonic_ns() > looked_ns + 1e9 and time.monotonic_ns())
         row = injector.faults()[-1]
-        # It still ran at the last look but one; the injector knows its stop as exactly as the agent's answer is quick.
+        # The pause began after the last poll that saw the process running, and before `pause` returned.
         assert looks_ns[-2] <= row["t_start"] <= answered_ns[0]
         assert last_ns <= row["t_end"] < asked_ns, "when it ended, not when somebody asked"
 
-    def test_who_is_paused_stays_so_though_its_server_is_killed(self, injector: Faults) -> None:
+    def test_a_paused_peer_stays_paused_when_its_server_is_killed(self, injector: Faults) -> None:
         stopped = others_of_three(leader_of(NAME))[0]
         process = psutil.Process(row_of(NAME, stopped).pid)
         injector.pause(stopped)
@@ -340,8 +344,9 @@ class TestProcesses:
             injector.isolate(0)
             assert "f1" in [row["fault_id"] for row in injector.faults()], "another injector, another count"
 
-    def test_slow_and_killed_in_between_leaves_nobody_stopped(self, injector: Faults, c1: kv.Client) -> None:
-        """One of the two processes dies in the middle: the other one has to continue all the same."""
+    def test_killing_the_server_of_a_slowed_member_does_not_leave_its_peer_stopped(
+        self, injector: Faults, c1: kv.Client
+    ) -> None:
         slow = others_of_three(leader_of(NAME))[0]
         pid = row_of(NAME, slow).pid
         injector.slow(slow, stop_ms=80, run_ms=20)
@@ -351,7 +356,7 @@ class TestProcesses:
         eventually(lambda: psutil.Process(pid).status() != psutil.STATUS_STOPPED)
         c1.put("slowed", 1, timeout_s=PATIENT_S)
 
-    def test_a_server_alone(self, injector: Faults, c1: kv.Client) -> None:
+    def test_killing_a_server_leaves_its_peer_running(self, injector: Faults, c1: kv.Client) -> None:
         victim = leader_of(NAME)
         before = row_of(NAME, victim)
         injector.kill(f"s{victim}")
@@ -359,14 +364,14 @@ class TestProcesses:
         assert row_of(NAME, victim).pid == before.pid
         c1.put("server", 1, timeout_s=PATIENT_S)
 
-    def test_a_slow_member_is_still_one(self, injector: Faults, c1: kv.Client) -> None:
+    def test_the_store_serves_while_a_member_is_slowed(self, injector: Faults, c1: kv.Client) -> None:
         slow = others_of_three(leader_of(NAME))[0]
         injector.slow(slow, stop_ms=60, run_ms=40)
         c1.put("slow", 1, timeout_s=PATIENT_S)
         assert injector.end_slow(slow)
         eventually(lambda: all_running(NAME))
 
-    def test_a_disk_that_rejects_ends_the_process_and_costs_nothing(self, injector: Faults, c1: kv.Client) -> None:
+    def test_a_disk_failure_restarts_the_peer_and_loses_no_write(self, injector: Faults, c1: kv.Client) -> None:
         failing = others_of_three(leader_of(NAME))[0]
         pid = row_of(NAME, failing).pid
         injector.fail_disk(failing)
@@ -376,9 +381,11 @@ class TestProcesses:
         assert c1.get("disk", timeout_s=PATIENT_S) == 1
 
 
-class TestWhatIsWritten:
+class TestFaultRecords:
     @pytest.mark.long
-    def test_a_run_holds_every_fault_and_whether_it_bit(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def test_a_run_records_every_fault_and_whether_it_took_effect(
+        self, group_name: str, data_dir: str, tmp_path: Path
+    ) -> None:
         with kv.start(group_name, members=2, data_dir=data_dir, record_dir=str(tmp_path / "runs"), faults=True):
             injector = faults.connect(group_name)
             injector.isolate(0)
@@ -394,8 +401,8 @@ class TestWhatIsWritten:
         assert (run.faults.t_end >= run.faults.t_start).all()
         assert run.faults.params.str.contains('"took_effect": true').all()
 
-    def test_a_fault_that_did_nothing_voids_the_run(self, injector: Faults) -> None:
-        """Two hundred calls pass, and none is touched: an error in the plan, not a group that bears it."""
+    def test_check_fails_if_a_fault_had_no_effect(self, injector: Faults) -> None:
+        """A fault that touches none of 200 calls shows a mistake in the test plan, not a robust group."""
         fault = injector.duplicate(0.0)
         began = sum(row["offered"] for row in injector.counts())
         eventually(lambda: sum(row["offered"] for row in injector.counts()) > began + 200)
@@ -404,8 +411,7 @@ class TestWhatIsWritten:
         assert [row["fault_id"] for row in rejection.value.faults] == [fault]
 
 
-def test_who_is_stopped_by_another_hand_is_not_waited_for_for_ever(injector: Faults) -> None:
-    """A process that stands still and was not stopped by the injector holds a word up for some seconds, no longer."""
+def test_the_injector_does_not_wait_long_for_a_process_that_it_did_not_suspend(injector: Faults) -> None:
     pid = row_of(NAME, others_of_three(leader_of(NAME))[0]).pid
     assert pid is not None
     psutil.Process(pid).suspend()
@@ -418,7 +424,7 @@ def test_who_is_stopped_by_another_hand_is_not_waited_for_for_ever(injector: Fau
 
 
 def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
-    """A follower that is down and lacks what all others have forgotten, and an index that it has not passed."""
+    """Keeps a follower down until it needs a snapshot. Returns the follower and an index that it has not passed."""
     behind = others_of_three(leader_of(NAME))[0]
     injector.kill(behind, stay_down=True)
     ended = max(row.commit_index or 0 for row in kv.status(NAME).members)
@@ -428,8 +434,8 @@ def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
     return behind, ended
 
 
-def test_small_snapshots_travel_under_faults(injector: Faults, c1: kv.Client) -> None:
-    """A snapshot's owner dies between its answer and the fetch of its bytes: the follower asks again, another one."""
+def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faults, c1: kv.Client) -> None:
+    """The sender dies after answering, before its bytes are fetched. The follower must request a snapshot again."""
     behind, ended = left_behind(injector, c1)
     injector.cut(None, behind, part=Part.REPLY, held=True, method="read_snapshot")
     injector.restart(behind)
@@ -443,8 +449,8 @@ def test_small_snapshots_travel_under_faults(injector: Faults, c1: kv.Client) ->
 
 
 @pytest.mark.catalogue
-def test_a_full_object_store_makes_a_snapshot_late_and_no_worse(injector: Faults, c1: kv.Client) -> None:
-    """What others put into it waits and goes to the file system; the member that lags catches up all the same."""
+def test_a_full_object_store_only_delays_a_snapshot_transfer(injector: Faults, c1: kv.Client) -> None:
+    """Ray spills to disk, and the lagging member still catches up."""
     behind, ended = left_behind(injector, c1)
     injector.fill_object_store(behind)
     injector.restart(behind)
@@ -458,8 +464,8 @@ def test_a_full_object_store_makes_a_snapshot_late_and_no_worse(injector: Faults
 
 
 @pytest.mark.long
-def test_a_damaged_log_is_rejected_and_an_empty_disk_counts_nowhere(store: kv.Client) -> None:
-    """The last one of that group: a member does not come back from these."""
+def test_a_member_with_a_damaged_log_or_a_wiped_disk_does_not_rejoin(store: kv.Client) -> None:
+    """Must be the last test on the shared group, because the wiped member does not come back."""
     for number in range(20):
         store.put(f"k{number}", "x" * 100, timeout_s=PATIENT_S)
     injector = faults.connect(NAME)
@@ -473,8 +479,8 @@ def test_a_damaged_log_is_rejected_and_an_empty_disk_counts_nowhere(store: kv.Cl
 
 
 @pytest.mark.catalogue
-def test_a_machine_is_lost(module_data_dir: str) -> None:
-    """Its raylet killed, on three nodes: the others continue; the injector's own node is not killed."""
+def test_kill_node_removes_one_of_three_nodes_and_the_store_continues(module_data_dir: str) -> None:
+    """The injector must refuse to kill its own node."""
     printed = run_script(
         Path(__file__).with_name("lost_machine.py"), module_data_dir, environment={"PYTHONPATH": str(REPOSITORY)}
     )

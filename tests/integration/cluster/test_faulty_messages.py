@@ -1,4 +1,4 @@
-"""What arrives from outside and makes no sense is dropped and counted; it never stops a member or changes its state."""
+"""Sends malformed and foreign messages to a running member, which must drop and count them, and stay unchanged."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def dropped(reason: str) -> int:
 
 @pytest.fixture(autouse=True)
 def undisturbed(store: kv.Client) -> Iterator[None]:
-    """Whatever is sent: the same processes, the same term, the same state, and it still works."""
+    """Asserts after the test that the member has the same processes, term and state, and still works."""
     before = member()
     yield
     after = member()
@@ -90,8 +90,7 @@ def envelope(message: Message, cluster: bytes) -> bytes:
 
 
 def malformed() -> list[bytes]:
-    """Nothing, noise, a real message cut short, with a byte too many, of another version, and one with a length that
-    is not there."""
+    """Returns invalid messages: empty, random, truncated, too long, of another version, and with a wrong length."""
     rng = random.Random(7)
     real = envelope(PreVote(term=Term(9), last_entry=NOWHERE, campaign=1), b"c" * 16)
     append = bytearray(
@@ -116,7 +115,7 @@ def malformed() -> list[bytes]:
 
 
 def answers(refs: list[Any]) -> list[Any]:
-    """What the calls gave; those that raised at the caller are None as well."""
+    """Returns the calls' results. A call that raised gives None, or the error if that is an `AssertionError`."""
     found = []
     for ref in refs:
         try:
@@ -127,10 +126,10 @@ def answers(refs: list[Any]) -> list[Any]:
 
 
 class TestPeers:
-    """Malformed, of another version, foreign: no answer, one more in `dropped`."""
+    """A peer does not answer an invalid message, and counts it in `dropped`."""
 
     @pytest.mark.parametrize("method", [*FROM_PEERS, "hello", "report_hashes"])
-    def test_malformed(self, method: str) -> None:
+    def test_a_malformed_message_is_dropped(self, method: str) -> None:
         before, garbage = dropped("malformed"), malformed()
         refs = [getattr(actor(peer_name), method).remote(data) for data in garbage]
         assert answers(refs) == [None] * len(garbage)
@@ -148,26 +147,26 @@ class TestPeers:
         ],
         ids=lambda message: type(message).__name__,
     )
-    def test_of_another_cluster(self, method: str, message: Message) -> None:
+    def test_a_request_from_another_cluster_is_dropped(self, method: str, message: Message) -> None:
         before = sum((member().dropped or {}).values())
         foreign = envelope(message, b"another cluster!")
         assert ray.get(getattr(actor(peer_name), method).remote(foreign), timeout=10) is None
         eventually(lambda: sum((member().dropped or {}).values()) == before + 1)
 
-    def test_a_hello_of_another_cluster(self) -> None:
+    def test_a_hello_from_another_cluster_is_dropped(self) -> None:
         before = sum((member().dropped or {}).values())
         hello = encode_hello(Hello(cluster_id=b"another cluster!", sender=MemberId(1), incarnation=STRANGER))
         ray.get(actor(peer_name).hello.remote(hello), timeout=10)
         eventually(lambda: sum((member().dropped or {}).values()) == before + 1)
 
-    def test_a_reply_where_a_request_is_due(self) -> None:
+    def test_a_reply_sent_as_a_request_is_dropped(self) -> None:
         before = sum((member().dropped or {}).values())
         reply = envelope(PreVoteReply(term=Term(99), vote_granted=True, campaign=1), cluster_id())
         assert ray.get(actor(peer_name).request_vote.remote(reply), timeout=10) is None
         eventually(lambda: sum((member().dropped or {}).values()) == before + 1)
 
     @pytest.mark.parametrize("data", [None, 7, "text", ["list"]])
-    def test_what_is_no_bytes_at_all(self, data: object) -> None:
+    def test_an_argument_that_is_not_bytes_gets_no_answer(self, data: object) -> None:
         peer = actor(peer_name)
         assert (
             answers([getattr(peer, method).remote(data) for method in (*FROM_PEERS, "hello", "report_hashes")])
@@ -195,7 +194,7 @@ class TestPeers:
             encode_frame(IpcKind.APPLY, 1, b"what only a peer says"),
         ],
     )
-    def test_an_application_that_talks_nonsense_is_hung_up_on(self, said: bytes) -> None:
+    def test_the_peer_closes_a_socket_that_sends_invalid_frames(self, said: bytes) -> None:
         with socket.socket(socket.AF_UNIX) as stranger:
             stranger.settimeout(10.0)
             stranger.connect(listener_address(ray.get_runtime_context().get_session_name(), NAME, MemberId(0)))
@@ -204,9 +203,9 @@ class TestPeers:
 
 
 class TestServers:
-    """The application actors take bytes from clients: what is none of theirs is rejected by name."""
+    """A server answers a client's invalid request with a specific rejection."""
 
-    def test_malformed(self) -> None:
+    def test_a_malformed_request_is_rejected_and_counted(self) -> None:
         server, garbage = actor(server_name), [*malformed(), READ.encode(Read())]
         submitted = answers([server.submit.remote(data) for data in garbage])
         assert [ANSWER.decode(said) for said in submitted] == [Unreadable()] * len(garbage)
@@ -214,7 +213,7 @@ class TestServers:
         assert {type(QUERY_ANSWER.decode(said)) for said in asked} == {Unknown}
         assert ray.get(server.status.remote(), timeout=10)["malformed"] >= 2 * len(garbage)
 
-    def test_a_request_of_another_version(self) -> None:
+    def test_a_request_of_another_version_is_rejected(self) -> None:
         request = bytearray(encode_query(Query(requests=[b"x"], consistency="linearizable", timeout_ms=100)))
         request[0] ^= 0x40
         (said,) = answers([actor(server_name).query.remote(bytes(request))])
@@ -222,7 +221,7 @@ class TestServers:
         assert isinstance(answer, Unknown)
         assert "version of raft-actors that the group runs" in answer.why
 
-    def test_a_command_that_no_store_understands_is_rejected_by_all_alike(self, store: kv.Client) -> None:
+    def test_an_unknown_command_is_committed_and_then_rejected_as_malformed(self, store: kv.Client) -> None:
         attempt = int.from_bytes(os.urandom(7))
         request = encode_submit(raw_batch([b"noise"]), timeout_ms=5000, attempt=attempt)
         answer = ANSWER.decode(ray.get(actor(server_name).submit.remote(request), timeout=10))

@@ -1,4 +1,4 @@
-"""What a process pays before its first put returns: the modules that it imports, and whom it asks."""
+"""Tests the cost of a process's first call to a store: the modules that it imports, and its calls to the keeper."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.cluster
 
 MODULES_MAX = 85
 DATACLASSES_MAX = 65
-"""Building one takes as long as loading a module."""
+"""Creating a dataclass takes as long as loading a module."""
 NOT_FOR_CALLERS = tuple(
     f"raft_actors.{prefix}"
     for prefix in (
@@ -56,7 +56,7 @@ def with_keys_of(key_bytes_max: int) -> kv.Config:
 
 
 class Connecting:
-    """Another process than the one that starts and stops the store."""
+    """An actor that connects to the store from a second process."""
 
     def connect(self, name: str) -> kv.Client:
         return kv.connect(name)
@@ -70,7 +70,7 @@ class Connecting:
 
 
 def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: str) -> None:
-    """Its look-ups count too: Ray loads the class of each actor that a process finds."""
+    """This includes the imports that Ray makes: it loads the class of each actor that a process looks up."""
     with kv.start(group_name, members=1, data_dir=data_dir) as store:
         arguments = ray.get_runtime_context().gcs_address, group_name, pickle.dumps(store).hex()
         done = subprocess.run(
@@ -84,7 +84,7 @@ def test_a_caller_imports_only_what_a_caller_needs(group_name: str, data_dir: st
     assert 0 < dataclass_count <= DATACLASSES_MAX
 
 
-def test_a_stand_in_keeps_the_options_of_methods_and_the_hooks_of_ray(ray_cluster: None, tmp_path: Path) -> None:
+def test_the_from_fragments_wrapper_keeps_method_options_and_ray_hooks(ray_cluster: None, tmp_path: Path) -> None:
     class Real:
         def __init__(self, path: Path) -> None:
             self._path = path

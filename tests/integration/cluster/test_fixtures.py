@@ -1,4 +1,7 @@
-"""The store on Ray that a user's tests get: its contract, its end, and a study of Optuna on it."""
+"""Tests `ray_store` and the pytest fixture `kv_ray_store`, which give a user's tests a store on real Ray.
+
+The store must pass the contract tests, clean up only what it created, and serve as the storage of an Optuna study.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None
     assert store.get("precious") == 1
 
 
-def test_a_start_that_fails_removes_its_own_store_alone(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_start_removes_only_its_own_store(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def start(name: str, **options: Any) -> None:
         if name == "late":
             kv.start(name, members=1, **options).close()
@@ -75,7 +78,7 @@ class TestTheFixture:
         eventually(lambda: not actors_of("fixture"))
         assert (ray.is_initialized(), [folder.exists() for folder in self.folders]) == (True, [False])
 
-    def test_a_task_finds_it_and_nothing_is_left(self, kv_ray_store: kv.Client) -> None:
+    def test_a_task_can_use_the_fixtures_store_which_is_removed_afterwards(self, kv_ray_store: kv.Client) -> None:
         self.folders.append(Path(group_options("fixture", PATIENCE_S)["data_dir"]))
         ray.get(ray.remote(lambda: kv.connect("fixture").put("a", 1)).remote())
         assert (kv_ray_store.get("a"), len(kv.status("fixture").members)) == (1, 1)

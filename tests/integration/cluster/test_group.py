@@ -1,4 +1,7 @@
-"""A replicated state machine whose processes are killed in every way: nothing is lost, nothing happens twice."""
+"""Tests `raft_actors.start` with a custom state machine on real Ray, and the methods of the peer actors.
+
+The tests kill peers, applications and the keeper. No acknowledged command may be lost or applied twice.
+"""
 
 from __future__ import annotations
 
@@ -33,19 +36,19 @@ from tests.support.cluster.world import (
 
 pytestmark = pytest.mark.cluster
 
-KEEPER_LOOKS_EACH_S = 5.0
+KEEPER_POLL_S = 5.0
 
 
 @pytest.fixture(scope="module")
 def group(ray_cluster: None, module_data_dir: str) -> Iterator[raft_actors.Group]:
-    """Three members that all tests of this module share: each finds them well, and leaves them so."""
+    """A group of three members that the tests share. Each test must leave it healthy."""
     with shutting_down("tally"):
         yield raft_actors.start("tally", Tally, data_dir=module_data_dir, config=FAST)
 
 
 @pytest.fixture(autouse=True)
-def well(request: pytest.FixtureRequest) -> None:
-    """The shared group is whole before each test that uses it."""
+def healthy(request: pytest.FixtureRequest) -> None:
+    """Before each test that uses the shared group, waits until all members run."""
     if "group" in request.fixturenames:
         eventually(lambda: all_running("tally"))
 
@@ -60,7 +63,7 @@ def counts(group: raft_actors.Group) -> dict[str, int]:
     return found
 
 
-def one_who_is(role: str, group: raft_actors.Group) -> raft_actors.MemberStatus:
+def member_with_role(role: str, group: raft_actors.Group) -> raft_actors.MemberStatus:
     return eventually(lambda: [status for status in group.status() if status.role == role])[0]
 
 
@@ -77,36 +80,38 @@ class TestAReplicatedCounterLosesNothing:
         assert {status.pid for status in group.status()}.isdisjoint(pids)
 
     @pytest.mark.parametrize("role", ["leader", "follower"])
-    def test_when_a_peer_is_killed(self, group: raft_actors.Group, role: str) -> None:
-        self.kill_and_check(group, one_who_is(role, group).pid)
+    def test_no_command_is_lost_when_a_peer_is_killed(self, group: raft_actors.Group, role: str) -> None:
+        self.kill_and_check(group, member_with_role(role, group).pid)
 
-    def test_and_the_leaders_application_tells_the_others_that_its_peer_is_gone(self, group: raft_actors.Group) -> None:
-        """ADR 20. Without the news they would notice the silence, a second later, and all else would be the same."""
+    def test_the_leaders_application_reports_its_peers_death_to_the_followers(self, group: raft_actors.Group) -> None:
+        """Without the report, the followers would wait for their election timeout (ADR 20)."""
 
         def told() -> int:
             journals = ray.get([peer.events.remote(0, 0) for peer in followers], timeout=10)
             reasons = [event["details"].get("why") for journal in journals for event in journal]
             return reasons.count("the leader's process ended")
 
-        leader = one_who_is("leader", group)
+        leader = member_with_role("leader", group)
         followers = [peer for member, peer in enumerate(group.peers) if member != leader.id]
         submit_once(group, "before the news")  # the leader's application is attached
         before = told()
         kill_process(leader.pid)
         eventually(lambda: told() > before, within_s=10.0)
 
-    def test_when_all_peers_are_killed_at_once(self, group: raft_actors.Group) -> None:
+    def test_no_command_is_lost_when_all_peers_are_killed_at_once(self, group: raft_actors.Group) -> None:
         self.kill_and_check(group, *(status.pid for status in group.status()))
 
     @pytest.mark.parametrize("role", ["leader", "follower"])
-    def test_when_an_application_is_killed(self, group: raft_actors.Group, role: str) -> None:
-        self.kill_and_check(group, one_who_is(role, group).server_pid)
+    def test_no_command_is_lost_when_an_application_is_killed(self, group: raft_actors.Group, role: str) -> None:
+        self.kill_and_check(group, member_with_role(role, group).server_pid)
 
-    def test_when_the_leader_and_its_application_are_killed_together(self, group: raft_actors.Group) -> None:
-        leader = one_who_is("leader", group)
+    def test_no_command_is_lost_when_the_leaders_peer_and_application_are_killed(
+        self, group: raft_actors.Group
+    ) -> None:
+        leader = member_with_role("leader", group)
         self.kill_and_check(group, leader.pid, leader.server_pid)
 
-    def test_when_every_process_of_every_member_is_killed(self, group: raft_actors.Group) -> None:
+    def test_no_command_is_lost_when_every_process_is_killed(self, group: raft_actors.Group) -> None:
         members = group.status()
         self.kill_and_check(group, *(status.pid for status in members), *(status.server_pid for status in members))
 
@@ -117,15 +122,15 @@ class TestTheKeeperBringsMembersBack:
     def end_permanently(self, group: raft_actors.Group, member: int) -> None:
         before = group.status()[member]
         ray.kill(group.peers[member], no_restart=True)
-        again = eventually(lambda: all_running("tally"), within_s=KEEPER_LOOKS_EACH_S + 20)[member]
+        again = eventually(lambda: all_running("tally"), within_s=KEEPER_POLL_S + 20)[member]
         assert again.pid != before.pid
         assert again.directory_id == before.directory_id, "it must come back with its data"
         assert (again.incarnation or 0) > (before.incarnation or 0)
 
-    def test_a_peer_that_ray_will_not_restart(self, group: raft_actors.Group) -> None:
+    def test_the_keeper_recreates_a_peer_that_ray_will_not_restart(self, group: raft_actors.Group) -> None:
         self.end_permanently(group, 1)
 
-    def test_a_killed_keeper_is_back_and_still_keeps(self, group: raft_actors.Group) -> None:
+    def test_a_killed_keeper_restarts_and_still_recreates_members(self, group: raft_actors.Group) -> None:
         keeper = keeper_of("tally")
         (pid,) = [row["pid"] for row in _actors_by_name("raft:tally:keeper")]
         kill_process(pid)
@@ -133,8 +138,8 @@ class TestTheKeeperBringsMembersBack:
         assert progress["began"] == "resumed", "a keeper that comes back finds the group, it does not make another one"
         self.end_permanently(group, 2)
 
-    def test_a_silent_keeper_opens_no_door_for_faults(self, group: raft_actors.Group) -> None:
-        """Nobody can say then whether the group has faults. A caller that followed an injector would do so for life."""
+    def test_a_client_does_not_subscribe_to_faults_when_the_keeper_is_silent(self, group: raft_actors.Group) -> None:
+        """The client cannot learn whether the group allows faults, and a subscription would last until it closes."""
         (pid,) = [row["pid"] for row in _actors_by_name("raft:tally:keeper")]
         os.kill(pid, signal.SIGSTOP)
         try:
@@ -150,10 +155,10 @@ def _actors_by_name(name: str) -> list[dict[str, int]]:
     return [{"pid": each["Pid"]} for each in actors if each["Name"] == name and each["State"] == "ALIVE"]
 
 
-class TestRuaftsCalls:
+class TestPeerMethods:
     """`start`, `get_state`, `verify_authority`, `status`, `describe` and `kill`, as methods of the peer actors."""
 
-    def test_start_appends_at_the_leader_and_names_it_elsewhere(self, group: raft_actors.Group) -> None:
+    def test_start_appends_on_the_leader_and_returns_not_leader_on_followers(self, group: raft_actors.Group) -> None:
         def one_started() -> list[Started]:
             label = f"started {next(numbers)}"
             found = ray.get([peer.start.remote(label.encode()) for peer in group.peers], timeout=10)
@@ -179,7 +184,7 @@ class TestRuaftsCalls:
 
         eventually(one_verified)
 
-    def test_status_and_describe_say_who_it_is(self, group: raft_actors.Group) -> None:
+    def test_status_and_describe_identify_the_member(self, group: raft_actors.Group) -> None:
         for number, peer in enumerate(group.peers):
             status, description = ray.get([peer.status.remote(), peer.describe.remote()], timeout=10)
             assert status["state"] == description["state"] == "running"
@@ -190,25 +195,25 @@ class TestRuaftsCalls:
             assert status["log_bytes"] > 0
             assert status["pid"] == description["pid"] != os.getpid()
 
-    def test_kill_ends_it_cleanly_and_a_second_kill_says_the_same(self, group: raft_actors.Group) -> None:
+    def test_kill_stops_the_peer_cleanly_and_can_be_called_twice(self, group: raft_actors.Group) -> None:
         peer = group.peers[0]
         pid = group.status()[0].pid
         assert ray.get([peer.kill.remote(), peer.kill.remote()], timeout=20) == [None, None]
         eventually(lambda: all_running("tally"))
         assert group.status()[0].pid != pid
 
-    def test_the_process_leaves_though_another_member_answers_none_of_its_calls(self, group: raft_actors.Group) -> None:
-        leader, follower = one_who_is("leader", group), one_who_is("follower", group)
+    def test_a_killed_peer_exits_although_its_calls_to_another_member_hang(self, group: raft_actors.Group) -> None:
+        leader, follower = member_with_role("leader", group), member_with_role("follower", group)
         left, stopped = psutil.Process(leader.pid), psutil.Process(follower.pid)
         stopped.suspend()
         try:
-            submit_once(group, "while one stands still")  # and a call to it is under way
+            submit_once(group, "while one stands still")  # leaves a call to the suspended member in flight
             ray.get(group.peers[leader.id].kill.remote(), timeout=20)
             left.wait(timeout=15)
         finally:
             stopped.resume()
 
-    def test_an_unknown_group_is_named(self, ray_cluster: None) -> None:
+    def test_connecting_to_an_unknown_group_names_it_in_the_error(self, ray_cluster: None) -> None:
         with pytest.raises(raft_actors.UnknownGroup, match="no group 'nobody' runs"):
             raft_actors.connect("nobody")
 
@@ -216,14 +221,12 @@ class TestRuaftsCalls:
 def open_memory(
     path: str, *, group: str, member_id: MemberId, segment_bytes_max: int, allow_unsafe_data_dir: bool
 ) -> Storage:
-    """A persister of a user's own."""
+    """A custom storage factory, as a user would write one."""
     return MemoryStorage.open(MemoryDisk(directory_id=DirectoryId(os.urandom(16))), group=group, member_id=member_id)
 
 
-class TestAPersisterOfOnesOwn:
-    """The persister is given at creation."""
-
-    def test_a_group_runs_on_it_and_touches_no_disk(self, group_name: str, tmp_path: Path) -> None:
+class TestCustomStorage:
+    def test_a_group_on_in_memory_storage_writes_no_file(self, group_name: str, tmp_path: Path) -> None:
         with raft_actors.start(
             group_name, Tally, members=1, data_dir=str(tmp_path), config=FAST, storage=open_memory
         ) as group:

@@ -1,4 +1,4 @@
-"""A store belongs to the cluster: what its starter's placement group and job have, its members need not (ADR 17)."""
+"""Tests that a store outlives the placement group and the job that started it (ADR 17)."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ CONFIG = kv.Config(raft=FAST)
 
 @pytest.fixture
 def caught(ray_cluster: None) -> Iterator[tuple[PlacementGroup, PlacementGroupSchedulingStrategy]]:
-    """A placement group, and the strategy that catches all that a task in it makes, as Tune, Train and Serve do."""
+    """A placement group, and a strategy that captures child tasks and actors, as in Tune, Train and Serve."""
     group = placement_group([{"CPU": 1}])
     assert group.wait(30)
     yield group, PlacementGroupSchedulingStrategy(group, placement_group_capture_child_tasks=True)
@@ -43,7 +43,7 @@ def caught(ray_cluster: None) -> Iterator[tuple[PlacementGroup, PlacementGroupSc
 def test_a_store_that_is_started_in_a_placement_group_outlives_it(
     group_name: str, data_dir: str, tmp_path: Path, caught: tuple[PlacementGroup, PlacementGroupSchedulingStrategy]
 ) -> None:
-    """With what stands beside it: its recorder, its fault injector. All of them were made in the group's task."""
+    """The store's recorder and fault injector must survive too."""
     group, strategy = caught
 
     def trial(name: str, data_dir: str, record_dir: str) -> int:
@@ -85,9 +85,8 @@ with kv.start(name, members=1, config=kv.Config(raft=FAST)) as store:
 """
 
 
-def test_members_come_back_when_what_their_starters_job_had_is_gone(ray_cluster: None, tmp_path: Path) -> None:
-    """Its Python, as of `uv run`; its variables; its own memory, where a large class lay; the module beside its
-    script."""
+def test_members_restart_after_the_starting_jobs_environment_is_gone(ray_cluster: None, tmp_path: Path) -> None:
+    """The job takes with it its Python executable, its variables, its objects, and the module beside its script."""
     python, home, name = tmp_path / "python.sh", tmp_path / "home", f"g{secrets.token_hex(4)}"
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)

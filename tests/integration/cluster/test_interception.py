@@ -1,7 +1,8 @@
-"""Single messages, held and let go by hand: Ruaft's regression tests, and the same for every kind of message.
+"""Uses the fault injector to hold back single Raft messages on real Ray, and to deliver them late.
 
-The group's leader is patient (it gives up ten seconds after it last heard a majority), so that it leads still, cut off,
-while the others have elected another one: what it says then is what can go wrong.
+The first tests re-create Ruaft's regression tests, and the others cover every kind of message. An isolated leader of
+this group steps down only after ten seconds. So it still believes that it leads after the others have elected a new
+leader, which is when a late message could make it serve a stale read.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from raft_actors.kv.protocol.requests import Requests
 from raft_actors.network.fault_rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
-from tests.integration.cluster.judging import judged
+from tests.integration.cluster.judging import checking_linearizability
 from tests.support.cluster.world import all_running, eventually, leader_of, others_of_three, row_of, shutting_down
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -42,20 +43,20 @@ PATIENT = RaftConfig(
 )
 PATIENT_S = 20.0
 ELECTED_S = 5.0
-"""Somebody else leads, and has committed a write, so long after the leader was cut off."""
+"""Within this time after the leader is cut off, a new leader must commit a write."""
 HEALED_S = 2.0
-"""So long after the healing everybody is served."""
+"""Within this time after the network heals, all clients must be served."""
 LATE_PUTS = 20
-"""While so many are acknowledged, late messages keep arriving."""
+"""The number of puts during which late messages keep arriving."""
 
 
 @pytest.fixture(scope="module")
 def group(ray_cluster: None, module_data_dir: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Faults]:
-    """What its clients were told in all tests is judged in the end."""
+    """The shared group. The history of all tests is checked for linearizability at the end."""
     runs = tmp_path_factory.mktemp("runs")
     config = kv.Config(raft=PATIENT)
     with (
-        judged(runs),
+        checking_linearizability(runs),
         shutting_down(NAME),
         kv.start(NAME, data_dir=module_data_dir, config=config, record_dir=str(runs), faults=True),
     ):
@@ -71,7 +72,7 @@ def injector(group: Faults) -> Iterator[Faults]:
 
 @pytest.fixture
 def near(injector: Faults) -> Iterator[kv.Client]:
-    """A client beside the old leader."""
+    """A client on the old leader's side of a partition."""
     with kv.connect(NAME, label="near") as client:
         client.put("warm", 0, timeout_s=PATIENT_S)
         yield client
@@ -79,14 +80,14 @@ def near(injector: Faults) -> Iterator[kv.Client]:
 
 @pytest.fixture
 def far(injector: Faults) -> Iterator[kv.Client]:
-    """A client beside the others."""
+    """A client on the majority's side of a partition."""
     with kv.connect(NAME, label="far") as client:
         client.put("warm", 1, timeout_s=PATIENT_S)
         yield client
 
 
 def read_at(member: int, key: str) -> Any:
-    """Begin a linearizable read at this member's server, for two seconds; it waits for its round when this returns."""
+    """Starts a linearizable read with a 2 s timeout at the member's server. Returns once the read is waiting."""
     server = ray.get_actor(server_name(NAME, MemberId(member)), namespace=NAMESPACE)
     request = Requests(group="default", allow_pickle=False, limits=kv.Limits()).get(key, None, "linearizable")
     ref = server.query.remote(encode_query(Query(requests=[request.data], consistency="linearizable", timeout_ms=2000)))
@@ -96,14 +97,16 @@ def read_at(member: int, key: str) -> Any:
 
 
 def was_read(ref: Any) -> bool:
-    """Whether that read was answered from a state."""
+    """Whether the read succeeded."""
     answer = QUERY_ANSWER.decode(ray.get(ref, timeout=PATIENT_S))
     return isinstance(answer, QueryDone)
 
 
-def old_answers_prove_nothing(injector: Faults, near: kv.Client, far: kv.Client, leads: int) -> int:
-    """The leader, for which answers are held, is cut off with the client near it. The others elect another one, and
-    write; a read at the old leader begins, and then the answers arrive: it must not be answered. The write's version.
+def assert_old_replies_confirm_no_read(injector: Faults, near: kv.Client, far: kv.Client, leads: int) -> int:
+    """Asserts that old, held replies do not let a deposed leader serve a read.
+
+    Cuts the leader off, writes through the new leader, starts a read at the old one, and delivers the held replies.
+    Returns the version of the write.
     """
     injector.partition([leads, "near"], [*others_of_three(leads), "far"])
     second = f"second, at {time.monotonic_ns()}"
@@ -116,9 +119,8 @@ def old_answers_prove_nothing(injector: Faults, near: kv.Client, far: kv.Client,
     return version
 
 
-def test_smoke(injector: Faults, near: kv.Client) -> None:
-    """Ruaft's `smoke_test`: with every message between peers held until it is let go, a put is acknowledged when one
-    follower's answer arrives and not before, and then a get returns it."""
+def test_a_put_is_acknowledged_only_when_a_followers_reply_arrives(injector: Faults, near: kv.Client) -> None:
+    """Ruaft's `smoke_test`. Each message between the peers is held, and delivered by hand."""
     leads = leader_of(NAME)
     follower, silent = others_of_three(leads)
     for one, other in ((leads, follower), (follower, leads)):
@@ -149,21 +151,22 @@ def test_delayed_commit_consistency(injector: Faults, near: kv.Client, far: kv.C
         injector.cut(follower, leads, part=Part.REPLY, held=True, method="append_entries")
     first = near.submit_put("x", "first", timeout_s=PATIENT_S)
     injector.wait_for_held(2, dst=leads)
-    second_version = old_answers_prove_nothing(injector, near, far, leads)
+    second_version = assert_old_replies_confirm_no_read(injector, near, far, leads)
     first_version = first.result(PATIENT_S)
     assert first_version < second_version
 
 
-def test_answers_to_heartbeats_from_before_a_read_prove_nothing(
+def test_heartbeat_replies_from_before_a_read_do_not_confirm_it(
     injector: Faults, near: kv.Client, far: kv.Client
 ) -> None:
-    """The same without a write at the old leader: heartbeats alone are answered."""
-    old_answers_prove_nothing(injector, near, far, leader_without_answers(injector))
+    assert_old_replies_confirm_no_read(injector, near, far, leader_without_answers(injector))
 
 
 def leader_without_answers(injector: Faults) -> int:
-    """The leader, once answers of both followers to its heartbeats are held. On a busy machine another one may be
-    elected while the links are being cut, and then the first one sends no heartbeats: so that begins again."""
+    """Returns the leader, once both followers' replies to its heartbeats are held.
+
+    Retries, because on a busy machine the leader may change while the links are being cut.
+    """
     for _ in range(5):
         leads = leader_of(NAME)
         for follower in others_of_three(leads):
@@ -175,18 +178,17 @@ def leader_without_answers(injector: Faults) -> int:
     raise AssertionError("no leader stayed for as long as it takes to cut two links")
 
 
-def test_the_answer_to_an_offered_snapshot_proves_nothing_either(
+def test_a_snapshot_reply_from_before_a_read_does_not_confirm_it(
     injector: Faults, near: kv.Client, far: kv.Client
 ) -> None:
-    """The same with a follower that lags so much that it is offered a snapshot."""
     leads, behind = leave_one_behind(injector, near)
     apart = injector.isolate(behind)
     injector.restart(behind)
     eventually(lambda: row_of(NAME, behind).state == "running")
     injector.cut(behind, leads, part=Part.REPLY, held=True, method="install_snapshot")
-    injector.remove(apart)  # only now: one that is still starting would have answered nothing
+    injector.remove(apart)  # only now, because a member that is still starting would not reply
     injector.wait_for_held(1, src=behind, dst=leads, method="install_snapshot", timeout_s=PATIENT_S)
-    old_answers_prove_nothing(injector, near, far, leads)
+    assert_old_replies_confirm_no_read(injector, near, far, leads)
 
 
 def leave_one_behind(injector: Faults, near: kv.Client) -> tuple[int, int]:
@@ -198,22 +200,22 @@ def leave_one_behind(injector: Faults, near: kv.Client) -> tuple[int, int]:
         applied = row_of(NAME, leads).last_applied
         for number in range(8):
             near.put_many({f"s{number}.{part}": "x" * 16_000 for part in range(3)}, timeout_s=PATIENT_S)
-        eventually(partial(have_snapshots_behind, applied, others_of_three(behind)))
+        eventually(partial(have_snapshots_after, applied, others_of_three(behind)))
     assert row_of(NAME, leads).role == "leader", "the leader went, and nothing was wrong with its majority"
     return leads, behind
 
 
-def have_snapshots_behind(index: int, members: list[int]) -> bool:
+def have_snapshots_after(index: int, members: list[int]) -> bool:
     return all(row_of(NAME, member).snapshot_index > index for member in members)
 
 
 @pytest.mark.catalogue
 @pytest.mark.parametrize("part", list(Part))
 @pytest.mark.parametrize("method", ["install_snapshot", "read_snapshot"])
-def test_offers_and_slices_of_a_snapshot_can_be_held_and_let_go(
+def test_a_snapshot_transfer_completes_after_its_messages_are_held(
     injector: Faults, near: kv.Client, method: str, part: Part
 ) -> None:
-    """The group serves meanwhile, and who needs the snapshot has it in the end."""
+    """The group must serve clients meanwhile."""
     _, behind = leave_one_behind(injector, near)
     injector.cut(None, None, part=part, held=True, method=method)
     injector.restart(behind)
@@ -228,16 +230,15 @@ def test_offers_and_slices_of_a_snapshot_can_be_held_and_let_go(
 
 @pytest.mark.parametrize("part", list(Part))
 @pytest.mark.parametrize("method", ["append_entries", "request_vote", "hello", "submit", "query"])
-def test_each_kind_of_message_can_be_held_and_let_go(
+def test_the_store_continues_after_each_kind_of_message_is_held(
     injector: Faults, near: kv.Client, method: str, part: Part
 ) -> None:
-    """One message of that kind waits, arrives when it may, and everything continues. (Offers and slices of snapshots:
-    above; reports of state hashes and invitations: below.)"""
+    """Snapshots, state hashes and invitations have their own tests."""
     leads = leader_of(NAME)
     old, new = near.get("each", timeout_s=PATIENT_S), f"{method} {part.value}"
     injector.cut(None, None, part=part, held=True, method=method)
     if method in ("request_vote", "hello"):
-        injector.kill(leads)  # somebody campaigns, and the one that is back greets all
+        injector.kill(leads)  # causes an election, and a hello from the restarted member
     write, read = near.submit_put("each", new, timeout_s=2 * PATIENT_S), near.submit_get("each", timeout_s=PATIENT_S)
     held = injector.wait_for_held(1, method=method, timeout_s=PATIENT_S)
     assert {(each.message.method, each.message.part) for each in held} == {(method, part)}
@@ -249,8 +250,8 @@ def test_each_kind_of_message_can_be_held_and_let_go(
     assert near.get("each", timeout_s=PATIENT_S) == new
 
 
-def test_an_order_to_campaign_that_arrives_late_deposes_nobody(injector: Faults, near: kv.Client) -> None:
-    """A leader hands over, and its TimeoutNow waits on its way until another member was made the leader."""
+def test_a_late_timeout_now_does_not_depose_the_new_leader(injector: Faults, near: kv.Client) -> None:
+    """A leadership transfer's TimeoutNow is held until another member has become the leader."""
     leads = leader_of(NAME)
     first, second = others_of_three(leads)
     injector.cut(leads, first, part=Part.REQUEST, held=True, method="request_vote")
@@ -269,8 +270,7 @@ def test_an_order_to_campaign_that_arrives_late_deposes_nobody(injector: Faults,
 
 @pytest.mark.catalogue
 @pytest.mark.parametrize("part", list(Part))
-def test_reports_of_state_hashes_can_be_held_and_let_go(injector: Faults, near: kv.Client, part: Part) -> None:
-    """Nobody waits for them: the store serves, and states are compared later."""
+def test_held_state_hash_reports_do_not_block_the_store(injector: Faults, near: kv.Client, part: Part) -> None:
     leader_of(NAME)
     injector.cut(None, None, part=part, held=True, method="report_hashes")
     for number in range(CHECKPOINT_INTERVAL):
@@ -285,8 +285,7 @@ def test_reports_of_state_hashes_can_be_held_and_let_go(injector: Faults, near: 
 
 @pytest.mark.catalogue
 @pytest.mark.parametrize("part", list(Part))
-def test_an_invitation_can_be_held_and_let_go(injector: Faults, near: kv.Client, part: Part) -> None:
-    """A replaced member's new directory is invited; the replacement ends when the invitation, or its answer, comes."""
+def test_a_replacement_completes_after_its_invitation_is_held(injector: Faults, near: kv.Client, part: Part) -> None:
     behind = others_of_three(leader_of(NAME))[0]
     old = row_of(NAME, behind).directory_id
     injector.cut(None, None, part=part, held=True, method="join")
@@ -306,8 +305,7 @@ def test_an_invitation_can_be_held_and_let_go(injector: Faults, near: kv.Client,
 def test_requests_that_arrive_an_election_late_change_nothing(
     injector: Faults, near: kv.Client, far: kv.Client, method: str
 ) -> None:
-    """Ray holds calls of a partition and runs them afterwards. What the old leader had sent, and what the others asked
-    it for in their election, arrives when another one leads and has committed."""
+    """Ray can queue calls during a partition and run them afterwards, when a new leader has already committed."""
     leads = leader_of(NAME)
     injector.partition([leads, "near"], [*others_of_three(leads), "far"], held=True)
     old = near.submit_put("late", "old", timeout_s=PATIENT_S)
@@ -329,6 +327,6 @@ def test_requests_that_arrive_an_election_late_change_nothing(
 
 
 def hashes_at_rest() -> list[str | None] | None:
-    """The members' state hashes, once all have applied as much."""
+    """Returns the members' state hashes if all have applied the same entries."""
     rows = all_running(NAME)
     return [row.state_hash for row in rows] if len({row.last_applied for row in rows}) == 1 else None

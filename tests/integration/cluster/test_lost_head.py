@@ -1,6 +1,6 @@
-"""Ray's head freezes, comes back and dies: every call keeps its timeout, and a connected client continues.
+"""Tests that every call keeps its timeout, and a connected client works, while Ray's head is frozen or dead.
 
-The program is lost_head.py; here it is judged. `make netns-head` does the same on hosts, to the end.
+tests/support/cluster/lost_head.py runs the scenario once. Each test checks some of its observations.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ def test_every_call_that_needs_the_head_keeps_its_timeout_and_names_it(saw: dict
     assert complaints(saw["killed"]) == []
 
 
-def test_no_public_call_is_left_out(saw: dict[str, Any]) -> None:
+def test_the_scenario_covers_every_public_call(saw: dict[str, Any]) -> None:
     local = {"decode", "value_of", "version_of", "membership", "inspect_archive", "verify_archive", "delete_archive"}
-    local |= {"durable", "once", "stale", "exclusive", "enqueue"}  # the parts of a class
+    local |= {"durable", "once", "stale", "exclusive", "enqueue"}  # these only declare a durable class
     public = {f"kv.{name}" for name in set(kv.__all__) - local if inspect.isfunction(getattr(kv, name))}
     public |= {f"Members.{name}" for name in vars(Members) if not name.startswith("_")}
     assert public <= saw["newcomer"].keys()
@@ -41,13 +41,13 @@ def test_a_connected_client_continues(saw: dict[str, Any]) -> None:
     assert {name: ending for name, ending in endings.items() if ending["kind"] != "returned"} == {}
 
 
-def test_a_command_that_was_running_names_the_head_and_ends(saw: dict[str, Any]) -> None:
+def test_a_running_cli_command_reports_the_lost_head_and_exits(saw: dict[str, Any]) -> None:
     stderr, code = saw["top"]
     assert "Error: Ray's head has not answered" in stderr
     assert code == 1
 
 
-def test_when_the_head_is_back_the_same_client_works_and_nothing_has_happened(saw: dict[str, Any]) -> None:
+def test_failed_calls_had_no_effect_and_the_client_works_once_the_head_is_back(saw: dict[str, Any]) -> None:
     assert saw["the newcomer reads"] == "nothing"
     assert saw["groups"] == [NAME]
     assert saw["before"] == 1

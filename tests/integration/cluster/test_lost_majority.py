@@ -1,6 +1,6 @@
-"""Stores with an archive lose the nodes of a majority, and are recovered.
+"""Tests that a store with an archive recovers after losing two of its three nodes.
 
-tests/support/cluster/lost_majority.py runs the scenario once, in a process of its own.
+tests/support/cluster/lost_majority.py runs the scenario once. Each test checks some of its observations.
 """
 
 from __future__ import annotations

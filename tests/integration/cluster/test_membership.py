@@ -1,4 +1,7 @@
-"""Members that come and continue real Ray, under load: nothing acknowledged is lost, and every rejection has a name."""
+"""Tests adding, removing and replacing members on real Ray.
+
+No acknowledged write may be lost, and an invalid change must be rejected with a specific error.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ def follower(members: Members) -> int:
 
 
 class Counted:
-    """A group that counts commands, under load; in the end each acknowledged one is there exactly once."""
+    """A group that runs a `Tally`, with its membership handle."""
 
     def __init__(self, group: raft_actors.Group) -> None:
         self.group = group
@@ -67,7 +70,7 @@ class Counted:
 
 @pytest.fixture(scope="module")
 def one_group(ray_cluster: None, module_data_dir: str) -> Iterator[Counted]:
-    """Whose members are lost and replaced by one test after the other."""
+    """The shared group, whose members the tests replace in turn."""
     with (
         shutting_down("counted") as name,
         raft_actors.start(name, Tally, data_dir=module_data_dir, config=FAST) as group,
@@ -77,7 +80,7 @@ def one_group(ray_cluster: None, module_data_dir: str) -> Iterator[Counted]:
 
 @pytest.fixture
 def counted(one_group: Counted) -> Counted:
-    """The same, when it has got over the test before."""
+    """The shared group, once it has recovered from the previous test."""
     eventually(lambda: all_running(one_group.group.name) and shape(one_group.members) == VOTERS)
     return one_group
 
@@ -87,9 +90,11 @@ def load(counted: Counted) -> Load:
 
 
 class TestALostDisk:
-    """A3, D9, F14: what comes back empty counts nowhere, until the log says otherwise twice."""
+    """A member that returns with an empty disk has no vote until it is replaced."""
 
-    def test_is_replaced_with_one_call_while_the_others_serve(self, counted: Counted, module_data_dir: str) -> None:
+    def test_replace_restores_a_member_with_a_lost_disk_while_the_group_serves(
+        self, counted: Counted, module_data_dir: str
+    ) -> None:
         name, members = counted.group.name, counted.members
         with load(counted) as running:
             lost = follower(members)
@@ -105,7 +110,7 @@ class TestALostDisk:
             assert shape(members) == VOTERS
             after = status_of(name, lost)
             assert (after.state, after.directory_id != before.directory_id) == ("running", True)
-            # the new directory makes a majority with one other: it has everything
+            # the new member and one other now form the majority, so the new member must have all entries
             other = next(row.id for row in members.list() if not row.leads and row.id != lost)
             stopped = psutil.Process(status_of(name, other).pid)
             stopped.suspend()
@@ -115,7 +120,7 @@ class TestALostDisk:
                 stopped.resume()
         running.check(counted.counts())
 
-    def test_is_replaced_unasked_where_that_was_wanted(self, group_name: str, data_dir: str) -> None:
+    def test_the_keeper_replaces_a_lost_member_after_replace_after_s(self, group_name: str, data_dir: str) -> None:
         with raft_actors.start(group_name, Tally, data_dir=data_dir, config=FAST, replace_after_s=5) as group:
             counted = Counted(group)
             with load(counted) as running:
@@ -125,13 +130,15 @@ class TestALostDisk:
                 kill_process(before.pid)
                 eventually(
                     lambda: (now := status_of(group_name, lost)).voter and now.directory_id != before.directory_id,
-                    within_s=2 * PATIENCE_S,  # it is patient itself first
+                    within_s=2 * PATIENCE_S,  # includes the keeper's own delay
                 )
             running.check(counted.counts())
             assert shape(counted.members) == VOTERS
 
-    def test_whoever_dies_in_between_the_log_says_what_is_missing(self, counted: Counted, module_data_dir: str) -> None:
-        """The keeper is killed, and the caller gone, between the two entries (ADR 13)."""
+    def test_a_restarted_keeper_completes_an_interrupted_replacement(
+        self, counted: Counted, module_data_dir: str
+    ) -> None:
+        """The caller times out and the keeper dies while the slot is empty (ADR 13)."""
         name, members = counted.group.name, counted.members
         lost = follower(members)
         aside = Path(module_data_dir) / name / f"{lost}.aside"
@@ -145,8 +152,7 @@ class TestALostDisk:
         eventually(lambda: shape(members) == VOTERS)
         assert aside.is_dir(), "what lay there was never seated again, and not deleted either"
 
-    def test_a_stopped_process_of_the_lost_disk_wakes_up_and_changes_nothing(self, counted: Counted) -> None:
-        """A zombie: its disk lies aside, its place has a successor."""
+    def test_the_suspended_process_of_a_replaced_member_changes_nothing_when_it_resumes(self, counted: Counted) -> None:
         name, members = counted.group.name, counted.members
         with load(counted) as running:
             lost = follower(members)
@@ -162,9 +168,9 @@ class TestALostDisk:
         running.check(counted.counts())
 
 
-class TestAMemberMoreAMemberLess:
+class TestAddingAndRemoving:
     def test_the_group_grows_and_shrinks_and_its_clients_follow(self, counted: Counted) -> None:
-        """The last one of that group: two members are left."""
+        """Must be the last test on the shared group, because it leaves two members."""
         said: list[str] = []
         with load(counted) as running:
             assert counted.members.add(on_progress=said.append) == 3
@@ -178,13 +184,13 @@ class TestAMemberMoreAMemberLess:
             assert shape(counted.members) == [(1, "voter"), (2, "voter"), (3, "voter")]
             assert f"raft:{counted.group.name}:peer:0" not in actors_of(counted.group.name)
             running.wait_for_more()
-            counted.members.remove(3)  # the leader itself: another one leads first
+            counted.members.remove(3)  # the leader, which first transfers its leadership
             running.wait_for_more()
         running.check(counted.counts())
         assert running.unknown == [], "a leader that is removed hands over before it goes"
         assert shape(counted.members) == [(1, "voter"), (2, "voter")]
 
-    def test_what_was_added_is_there_after_a_restart_of_the_whole_group(self, group_name: str, data_dir: str) -> None:
+    def test_membership_changes_survive_a_restart_of_the_group(self, group_name: str, data_dir: str) -> None:
         with kv.start(group_name, data_dir=data_dir, config=CONFIG) as store:
             version = store.put("before", 1)
             kv.membership(group_name).add(7)
@@ -209,14 +215,14 @@ def keeper_pid(name: str) -> int:
 
 @pytest.fixture(scope="module")
 def trio(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
-    """A store of three members, as many in the end of each test but the last."""
+    """A shared store of three members. Only the last test may change its size."""
     with shutting_down("trio") as name:
         kv.start(name, data_dir=module_data_dir, config=CONFIG).close()
         yield name
 
 
 class TestTheCommands:
-    def test_all_of_them(self, trio: str) -> None:
+    def test_each_member_command_of_the_cli_works(self, trio: str) -> None:
         def run(*words: str, code: int = 0) -> tuple[str, str]:
             result = CliRunner().invoke(cli, ["--name", trio, *words, "--format", "json"], prog_name="raft-kv")
             assert result.exit_code == code, result.output
@@ -237,7 +243,7 @@ class TestTheCommands:
 
 
 class TestRejections:
-    """Each says why by its name, and changes nothing."""
+    """A rejected change raises a specific error, and leaves the membership as it was."""
 
     @pytest.mark.parametrize(
         ("asked", "rejection"),
@@ -250,14 +256,14 @@ class TestRejections:
         ],
         ids=["twice", "remove nobody", "replace nobody", "promote a voter", "lead who is not there"],
     )
-    def test_by_name(self, trio: str, asked: Any, rejection: error_cases.Expected) -> None:
+    def test_an_invalid_change_is_rejected(self, trio: str, asked: Any, rejection: error_cases.Expected) -> None:
         members = kv.membership(trio)
         before = shape(members)
         with error_cases.raises(rejection):
             asked(members)
         assert shape(members) == before
 
-    def test_of_a_node_that_is_not_there_and_a_group_that_does_not_run(self, trio: str) -> None:
+    def test_an_unknown_node_or_group_is_rejected(self, trio: str) -> None:
         before = shape(kv.membership(trio))
         for call in (kv.membership(trio).add, lambda **more: kv.membership(trio).replace(1, **more)):
             with pytest.raises(raft_actors.MembershipError, match="rack=nowhere"):
@@ -266,8 +272,8 @@ class TestRejections:
         with pytest.raises(raft_actors.UnknownGroup):
             kv.membership("nobody").list()
 
-    def test_the_last_voter_and_one_without_whom_too_few_answer(self, trio: str) -> None:
-        """The last one of that group: one member is left."""
+    def test_removing_the_last_voter_or_a_member_needed_for_the_quorum_is_rejected(self, trio: str) -> None:
+        """Must be the last test on the shared store, because it leaves one member."""
         with kv.connect(trio) as store:
             members = kv.membership(trio)
             leader = next(row.id for row in members.list() if row.leads)

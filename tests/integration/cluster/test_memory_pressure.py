@@ -1,4 +1,7 @@
-"""While Ray's memory monitor kills the members and the keeper, `status` and `doctor` say so in time (ADR 52)."""
+"""Tests that `status` and `doctor` promptly report actors that Ray's memory monitor has killed (ADR 52).
+
+tests/support/cluster/memory_pressure.py runs the scenario once. Each test checks some of its observations.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def saw(module_data_dir: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("command", ["status", "doctor"])
-def test_a_command_names_the_monitor_and_the_cure_in_time(saw: dict[str, Any], command: str) -> None:
+def test_a_command_names_the_memory_monitor_and_the_fix_in_time(saw: dict[str, Any], command: str) -> None:
     seconds, code, text = saw[command].values()
     assert (seconds < LATE_S, code) == (True, 1)
     assert "its peer was killed by Ray's memory monitor" in text

@@ -1,6 +1,6 @@
-"""Nodes that come back under other addresses, with their disks: their members follow.
+"""Tests that members restart on their disks when nodes come back under new addresses.
 
-The story is moved_nodes.py, told once in a process of its own; here it is judged.
+tests/support/cluster/moved_nodes.py runs the scenario once. Each test checks some of its observations.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from tests.support.cluster.world import run_scenario
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 SILENT_S = 20.0
-"""So long a keeper waits for a node that does not answer. None is waited for here."""
+"""How long the keeper waits for a silent node. A move must not incur this wait."""
 LEFT_WITHIN_S = 20.0
 """Ray drains a node for 30 s, then it kills what is left."""
 
@@ -28,7 +28,7 @@ def directories(where: list[list[str]]) -> list[str]:
     return [directory for _, directory in where]
 
 
-def test_of_machines_with_the_same_directory_none_is_chosen_and_all_are_named(saw: dict[str, Any]) -> None:
+def test_a_directory_found_on_several_machines_is_not_started_and_all_are_named(saw: dict[str, Any]) -> None:
     assert all(f"{address}:" in saw["of several copies"] for address in ("127.0.0.2", "127.0.0.3", "127.0.0.5"))
 
 
@@ -36,7 +36,7 @@ def test_a_status_names_the_dead_node_of_a_member(saw: dict[str, Any]) -> None:
     assert saw["node of the lost member"] == "127.0.0.4"
 
 
-def test_what_may_be_a_copy_of_a_silent_nodes_directory_is_not_started(saw: dict[str, Any]) -> None:
+def test_a_possible_copy_of_a_silent_nodes_directory_is_not_started(saw: dict[str, Any]) -> None:
     assert "node 127.0.0.3 did not answer within 20 s" in saw["beside a silent node"]
 
 
@@ -46,7 +46,7 @@ def test_a_member_follows_its_directory_to_another_address(saw: dict[str, Any]) 
     assert directories(saw["one moved"]) == directories(saw["at first"])
 
 
-def test_all_members_do_with_a_new_keeper_too(saw: dict[str, Any]) -> None:
+def test_all_members_follow_their_directories_even_with_a_new_keeper(saw: dict[str, Any]) -> None:
     assert [node for node, _ in saw["all moved"]] == ["127.0.0.10", "127.0.0.11", "127.0.0.12"]
     assert directories(saw["all moved"]) == directories(saw["at first"])
     assert saw["kept"] == 1

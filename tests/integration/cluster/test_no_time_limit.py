@@ -1,4 +1,4 @@
-"""The calls that manage a store take None as their timeout. No infinite number may reach a wait that rejects it."""
+"""Tests on real Ray that the calls that manage a store accept `None` as their timeout."""
 
 from __future__ import annotations
 

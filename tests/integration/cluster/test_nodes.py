@@ -1,6 +1,6 @@
-"""Three nodes, told apart by labels, with a data root each: nodes die and come back, and the data with them.
+"""Tests that a store on three nodes with separate disks keeps its data when nodes die and come back.
 
-The story is three_nodes.py, told once in a process of its own; here it is judged.
+tests/support/cluster/three_nodes.py runs the scenario once. Each test checks some of its observations.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ def test_a_storage_path_that_the_nodes_do_not_share_is_rejected_and_names_a_node
     assert saw["left by the probes"] == []
 
 
-def test_a_newcomer_is_rejected_for_its_own_problem_with_the_path_not_for_the_buckets(saw: dict[str, Any]) -> None:
+def test_a_new_node_is_rejected_only_if_the_storage_path_fails_on_that_node_alone(saw: dict[str, Any]) -> None:
     assert (saw["a newcomer"]["shared"], saw["a newcomer"]["broken"]) == (None, None)
     assert saw["the newcomer's name"] in saw["a newcomer"]["own"]
 
 
-def test_each_member_lies_on_its_node(saw: dict[str, Any]) -> None:
+def test_each_member_has_its_directory_on_its_own_node(saw: dict[str, Any]) -> None:
     assert saw["directories"] == {"a": ["0"], "b": ["1"], "c": ["2"]}
 
 
@@ -45,29 +45,28 @@ def test_members_whose_nodes_are_missing_are_waited_for_and_named(saw: dict[str,
         assert f"member {member}: the member's data directory is on no live node" in saw["with one node of three"]
 
 
-def test_a_majority_of_the_old_data_starts_and_has_everything(saw: dict[str, Any]) -> None:
+def test_two_of_three_nodes_start_the_store_with_all_data(saw: dict[str, Any]) -> None:
     assert saw["with two nodes of three"] == [100, 2]
     assert saw["a later version is higher"] is True
 
 
-def test_a_whole_cluster_and_its_ray_killed_continue_from_their_snapshots(saw: dict[str, Any]) -> None:
+def test_members_restart_from_snapshots_after_the_whole_ray_cluster_is_killed(saw: dict[str, Any]) -> None:
     assert saw["snapshots of all"] is True
 
 
-def test_the_last_node_brings_the_last_member_back_where_its_data_lies(saw: dict[str, Any]) -> None:
+def test_the_last_member_restarts_on_its_data_when_its_node_returns(saw: dict[str, Any]) -> None:
     assert saw["identities in the end"] == saw["identities"]
     assert saw["directories in the end"] == saw["directories"]
 
 
-def test_a_node_that_is_gone_is_replaced_on_another_one(saw: dict[str, Any]) -> None:
+def test_the_member_of_a_lost_node_is_replaced_on_another_node(saw: dict[str, Any]) -> None:
     on_two = saw["on two nodes"]
     assert sorted(on_two["a"] + on_two["b"]) == ["0", "1", "2"]
     assert saw["another directory"] is True
 
 
-def test_the_whole_cluster_comes_back_with_the_directory_that_the_log_names(saw: dict[str, Any]) -> None:
-    """The old one lies on its old node again, which has the labels of its place (schedule 6 d). The start began when no
-    node with data was there yet."""
+def test_a_restart_uses_the_replacement_directory_and_not_the_old_one(saw: dict[str, Any]) -> None:
+    """The old directory is back too, on the node with the slot's labels. The start began before any data was there."""
     assert saw["after the replacement"] == [100, 4]
     assert saw["began after the replacement"] == "resumed"
     assert saw["the new directory is the one that counts"] is True

@@ -1,7 +1,4 @@
-"""A store is used, and started, in spawned children of a driver and of a task, as `multiprocessing` makes them.
-
-Never:  Ray's own libraries, and what needs its extras (tests/integration/libraries).
-"""
+"""Tests that child processes spawned by `multiprocessing`, from a driver or a task, can use and start a store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A store that records its run: what was done and who led is there afterwards, also when the recorder was killed."""
+"""Tests on real Ray that a store started with `record_dir` records a run that `analysis.load_run` can read."""
 
 from __future__ import annotations
 
@@ -44,13 +44,13 @@ def record_some(store: kv.Client) -> None:
 
 @ray.remote(num_cpus=0)
 def write_from_a_task(store: kv.Client) -> None:
-    """A client records where it went, too: else the run would hold a version that nobody wrote."""
+    """A client that is passed to a task must record too, or the run would lack this write."""
     store.put("task", 1)
 
 
 @ray.remote(num_cpus=0, max_calls=1)  # a process of its own for each
 def write_from_another_machine(name: str, another: str, wall_ahead_s: float) -> None:
-    """As a client there would: another boot, and a wall clock that is wrong."""
+    """Writes like a client on another machine: with another boot id, and a wall clock that is off."""
     recording.BOOT_ID_FILE = Path(another)
     recording.boot_id.cache_clear()
     right_ns = recording._wall_ahead_ns()
@@ -69,13 +69,13 @@ store = kv.connect(sys.argv[2], timeout_s=30.0)
 for number in range(30):
     store.put("other", number)
 """
-"""Ends right after its last answer, long before its rows are due."""
+"""A driver that exits right after its last call, before its rows would be flushed."""
 
 
 class TestARun:
-    """`record_dir` makes a run of the schema: ops from the client, events and gauges from the members."""
+    """A run holds the clients' operations, and the members' events and gauges."""
 
-    def test_clients_on_other_machines_are_put_into_its_time(
+    def test_timestamps_from_machines_with_skewed_clocks_are_corrected(
         self, group_name: str, data_dir: str, tmp_path: Path
     ) -> None:
         (tmp_path / "boot_id").write_text("another machine")
@@ -92,7 +92,7 @@ class TestARun:
         assert 0 < run.meta["clock_bounds_ns"]["ops"] < 500_000_000
         assert analysis.check_run(run).judgement is not Judgement.ILLEGAL
 
-    def test_it_holds_the_operations_and_the_leader(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def test_a_run_holds_the_operations_and_the_leader(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         runs = tmp_path / "runs"
         config = kv.Config(raft=FAST)
         with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
@@ -116,7 +116,7 @@ class TestARun:
         assert len(run.samples) > 0
         assert actors_of(group_name) == []
 
-    def test_a_driver_that_ends_leaves_no_row_behind(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def test_a_driver_flushes_its_rows_when_it_exits(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         runs, config = tmp_path / "runs", kv.Config(raft=FAST)
         with kv.start(group_name, members=1, data_dir=data_dir, config=config, record_dir=str(runs)) as store:
             address = ray.get_runtime_context().gcs_address
@@ -130,7 +130,7 @@ class TestARun:
         verdict = analysis.check_run(analysis.load_run(directory))
         assert (verdict.judgement.value, verdict.reasons, verdict.call_count) == ("ok", (), 31)
 
-    def test_of_any_state_machine_too(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
+    def test_a_custom_state_machine_is_recorded_too(self, group_name: str, data_dir: str, tmp_path: Path) -> None:
         with raft_actors.start(
             group_name, Tally, members=1, data_dir=data_dir, config=FAST, record_dir=str(tmp_path)
         ) as tally:
@@ -143,10 +143,10 @@ class TestARun:
         assert ops["value_size"][0] == len(b"1234")
         assert (ops["latency_ms"] > 0).all()
 
-    def test_who_connects_before_the_recorder_is_there_is_recorded(
+    def test_a_client_that_connects_before_the_recorder_starts_is_recorded(
         self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Workers that try until the store is up: a write that is missing would make the run illegal."""
+        """Workers may connect while the store starts. A missing write would make the run look non-linearizable."""
         start_recorder, connecting = group.start_recorder, []
 
         def start_it_late(*arguments: Any) -> None:
@@ -163,7 +163,7 @@ class TestARun:
         (directory,) = recorded(tmp_path)
         assert list(analysis.load_run(directory).ops["key"]) == ["early"]
 
-    def test_who_connects_while_nobody_can_be_asked_is_recorded_and_meets_faults(
+    def test_a_client_that_cannot_reach_the_keeper_still_records_and_follows_faults(
         self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The keeper may be on a node that is just lost. Without these rows the run would lack what others saw."""
@@ -211,10 +211,10 @@ class TestARun:
             kv.shutdown(group_name)
         assert list(analysis.load_run(directory).faults["fault_id"]) == ["f1", "f2.1"]
 
-    def test_where_nothing_can_be_written_that_is_told(
+    def test_start_reports_a_record_dir_that_the_recorder_cannot_write(
         self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Though it could be written a moment before, when the start checked it."""
+        """The directory passes the start's own check, and fails afterwards."""
         monkeypatch.setattr("raft_actors.cluster.caller.lifecycle._require_writable_record_dir", lambda _: None)
         with pytest.raises(RecorderUnreachable, match="check that the directory is writable"):
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir="/proc/nowhere")
@@ -229,7 +229,7 @@ class TestARun:
             eventually(lambda: len(analysis.load_run(directory).ops) >= 40)
             eventually(lambda: "leader" in set(analysis.load_run(directory).events["kind"]))
             ray.kill(ray.get_actor(recorder_name(group_name), namespace=NAMESPACE), no_restart=True)
-            store.put("after", 1)  # nobody minds that it is gone
+            store.put("after", 1)  # the store works without its recorder
             assert store.get("after") == 1
             kv.shutdown(group_name)
         run = analysis.load_run(directory)
@@ -238,10 +238,10 @@ class TestARun:
         assert len(run.ops) >= 40
         assert "leader" in set(run.events["kind"])
 
-    def test_who_ends_it_together_with_another_has_no_failure_to_tell(
+    def test_stopping_the_recorder_twice_is_not_an_error(
         self, group_name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Two shut the group down. The first one ends the recorder's process while the second waits for its answer."""
+        """Of two concurrent shutdowns, the first ends the recorder while the second waits for its answer."""
         recorder.start_recorder(group_name, "created", 1, str(tmp_path), {})
         actor = find_actor(recorder_name(group_name))
         assert recorder.stop_recorder(group_name) is not None

@@ -1,4 +1,7 @@
-"""A node's relay on real processes: it starts under load, may die or stop at any time, and ends (ADR 35)."""
+"""Tests the relay, the actor that batches the calls of a node's clients to a remote server (ADR 35).
+
+On real Ray, a relay must start under load and exit when idle. Its pause or death must not lose or repeat a call.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +91,7 @@ def server_of(group: str) -> Any:
 
 
 def relay_of(group: str) -> psutil.Process | None:
-    """The process that stands in for the group's server on this node."""
+    """Returns the relay's process on this node, if one runs."""
     address = relay_address(ray.get(server_of(group).client_address.remote(), timeout=PATIENCE_S))
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         return psutil.Process(remote_pid(probe)) if probe.connect_ex(address) == 0 else None
@@ -114,10 +117,8 @@ def require_each_once(group: str, callers: list[Any]) -> None:
 
 
 @pytest.mark.long
-def test_a_burst_of_callers_gets_a_relay_whose_pause_and_death_lose_and_double_nothing(
-    group_name: str, data_dir: str, tmp_path: Path
-) -> None:
-    """The job that started the store has ended. The relay has nothing of its callers, and ends with the store."""
+def test_a_paused_or_killed_relay_loses_and_repeats_no_call(group_name: str, data_dir: str, tmp_path: Path) -> None:
+    """The relay starts after the store's job has ended, inherits nothing from callers, and ends with the store."""
     (tmp_path / "starter.py").write_text(STARTER)
     address = ray.get_runtime_context().gcs_address
     run_script(tmp_path / "starter.py", address, group_name, data_dir, environment={"PYTHONPATH": str(REPOSITORY)})

@@ -1,4 +1,4 @@
-"""A store starts from what each release since 1.0.0 has left, and has all of it (ADR 43)."""
+"""Tests that the data directory, archive and backup written by each release since 1.0.0 still load (ADR 43)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The beginning and the end of a generation of a store with a `storage_path`, on real processes."""
+"""Tests on real Ray that a store is restored or recovered from its archive at `storage_path`."""
 
 from __future__ import annotations
 
@@ -141,7 +141,7 @@ def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
     store.flush(timeout_s=PATIENCE_S)
 
 
-def test_a_drill_reads_the_time_before_an_accident_and_changes_nothing(group_name: str, data_dir: str, s3: S3) -> None:
+def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_name: str, data_dir: str, s3: S3) -> None:
     options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": CONFIG, "start_timeout_s": PATIENCE_S}
     with kv.start(group_name, storage_path=s3.uri, storage_options=s3.options, retain_s=600, **options) as store:
         version = store.put("k", "before")

@@ -1,4 +1,4 @@
-"""Starting where data lies, or ought to: what a start finds, what it says meanwhile, and when it ends early."""
+"""Tests `kv.start` on stored data that has changed permissions, is missing, or comes from an older version."""
 
 from __future__ import annotations
 
@@ -28,10 +28,13 @@ CONFIG = kv.Config(raft=FAST)
 TOO_LONG_S = 60.0
 
 
-def test_a_volume_that_is_opened_to_a_group_between_two_starts(
+def test_a_store_resumes_after_its_volume_was_made_group_writable(
     group_name: str, data_dir: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As by Kubernetes for an fsGroup. Then two members find what they must not use, and the start says so at once."""
+    """Kubernetes does that for an fsGroup.
+
+    Later two members get unsafe directories, which the start reports at once.
+    """
     with kv.start(group_name, members=3, data_dir=data_dir, config=CONFIG) as store:
         store.put("k", "v")
         assert store.began == "created"
@@ -77,8 +80,8 @@ def test_a_volume_that_is_opened_to_a_group_between_two_starts(
         assert store.get("k", timeout_s=20.0) == "v"
 
 
-def test_what_must_exist_and_does_not_leaves_nothing_behind(group_name: str, data_dir: str) -> None:
-    """And keeps nobody from beginning it: who does, at the same time, has a store."""
+def test_must_exist_fails_without_data_and_leaves_nothing_behind(group_name: str, data_dir: str) -> None:
+    """A concurrent start without `must_exist` must still create the store."""
     with error_cases.NOTHING_TO_RESUME.raises() as rejection:
         kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=True)
     assert rejection.value.searched == [f"{ray.util.get_node_ip_address()}:{data_dir}/{group_name}"]

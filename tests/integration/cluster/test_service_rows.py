@@ -1,4 +1,8 @@
-"""The rows of the labs' key-value store on real Ray actors, each history judged (2.2, 2.7, 2.10, 2.13)."""
+"""Re-creates the key-value tests of MIT's Raft labs and of Ruaft on real Ray actors.
+
+Clients work under partitions, crashes and message loss, and each recorded history is checked for linearizability. The
+tests keep the names of the originals. A "row" is one test in the catalogue (tests/campaigns/catalogue).
+"""
 
 from __future__ import annotations
 
@@ -16,18 +20,18 @@ from tests.campaigns.catalogue.lab import COMMIT_S
 from tests.campaigns.catalogue.row import config_of
 from tests.campaigns.catalogue.service import GET_ON_S, OPERATION_S, Service, ServiceClient, ServiceRow
 from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
-from tests.integration.cluster.judging import judged
+from tests.integration.cluster.judging import checking_linearizability
 from tests.support.cluster.world import Load, eventually, leader_of, row_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 PATIENT_S = 20.0
 DELAYED_S = 7.0
-"""After a healing all that waited for it has ended, as in Ruaft's row."""
+"""Within this time after a partition heals, all blocked calls must end, as in Ruaft's test."""
 SNAPSHOT_BYTES = 750
-"""Of one small key: the labs' 500, and who belongs to the group."""
+"""The limit for a snapshot of one small key: the labs' 500 bytes, plus the configuration."""
 SMALLEST = 1
-"""A snapshot whenever anything was written."""
+"""The `snapshot_log_bytes` that causes a snapshot after every write."""
 
 
 Begin = Callable[..., kv.Client]
@@ -35,8 +39,8 @@ Begin = Callable[..., kv.Client]
 
 @pytest.fixture
 def begin(group_name: str, data_dir: str, tmp_path: Path) -> Iterator[Begin]:
-    """Starts the test's store, with faults, and judges what its clients were told when the test is over."""
-    with judged(tmp_path / "runs"), ExitStack() as ended_first:
+    """A function that starts a store with faults. The store's history is checked after the test."""
+    with checking_linearizability(tmp_path / "runs"), ExitStack() as ended_first:
 
         def start(size: int = 3, snapshot_log_bytes: int | None = None) -> kv.Client:
             store = kv.start(
@@ -56,7 +60,7 @@ def begin(group_name: str, data_dir: str, tmp_path: Path) -> Iterator[Begin]:
 @pytest.mark.catalogue
 @pytest.mark.parametrize("row", SERVICE_ROWS, ids=lambda row: row.name)
 def test_row_timing_sensitive(row: ServiceRow, begin: Begin) -> None:
-    """Nothing acknowledged is lost, clients continue, and what they were told is what one store could have said."""
+    """No acknowledged write is lost, the clients make progress, and the history is linearizable."""
     store = begin(row.size, row.snapshot_log_bytes)
     injector = faults.connect(store.group)
     with ExitStack() as clients:
@@ -68,7 +72,7 @@ def test_row_timing_sensitive(row: ServiceRow, begin: Begin) -> None:
     injector.heal()
     injector.check()
     if row.snapshot_log_bytes is not None:
-        is_small(store.group, row.snapshot_log_bytes, times=8)
+        await_small_logs(store.group, row.snapshot_log_bytes, times=8)
     snapshots = [member.snapshot_index or 0 for member in kv.status(store.group).members]
     assert (max(snapshots) > 0) is (row.snapshot_log_bytes is not None)
 
@@ -79,8 +83,7 @@ def all_took_snapshots(group: str) -> None:
 
 @pytest.mark.catalogue
 def test_unreliable_one_key_many_clients(begin: Begin) -> None:
-    """Five clients append ten things each to one key, on a network that loses, with a snapshot at each step: each is
-    there once, and those of a client in its order."""
+    """Five clients append to one key over a lossy network. Each append appears once, in its client's order."""
     store = begin(5, SMALLEST)
     injector = faults.connect(store.group)
     injector.unreliable()
@@ -101,8 +104,7 @@ def test_unreliable_one_key_many_clients(begin: Begin) -> None:
 
 @pytest.mark.catalogue
 def test_one_partition(begin: Begin) -> None:
-    """Those who were cut off with the old leader say nothing well, the others continue; after the healing all is
-    well. All of it on a network that loses and delays."""
+    """On a lossy network, the majority serves and the old leader's minority does not, until the partition heals."""
     store = begin(5, SMALLEST)
     injector = faults.connect(store.group)
     injector.unreliable()
@@ -128,7 +130,7 @@ def test_one_partition(begin: Begin) -> None:
 
 @pytest.mark.catalogue
 def test_install_snapshot_rpc(begin: Begin) -> None:
-    """A member that was cut off through fifty puts is in the majority then: it has the old keys, by a snapshot."""
+    """A member that missed fifty puts gets them by a snapshot, and then serves as part of the majority."""
     store = begin(3, 1_000)
     injector = faults.connect(store.group)
     leader = leader_of(store.group)
@@ -138,7 +140,7 @@ def test_install_snapshot_rpc(begin: Begin) -> None:
     for number in range(50):
         store.put(f"{number}", f"{number}")
     store.put("b", "B")
-    is_small(store.group, 1_000)
+    await_small_logs(store.group, 1_000)
     injector.remove(cut)
     cut = injector.isolate(other)
     store.put("c", "C", timeout_s=PATIENT_S)
@@ -162,7 +164,7 @@ def test_snapshot_size_timing_sensitive(begin: Begin, data_dir: str) -> None:
         store.put("x", f"{number}")
         assert store.get("x") == f"{number}"
     took_s = time.monotonic() - began_s
-    is_small(store.group, 1_000)
+    await_small_logs(store.group, 1_000)
     sizes = [path.stat().st_size for path in Path(data_dir).rglob(f"*{SNAPSHOT_SUFFIX}")]
     assert sizes
     assert max(sizes) <= SNAPSHOT_BYTES
@@ -187,8 +189,7 @@ def test_speed_timing_sensitive(
 
 @pytest.mark.catalogue
 def test_pauses_longer_than_an_election(begin: Begin) -> None:
-    """Three times whoever leads stands still until another one does, and continues in the belief that it leads, while
-    clients ask and write: nobody is told anything old."""
+    """The leader is paused until another is elected, and then resumed, three times. No client gets a stale answer."""
     store = begin(3, 10_000)
     injector = faults.connect(store.group)
     with ExitStack() as stack:
@@ -206,8 +207,8 @@ def test_pauses_longer_than_an_election(begin: Begin) -> None:
     injector.check()
 
 
-def is_small(group: str, snapshot_log_bytes: int, times: int = 2) -> None:
-    """No member's log is larger than so many times the limit: twice in Ruaft's rows, eight times in MIT's."""
+def await_small_logs(group: str, snapshot_log_bytes: int, times: int = 2) -> None:
+    """Waits until no log exceeds `times` the limit. Ruaft's tests allow twice the limit, and MIT's eight times."""
 
     def small() -> bool:
         logs = [row.log_bytes for row in kv.status(group).members]

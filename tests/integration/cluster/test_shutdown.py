@@ -1,4 +1,4 @@
-"""Ending a group: clean, whatever is dead, hangs or is begun by others meanwhile. Nothing of it is left."""
+"""Tests that `kv.shutdown` leaves no actor behind, even if some are dead already or others start meanwhile."""
 
 from __future__ import annotations
 
@@ -23,21 +23,21 @@ CONFIG = kv.Config(raft=FAST)
 
 
 def peer_of(group: str) -> Any:
-    """The handle of its only member's."""
+    """Returns the peer of the group's only member."""
     return ray.get_actor(peer_name(group, MemberId(0)), namespace=NAMESPACE)
 
 
 @pytest.fixture
 def when_members_have_ended(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], object]], None]:
-    """Have something happen once, in the middle of the next shutdown."""
+    """Registers an action to run once in the next shutdown, right after the peers are killed."""
 
-    def do(deed: Callable[[], object]) -> None:
+    def do(action: Callable[[], object]) -> None:
         kill_peers = shutdown._kill_peers
 
         def kill_them(*arguments: object) -> list[str]:
             monkeypatch.undo()
             failures = kill_peers(*arguments)
-            deed()
+            action()
             return failures
 
         monkeypatch.setattr(shutdown, "_kill_peers", kill_them)
@@ -45,7 +45,7 @@ def when_members_have_ended(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callab
     return do
 
 
-def test_a_long_log_is_covered_by_a_last_snapshot(group_name: str, data_dir: str) -> None:
+def test_shutdown_takes_a_snapshot_of_a_long_log(group_name: str, data_dir: str) -> None:
     with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
         store.put_many({"a": bytes(600_000), "b": bytes(600_000)}, timeout_s=20.0)
     (member,) = kv.status(group_name).members
@@ -55,10 +55,10 @@ def test_a_long_log_is_covered_by_a_last_snapshot(group_name: str, data_dir: str
     assert snapshot.stat().st_size > 1_200_000
 
 
-def test_a_start_in_the_middle_of_a_shutdown_begins_again(
+def test_a_start_during_a_shutdown_waits_and_creates_a_new_store(
     group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It would take members that are ending for the group's, and wait for their data, which is being deleted."""
+    """Otherwise the start would attach to members that are ending, and wait for data that is being deleted."""
     kill_peers, starts = shutdown._kill_peers, []
 
     def start() -> int:
@@ -81,7 +81,7 @@ def test_a_start_in_the_middle_of_a_shutdown_begins_again(
     kv.shutdown(group_name)
 
 
-def test_what_is_dead_already(group_name: str, data_dir: str) -> None:
+def test_shutdown_works_when_the_keeper_and_the_member_are_dead(group_name: str, data_dir: str) -> None:
     kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
     member = kv.status(group_name).members[0]
     ray.kill(keeper_of(group_name), no_restart=True)
@@ -94,8 +94,9 @@ def test_what_is_dead_already(group_name: str, data_dir: str) -> None:
 
 
 @pytest.mark.parametrize("somebody_knows", [True, False])
-def test_delete_data_without_a_keeper(somebody_knows: bool, group_name: str, data_dir: str) -> None:
-    """A member says where it lies; if there is none either, that has to be said."""
+def test_delete_data_without_a_keeper_asks_a_peer_for_the_path_or_fails(
+    somebody_knows: bool, group_name: str, data_dir: str
+) -> None:
     kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
     ray.kill(keeper_of(group_name), no_restart=True)
     if somebody_knows:
@@ -109,10 +110,10 @@ def test_delete_data_without_a_keeper(somebody_knows: bool, group_name: str, dat
     assert (Path(data_dir) / group_name).exists() is not somebody_knows
 
 
-def test_a_keeper_that_ray_starts_again_brings_nobody_back(
+def test_a_keeper_that_restarts_during_the_shutdown_leaves_no_members(
     group_name: str, data_dir: str, when_members_have_ended: Callable[[Callable[[], object]], None]
 ) -> None:
-    """It knows nothing of the shutdown, and creates the members that it misses."""
+    """The restarted keeper knows nothing of the shutdown, and recreates the members."""
 
     def start_again() -> None:
         ray.kill(keeper_of(group_name), no_restart=False)
@@ -125,7 +126,7 @@ def test_a_keeper_that_ray_starts_again_brings_nobody_back(
     assert not (Path(data_dir) / group_name).exists()
 
 
-def test_an_injector_that_somebody_asks_for_meanwhile_ends_too(
+def test_an_injector_created_during_the_shutdown_is_stopped_too(
     group_name: str, data_dir: str, when_members_have_ended: Callable[[Callable[[], object]], None]
 ) -> None:
     """Else the next group of this name would obey it."""
@@ -135,8 +136,8 @@ def test_an_injector_that_somebody_asks_for_meanwhile_ends_too(
     assert actors_of(group_name) == []
 
 
-def test_members_that_a_cut_off_shutdown_left_keep_their_options(group_name: str, data_dir: str) -> None:
-    """A keeper with the next starter's defaults would delete data in another place than theirs."""
+def test_members_left_by_an_interrupted_shutdown_keep_their_options(group_name: str, data_dir: str) -> None:
+    """A new keeper with default options would delete data in the wrong folder."""
     kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG).close()
     ray.kill(keeper_of(group_name), no_restart=True)
     eventually(lambda: f"raft:{group_name}:keeper" not in actors_of(group_name))

@@ -1,4 +1,4 @@
-"""Snapshots on real processes: taken while a store serves, restored from after each kind of death, sent to who lags."""
+"""Tests on real Ray that members take snapshots while serving, restart from them, and send them to lagging members."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SMALL = replace(FAST, snapshot_log_bytes=400_000, snapshot_slice_bytes_max=256 *
 VALUE = "v" * 10_000
 DAMAGED = "snapshot_damaged"
 AT_ONCE = 10
-"""Puts that share an entry: one must not be larger than what triggers a snapshot."""
+"""The number of concurrent puts. They share an entry, which must stay below the snapshot threshold."""
 LOG_MOST = 2 * SMALL.snapshot_log_bytes
 
 
@@ -53,8 +53,8 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 
 
 @pytest.fixture(autouse=True)
-def well(store: kv.Client) -> None:
-    """The shared store is whole before each test."""
+def healthy(store: kv.Client) -> None:
+    """Before each test, waits until all members of the shared store run."""
     eventually(lambda: all_running(NAME))
 
 
@@ -67,7 +67,7 @@ def peer_of(group: str, member: int) -> Any:
 
 
 def fill(store: kv.Client, prefix: str, count: int = 60) -> dict[str, str]:
-    """So many keys, one command each: some snapshots' worth."""
+    """Writes `count` keys, by default enough for several snapshots, and returns them."""
     written = {f"{prefix}{number:04}": f"{number}{VALUE}" for number in range(count)}
     for first in range(0, count, AT_ONCE):
         keys = list(written)[first : first + AT_ONCE]
@@ -80,7 +80,7 @@ def snapshot_indexes() -> list[int]:
     return [member.snapshot_index or 0 for member in members()]
 
 
-def test_all_members_take_them_and_their_logs_stay_small(store: kv.Client) -> None:
+def test_all_members_take_snapshots_and_their_logs_stay_small(store: kv.Client) -> None:
     written: dict[str, str] = {}
     for _ in range(4):
         before = snapshot_indexes()
@@ -101,7 +101,7 @@ def test_an_application_that_died_continues_from_the_snapshot(store: kv.Client) 
     assert store.get_many(list(written)) == written
 
 
-def test_everything_killed_comes_back_with_all_of_it(store: kv.Client) -> None:
+def test_no_data_is_lost_when_every_process_is_killed(store: kv.Client) -> None:
     written = fill(store, "c")
     before = members()
     kill_process(*[pid for member in before for pid in (member.pid, member.server_pid)])
@@ -120,8 +120,8 @@ def test_a_peer_that_died_alone_has_its_snapshot_and_its_application_continues(s
     assert store.get_many(list(written)) == written
 
 
-def test_a_member_that_lags_behind_the_log_is_sent_one(store: kv.Client) -> None:
-    """Its process stands still while the others forget what it would need."""
+def test_a_member_that_lags_behind_the_compacted_log_gets_a_snapshot(store: kv.Client) -> None:
+    """The member is suspended while the others compact the entries that it needs."""
     laggard = next(member for member in members() if member.role != "leader")
     stopped = [psutil.Process(laggard.pid), psutil.Process(laggard.server_pid)]
     with Load(lambda label: store.put(f"d-load-{label}", label, timeout_s=20)) as load:
@@ -130,7 +130,7 @@ def test_a_member_that_lags_behind_the_log_is_sent_one(store: kv.Client) -> None
         try:
             written = fill(store, "d", 20)
             others = [peer_of(NAME, at) for at in range(3) if at != laggard.id]
-            for _ in range(4):  # their logs then begin behind all that it has, and all that waits for it in Ray's queue
+            for _ in range(4):  # compacts past all entries that the laggard has, or that Ray has queued for it
                 store.put("d-between", 1, timeout_s=20)
                 ray.get([peer.save_snapshot.remote() for peer in others])
         finally:
@@ -146,8 +146,10 @@ def test_a_member_that_lags_behind_the_log_is_sent_one(store: kv.Client) -> None
     assert ("snapshot", "fetched") in kinds
 
 
-def test_a_damaged_newest_one_falls_back_to_the_one_before(ray_cluster: None, data_dir: str, group_name: str) -> None:
-    """Of the only member: the log reaches back to the older snapshot, so nothing is lost."""
+def test_a_member_with_a_damaged_snapshot_falls_back_to_the_previous_one(
+    ray_cluster: None, data_dir: str, group_name: str
+) -> None:
+    """The log reaches back to the older snapshot, so even a single member loses nothing."""
     with kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=SMALL)) as store:
         for round_ in range(2):
             store.put_many({f"k{round_}-{number}": number for number in range(100)})
@@ -168,7 +170,7 @@ def test_a_damaged_newest_one_falls_back_to_the_one_before(ray_cluster: None, da
         assert (row_of(group_name, 0).snapshot_index or 0) < index
 
 
-def test_save_snapshot_takes_one_however_small_the_log(store: kv.Client) -> None:
+def test_save_snapshot_works_on_a_small_log(store: kv.Client) -> None:
     store.put("small", 1)
     eventually(lambda: len({member.last_applied for member in members()}) == 1)
     applied = [member.last_applied or 0 for member in members()]
@@ -179,8 +181,8 @@ def test_save_snapshot_takes_one_however_small_the_log(store: kv.Client) -> None
     assert ray.get([peer.save_snapshot.remote() for peer in peers]) == indexes, "nothing new was applied"
 
 
-class Mute(Tally):
-    """Its state cannot be written down."""
+class FailingSnapshots(Tally):
+    """A state machine whose `snapshot` always fails."""
 
     def snapshot(self) -> Iterator[bytes]:
         raise RuntimeError("the tally is silent")
@@ -190,7 +192,7 @@ def test_a_machine_that_cannot_be_snapshotted_continues_until_its_log_is_full(
     ray_cluster: None, data_dir: str, group_name: str
 ) -> None:
     config = raft_actors.RaftConfig(snapshot_log_bytes=50_000, log_bytes_max=200_000)
-    group = raft_actors.start(group_name, Mute, members=1, data_dir=data_dir, config=config)
+    group = raft_actors.start(group_name, FailingSnapshots, members=1, data_dir=data_dir, config=config)
     group.submit(b"x")
     eventually(lambda: kv.status(group_name).members[0].last_applied)
     with pytest.raises(OperationError, match="RuntimeError"):

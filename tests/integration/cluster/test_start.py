@@ -1,4 +1,4 @@
-"""Starting and attaching to a store: once for all starters, never half, and every rejection says what to do."""
+"""Tests `kv.start` on real Ray: attaching, concurrent starts, resuming, and errors for bad options or directories."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ CONFIG = kv.Config(raft=FAST)
 
 
 def content_of(directory: Path) -> dict[str, bytes]:
-    """Every file below, but LOCK, which says who looked last."""
+    """Returns the contents of all files but LOCK, which changes whenever a process opens the directory."""
     return {
         str(path.relative_to(directory)): path.read_bytes()
         for path in sorted(directory.rglob("*"))
@@ -54,14 +54,14 @@ def content_of(directory: Path) -> dict[str, bytes]:
 
 @pytest.fixture(scope="module")
 def running(ray_cluster: None, module_data_dir: str) -> Iterator[str]:
-    """A store of one member that is started once and refused to many."""
+    """A running store of one member, which the tests try to start again."""
     with shutting_down("running"):
         with kv.start("running", members=1, data_dir=module_data_dir, config=CONFIG) as store:
             store.put("here", "first")
         yield "running"
 
 
-class TestStartingWhatRuns:
+class TestStartingARunningStore:
     """A second start attaches; an option that differs is named; nothing changes."""
 
     @pytest.fixture(autouse=True)
@@ -71,7 +71,7 @@ class TestStartingWhatRuns:
         after = kv.status(running).members[0]
         assert (after.pid, after.server_pid, after.term) == (before.pid, before.server_pid, before.term)
 
-    def test_it_attaches(self, running: str, module_data_dir: str) -> None:
+    def test_a_second_start_attaches(self, running: str, module_data_dir: str) -> None:
         with kv.start(running) as store:
             assert store.get("here") == "first"
         with kv.start(running, members=1, data_dir=module_data_dir, config=CONFIG) as store:
@@ -90,7 +90,7 @@ class TestStartingWhatRuns:
         assert "members: given 5, running 1" in str(rejection.value)
         assert "shut it down first" in str(rejection.value)
 
-    def test_other_limits_are_listed(self, running: str) -> None:
+    def test_different_limits_are_rejected(self, running: str) -> None:
         with pytest.raises(ConfigError, match="settings"):
             kv.start(running, config=kv.Config(raft=FAST, limits=Limits(key_bytes_max=100)))
 
@@ -103,7 +103,7 @@ class TestStartingWhatRuns:
                 call(running)
         monkeypatch.undo()
 
-    def test_faults_are_not_let_into_a_running_group(self, running: str) -> None:
+    def test_faults_cannot_be_enabled_on_a_running_group(self, running: str) -> None:
         with pytest.raises(ConfigError, match="faults: given True, running False"):
             kv.start(running, faults=True)
 
@@ -115,36 +115,36 @@ class TestStartingWhatRuns:
         assert ray.get(ray.remote(read).options(num_cpus=0).remote(), timeout=30) == "first"
 
 
-class TestArgumentsThatMakeNoSense:
+class TestInvalidArguments:
     """Rejected before anything is sent or started."""
 
     @pytest.mark.parametrize("name", ["", ".hidden", "a b", "a/b", "../x", "x" * 65, "grün", "a\n", 3, None])
-    def test_odd_names(self, ray_cluster: None, name: object) -> None:
+    def test_an_invalid_name_is_rejected(self, ray_cluster: None, name: object) -> None:
         for call in (kv.start, kv.connect, kv.status, kv.shutdown):
             with pytest.raises(ConfigError, match="cannot name a group: use 1 to 64 of"):
                 call(name)
 
     @pytest.mark.parametrize("members", [0, -1, 16, 2.0, "3", True])
-    def test_odd_numbers_of_members(self, ray_cluster: None, members: object) -> None:
+    def test_an_invalid_number_of_members_is_rejected(self, ray_cluster: None, members: object) -> None:
         with pytest.raises(ConfigError, match="must be a whole number from 1 to 15"):
             kv.start("odd", members=members)  # type: ignore[arg-type]
         assert actors_of("odd") == []
 
-    def test_entries_too_small_for_a_clients_batch(self, ray_cluster: None) -> None:
+    def test_a_proposal_limit_below_a_clients_batch_is_rejected(self, ray_cluster: None) -> None:
         with pytest.raises(ConfigError, match="proposal_bytes_max=1000 must be at least"):
             raft_actors.start("odd", Tally, config=raft_actors.RaftConfig(proposal_bytes_max=1_000))
         assert actors_of("odd") == []
 
-    def test_a_placement_of_another_length(self, ray_cluster: None) -> None:
+    def test_a_placement_of_the_wrong_length_is_rejected(self, ray_cluster: None) -> None:
         with pytest.raises(ConfigError, match="1 label selectors, but the group has 3 members"):
             kv.start("odd", placement=[{"rack": "1"}])
 
-    def test_an_unknown_store(self, ray_cluster: None) -> None:
+    def test_an_unknown_store_raises_unknown_group(self, ray_cluster: None) -> None:
         for call in (kv.connect, kv.status, kv.shutdown):
             with pytest.raises(UnknownGroup, match="no group 'nobody' runs"):
                 call("nobody")
 
-    def test_no_ray_in_this_process(self, tmp_path: Path) -> None:
+    def test_a_call_before_ray_init_says_to_call_it(self, tmp_path: Path) -> None:
         (tmp_path / "no_ray.py").write_text(
             "import raft_actors\n"
             "from raft_actors import kv\n"
@@ -158,7 +158,7 @@ class TestArgumentsThatMakeNoSense:
         assert said.count("call ray.init()") == 5, said
 
 
-BESIDE_HIS_OWN = """
+WITH_OWN_MODULES = """
 import os, sys, ray, raft_actors, kv as own
 from raft_actors import analysis, kv
 from tests.support.cluster.world import FAST, Tally
@@ -173,7 +173,7 @@ ray.init(address=sys.argv[1], log_to_driver=False, logging_level="ERROR")
 with raft_actors.start(sys.argv[2], Machine, members=1, data_dir=sys.argv[3], config=FAST) as group:
     print(group.submit(b"", timeout_s=20.0), analysis.RunVerdict.__module__, own.OWN)
 """
-LENT = """
+WITH_SHIPPED_MODULES = """
 import sys, ray, raft_actors, kv as own
 from raft_actors import kv
 
@@ -193,7 +193,7 @@ print(*ray.get(ray.remote(task).options(num_cpus=0).remote(), timeout=60))
 
 
 class TestBesideAUsersOwnModules:
-    """A file `kv.py` and a folder `analysis/` beside a script: its code finds them, and ours never does."""
+    """A user has a `kv.py` and an `analysis/` beside a script. They must not be confused with our packages."""
 
     @pytest.fixture
     def script(self, tmp_path: Path) -> Path:
@@ -206,22 +206,24 @@ class TestBesideAUsersOwnModules:
         address = ray.get_runtime_context().gcs_address
         return run_script(script, address, *arguments, environment={"PYTHONPATH": str(REPOSITORY)})
 
-    def test_on_the_driver_and_in_members(self, running: str, group_name: str, data_dir: str, script: Path) -> None:
-        script.write_text(BESIDE_HIS_OWN)
+    def test_the_modules_do_not_clash_on_the_driver_or_in_members(
+        self, running: str, group_name: str, data_dir: str, script: Path
+    ) -> None:
+        script.write_text(WITH_OWN_MODULES)
         assert (
             self.run(script, group_name, data_dir) == "b'his in a member' raft_actors.analysis.checker.verdict b'his'\n"
         )
 
-    def test_in_a_job_that_brings_both(self, running: str, script: Path) -> None:
+    def test_the_modules_do_not_clash_in_a_job_that_ships_both(self, running: str, script: Path) -> None:
         """Ray packs the folders that the links in our package lead to."""
-        script.write_text(LENT)
+        script.write_text(WITH_SHIPPED_MODULES)
         own, found, ours = self.run(script, str(script.parent)).split()
         assert (own, found) == ("b'his'", "first")
         assert "py_modules_files" in ours
 
 
 class TestManyStarters:
-    """Creating the keeper by name is the mutex: whoever starts, it becomes one group, and never half of one."""
+    """The keeper's unique name acts as a mutex, so concurrent starts create exactly one group."""
 
     def test_twenty_concurrent_starts_make_one_cluster(self, group_name: str, data_dir: str) -> None:
         def start(number: int) -> kv.Client:
@@ -240,11 +242,10 @@ class TestManyStarters:
             store.close()
 
     @pytest.mark.parametrize("keeper_lives", [True, False])
-    def test_a_starter_killed_right_after_creating_the_keeper(
+    def test_a_store_starts_although_its_first_starter_was_killed(
         self, group_name: str, data_dir: str, tmp_path: Path, keeper_lives: bool
     ) -> None:
-        """A keeper that has answered finishes alone. One that Ray had not created yet goes with its starter, and the
-        next start makes another."""
+        """A keeper that has answered completes the start alone. Otherwise the next start creates a new keeper."""
         (tmp_path / "starter.py").write_text(
             "import os, signal, sys, ray\n"
             "from raft_actors import kv\n"
@@ -273,12 +274,12 @@ class TestManyStarters:
 
 
 class TestEndingAndResuming:
-    """The data stays unless asked; a start finds it."""
+    """A shutdown keeps the data unless `delete_data` is set, and the next start resumes from it."""
 
-    def test_a_store_of_the_same_name_is_written_to_by_who_wrote_to_the_one_before(
+    def test_an_open_client_can_write_to_a_recreated_store_of_the_same_name(
         self, group_name: str, data_dir: str
     ) -> None:
-        """In the same process, and nobody closed a client: session and servers' handles were the old store's."""
+        """The client still has the old store's session and server handles."""
         stores: list[kv.Client] = []
         versions: list[int] = []
         for value in ("first", "second"):
@@ -302,10 +303,8 @@ class TestEndingAndResuming:
         assert found == ["created", "resumed"]
         assert not (Path(data_dir) / group_name).exists()
 
-    def test_a_store_that_has_forgotten_a_session_is_attached_to_and_written_to(
-        self, group_name: str, data_dir: str
-    ) -> None:
-        """As each has after an hour. What opens a session has to come later than the ones that were dropped."""
+    def test_new_sessions_open_after_the_store_has_dropped_one(self, group_name: str, data_dir: str) -> None:
+        """Every store drops idle sessions in time. A new session must not be mistaken for a dropped one."""
         config = kv.Config(raft=FAST, sessions=SessionLimits(sessions_max=1))
         with kv.start(group_name, members=1, data_dir=data_dir, config=config) as store:
             store.put("a", 1)
@@ -315,7 +314,7 @@ class TestEndingAndResuming:
             kv.shutdown(group_name)
 
     def test_a_store_has_the_limits_that_it_was_created_with(self, group_name: str, data_dir: str) -> None:
-        """Whoever resumes it need not name them, clients know them, and other ones are rejected."""
+        """A resume need not repeat the limits, clients learn them, and different limits are rejected."""
         large = Limits(value_bytes_max=2 * MIB)
         created = kv.Config(raft=FAST, limits=large)
         kv.start(group_name, members=1, data_dir=data_dir, config=created).close()
@@ -329,10 +328,8 @@ class TestEndingAndResuming:
         kv.shutdown(group_name)
 
 
-class TestPlacesThatCannotBe:
-    """Resources that Ray cannot grant in time, code that is not there."""
-
-    def test_a_state_machine_that_imports_what_only_this_process_has(
+class TestMembersThatCannotStart:
+    def test_start_reports_a_module_that_the_members_cannot_import(
         self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The state machine's own module is sent. What it imports is not, and the start reports that at once."""
@@ -346,7 +343,7 @@ class TestPlacesThatCannotBe:
             raft_actors.start(group_name, machine, data_dir=data_dir, runtime_env=NO_FORKS, start_timeout_s=600.0)
         assert actors_of(group_name) == []
 
-    def test_labels_that_no_node_has(self, group_name: str, data_dir: str) -> None:
+    def test_start_reports_labels_that_no_node_has(self, group_name: str, data_dir: str) -> None:
         def named() -> bool:
             with pytest.raises(StartTimeout) as rejection:
                 kv.start(group_name, members=1, data_dir=data_dir, placement=[{"rack": "nowhere"}], start_timeout_s=1)
@@ -357,9 +354,9 @@ class TestPlacesThatCannotBe:
 
 
 class TestDirectoriesThatCannotBeUsed:
-    """Each ends in a member that is not running, whose error says what to do; and nothing in it changed."""
+    """The member does not run, its error says what to do, and the directory stays unchanged."""
 
-    def test_damaged_foreign_newer_older_and_no_directory(
+    def test_damaged_foreign_newer_and_older_directories_are_rejected(
         self, group_name: str, data_dir: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         root = Path(data_dir) / group_name
@@ -402,7 +399,9 @@ class TestDirectoriesThatCannotBeUsed:
         assert after.pop("3/STOPPED")
         assert after == before
 
-    def test_locked_by_another_process(self, group_name: str, data_dir: str) -> None:
+    def test_a_member_waits_for_a_directory_that_another_process_has_locked(
+        self, group_name: str, data_dir: str
+    ) -> None:
         path = Path(data_dir) / group_name / "0"
         holder = FileStorage.open(str(path), group=group_name, member_id=MemberId(0), segment_bytes_max=1 << 20)
         before = content_of(path)
@@ -418,7 +417,7 @@ class TestDirectoriesThatCannotBeUsed:
         eventually(waits)
         assert content_of(path) == before
         holder.close()
-        with kv.start(group_name) as store:  # it was waiting for just that
+        with kv.start(group_name) as store:  # the member starts once the lock is free
             store.put("k", 1, if_version=0)
 
 
@@ -434,7 +433,7 @@ def kv_shutdown_with_failures(group: str) -> None:
 
 
 def write_log(path: Path, group_name: str, member: int, *, group: str | None = None) -> None:
-    """A log that a member, or somebody else's, left in its place."""
+    """Writes a short log into `path`, optionally as another `group`."""
     storage = FileStorage.open(
         str(path), group=group or group_name, member_id=MemberId(member), segment_bytes_max=1 << 20
     )

@@ -1,8 +1,8 @@
-"""MIT's rows on a replicated state machine (2.6): submit from clients, beside crashes and partitions.
+"""Re-creates the replicated state machine tests of MIT's lab 4A on real Ray, under their original names.
 
-Each test is named after its row; those that need no clients are in tests/campaigns/catalogue/rows_state_machine.py.
-Where a row demands that a submit at a cut-off leader does not return, ours demands that it does not return well: a
-leader without a majority says so (2.12.2).
+Clients increment a counter during crashes and partitions. Where the lab requires a submit at an isolated leader to
+block, these tests only require that it does not succeed, because our leader reports a lost majority. The tests that
+need no clients are in tests/campaigns/catalogue/rows_state_machine.py.
 """
 
 from __future__ import annotations
@@ -33,43 +33,43 @@ pytestmark = pytest.mark.cluster
 
 PATIENT_S = 20.0
 ELECTED_S = 5.0
-"""Somebody else leads, and has executed a command, so long after the leader was cut off."""
+"""Within this time after the leader is cut off, a new leader must apply a command."""
 HEALED_S = 1.0
-"""What waited for a majority has ended so long after the heal."""
+"""Within this time after a partition heals, blocked calls must end."""
 LEARNED_S = 2.0
-"""All who run and are connected have what was acknowledged by then."""
+"""Within this time, all connected members must have applied an acknowledged command."""
 STARTED_S = 10.0
-"""The same, where Ray starts the processes meanwhile."""
+"""Like LEARNED_S, but including a restart of the processes."""
 UNDER_WAY_S = 0.02
-"""After which everybody is killed, unless all have ended by then."""
+"""How long submits run before all members are killed."""
 ALL = (0, 1, 2)
 
 
 class Counter:
-    """A number that the group keeps for one test: how often a command of the test's own was executed."""
+    """One test's counter in the shared group: how often the test's own command was applied."""
 
     def __init__(self, group: Group, command: str) -> None:
         self.group = group
         self.command = command
 
     def add(self, client: Group | None = None, timeout_s: float = PATIENT_S) -> int:
-        """One more; how many there are then."""
+        """Increments the counter, and returns the new count."""
         return int((client or self.group).submit(self.command.encode(), timeout_s=timeout_s))
 
     def counts(self, command: str | None = None) -> list[int | None]:
-        """Of each member, by its own state; None: it says nothing."""
+        """Returns each member's local count, or None for a member that does not answer."""
         answers = [query_member(self.group.name, member, b"") for member in ALL]
         command = command or self.command
         return [None if answer is None else int(json.loads(answer).get(command, 0)) for answer in answers]
 
     def all_have(self, count: int, within_s: float = LEARNED_S) -> None:
-        """Every member's."""
+        """Waits until every member has this count."""
         eventually(lambda: self.counts() == [count] * 3, within_s)
 
 
 @pytest.fixture(scope="module")
 def group(ray_cluster: None, module_data_dir: str) -> Iterator[Group]:
-    """Of three; all tests here share it."""
+    """A group of three members that the tests share."""
     with shutting_down("counters") as name:
         yield raft_actors.start(
             name, Tally, data_dir=module_data_dir, config=FAST, faults=True, start_timeout_s=PATIENCE_S
@@ -78,15 +78,14 @@ def group(ray_cluster: None, module_data_dir: str) -> Iterator[Group]:
 
 @pytest.fixture
 def counter(group: Group, request: pytest.FixtureRequest) -> Counter:
-    """The test's own. All members run."""
+    """A new counter, once all members run."""
     eventually(lambda: all_running(group.name))
     return Counter(group, request.node.name)
 
 
 @pytest.fixture
 def injector(group: Group) -> Iterator[faults.Faults]:
-    """Of the group. Callers over a cut link are told within a tenth of a second, as in these labs. Each fault of the
-    test has to take effect."""
+    """The group's injector. As in the labs, a call over a cut link fails within 0.1 s. Each fault must take effect."""
     injector = faults.connect(group.name)
     injector.long_delays(False)
     others = {fault["fault_id"] for fault in injector.faults()}
@@ -120,9 +119,11 @@ def test_leader_failure_4a(counter: Counter, injector: faults.Faults) -> None:
 
 
 def test_leader_partition_4a(counter: Counter, injector: faults.Faults) -> None:
-    """A leader that is cut off takes a hundred commands, and a client beside it has a hundred more: none of these
-    returns well before the heal, and one elsewhere does. After it the client's all end, none counted twice; what only
-    the old leader had is never executed."""
+    """No command succeeds at an isolated leader, while the majority serves.
+
+    After the partition heals, the client's blocked submits all end, and none is applied twice. Entries that only the
+    old leader had are never applied.
+    """
     with raft_actors.connect(injector.group, label="near") as near, ThreadPoolExecutor(100) as pool:
         before = counter.add(near)
         leads = leader_of(injector.group)
@@ -131,7 +132,7 @@ def test_leader_partition_4a(counter: Counter, injector: faults.Faults) -> None:
         taken = ray.get([peer.start.remote(b"dec") for _ in range(100)], timeout=PATIENT_S)
         assert any(isinstance(each, raft_actors.Started) for each in taken), "the leader had given up already"
         stuck = [pool.submit(counter.add, near) for _ in range(100)]
-        ended = wait(stuck, 1.0).done  # until all have, or for a second
+        ended = wait(stuck, 1.0).done  # waits at most a second
         assert [each for each in ended if each.exception() is None] == []
         assert counter.add(timeout_s=ELECTED_S) == before + 1
         injector.heal()
@@ -150,7 +151,7 @@ def test_leader_partition_4a(counter: Counter, injector: faults.Faults) -> None:
 @pytest.mark.catalogue
 @pytest.mark.real_time
 def test_shutdown_4a(counter: Counter, injector: faults.Faults) -> None:
-    """Submits under way when everybody is killed all end within eleven seconds; none of them is lost silently."""
+    """Submits in flight when all members are killed succeed or raise within eleven seconds."""
     with ThreadPoolExecutor(100) as pool:
         began = [pool.submit(counter.add, timeout_s=10.0) for _ in range(100)]
         wait(began, UNDER_WAY_S)
@@ -166,8 +167,7 @@ def test_shutdown_4a(counter: Counter, injector: faults.Faults) -> None:
 
 @pytest.mark.catalogue
 def test_restart_submit_4a(counter: Counter, injector: faults.Faults) -> None:
-    """Behind a hundred that are there, a hundred submits meet the death of everybody and their return: all end within
-    eleven seconds, and are counted once at most."""
+    """Submits in flight across a restart of all members end within eleven seconds, and are applied at most once."""
     with ThreadPoolExecutor(100) as pool:
         assert max(pool.map(lambda _: counter.add(), range(100))) == 100
         began = [pool.submit(counter.add, timeout_s=10.0) for _ in range(100)]

@@ -1,4 +1,4 @@
-"""The key-value store on real processes: each call, shared clients, killed leaders, restarts, equal members."""
+"""Tests the key-value store end to end on real Ray: its calls, shared clients, killed leaders, leases and watches."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ pytestmark = pytest.mark.cluster
 
 NAME = "store"
 SLOW_S = 20.0
-"""What one operation may take while processes die on a busy machine."""
+"""The timeout of one operation, long enough for a failover on a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -60,8 +60,8 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
 
 
 @pytest.fixture(autouse=True)
-def well(store: kv.Client) -> None:
-    """The shared store is whole before each test."""
+def healthy(store: kv.Client) -> None:
+    """Before each test, waits until all members of the shared store run."""
     eventually(lambda: all_running(NAME))
 
 
@@ -69,9 +69,7 @@ def leader() -> MemberStatus:
     return eventually(lambda: [member for member in all_running(NAME) if member.role == "leader"])[-1]
 
 
-class TestWhatEachCallMeans:
-    """Each through a real group."""
-
+class TestBasicCalls:
     def test_put_get_and_versions(self, store: kv.Client) -> None:
         assert store.get("p", "nothing") == "nothing"
         assert store.get_versioned("p") is None
@@ -83,8 +81,8 @@ class TestWhatEachCallMeans:
         assert (found.value, found.version) == ("two", second)
 
     @pytest.mark.long
-    def test_a_class_of_the_users_script_is_the_same_in_his_tasks(self, store: kv.Client, tmp_path: Path) -> None:
-        """What Ray brings to a task and what the store gives there have to be equal, also in the script's next run."""
+    def test_a_class_of_the_users_script_keeps_its_identity_in_tasks(self, store: kv.Client, tmp_path: Path) -> None:
+        """The class that Ray ships and the class of a stored value must be the same, also in the script's next run."""
         (tmp_path / "script.py").write_text(
             "import enum, sys, ray\n"
             "from raft_actors import kv\n"
@@ -108,7 +106,7 @@ class TestWhatEachCallMeans:
             said = run_script(tmp_path / "script.py", address, NAME, run, environment=environment)
             assert "the same: True True" in said, run
 
-    def test_if_version(self, store: kv.Client) -> None:
+    def test_if_version_rejects_a_write_with_another_version(self, store: kv.Client) -> None:
         version = store.put("c", 1, if_version=0)
         with pytest.raises(kv.VersionMismatch) as rejection:
             store.put("c", 2, if_version=0)
@@ -118,7 +116,7 @@ class TestWhatEachCallMeans:
             store.delete("c", if_version=version)
         assert store.get("c") == 2
 
-    def test_append_creates_and_joins_and_minds_the_type(self, store: kv.Client) -> None:
+    def test_append_creates_and_concatenates_and_rejects_another_type(self, store: kv.Client) -> None:
         for key, parts, whole in [("as", ("a", "b"), "ab"), ("ab", (b"a", b"b"), b"ab"), ("al", ([1], [2]), [1, 2])]:
             for part in parts:
                 store.append(key, part)
@@ -127,7 +125,7 @@ class TestWhatEachCallMeans:
             store.append("al", "x")
         assert store.get("al") == [1, 2]
 
-    def test_delete_says_whether_it_was_there(self, store: kv.Client) -> None:
+    def test_delete_returns_whether_the_key_existed(self, store: kv.Client) -> None:
         store.put("d", 1)
         assert store.delete("d") is True
         assert store.delete("d") is False
@@ -150,12 +148,12 @@ class TestWhatEachCallMeans:
         with pytest.raises(kv.OperationError, match='must be "linearizable", "lease" or "stale"'):
             store.get("st", consistency="weak")  # type: ignore[arg-type]
 
-    def test_pipelined_calls(self, store: kv.Client) -> None:
+    def test_pipelined_appends_are_each_applied_once(self, store: kv.Client) -> None:
         futures = [store.submit_append("pipe", [number]) for number in range(100)]
         assert len({future.result(SLOW_S) for future in futures}) == 100
         assert sorted(store.submit_get("pipe").result(SLOW_S)) == list(range(100))
 
-    def test_what_is_too_large_or_wrong_is_rejected_and_changes_nothing(self, store: kv.Client) -> None:
+    def test_an_oversized_or_invalid_write_is_rejected_and_changes_nothing(self, store: kv.Client) -> None:
         with error_cases.KEY_TOO_LARGE.raises():
             store.put("k" * 65_537, 1)
         with error_cases.VALUE_TOO_LARGE.raises():
@@ -170,7 +168,7 @@ class TestWhatEachCallMeans:
         assert store.scan("big") == {}
         assert store.scan("k") == {}
 
-    def test_a_mean_is_a_number_to_every_reader(self, store: kv.Client) -> None:
+    def test_a_numpy_scalar_is_readable_without_pickle(self, store: kv.Client) -> None:
         store.put("loss", np.mean([0.25, 0.75]))
         with kv.connect(NAME, allow_pickle=False) as careful:
             assert careful.get("loss") == 0.5
@@ -189,7 +187,7 @@ class TestWhatEachCallMeans:
         assert sorted(store.get("awaited")) == list(range(100))
         assert not ray.get(writer.was_warned.remote(), timeout=SLOW_S), "its loop was never blocked"
 
-    def test_status(self, store: kv.Client) -> None:
+    def test_status_lists_the_members_and_the_leader(self, store: kv.Client) -> None:
         status = kv.status(NAME)
         assert [row["id"] for row in status.rows()] == [0, 1, 2]
         assert status.has_quorum
@@ -221,7 +219,7 @@ class Opaque:
 
 
 class TestServers:
-    """`Client.servers`: one attempt at one server; nothing is unpickled there."""
+    """`Client.servers` are handles that make one attempt at one server. A server never unpickles a value."""
 
     def test_an_opaque_value_comes_back_encoded(self, store: kv.Client) -> None:
         store.put("opaque", Opaque(7))
@@ -230,7 +228,7 @@ class TestServers:
         assert kv.decode(encoded).number == 7
         assert store.get("opaque").number == 7
 
-    def test_one_that_does_not_lead_says_who_does(self, store: kv.Client) -> None:
+    def test_a_followers_server_names_the_leader(self, store: kv.Client) -> None:
         def told() -> bool:
             leads = leader().id
             other = store.servers[(leads + 1) % 3]
@@ -238,11 +236,11 @@ class TestServers:
                 ray.get(other.put.remote("x", 1), timeout=10)
             except kv.OperationError as rejection:
                 return f"ask server {leads}" in str(rejection) and rejection.outcome == "not_done"
-            return False  # it has come to lead meanwhile
+            return False  # that member has become the leader meanwhile
 
         eventually(told)
 
-    def test_one_attempt_at_the_leader(self, store: kv.Client) -> None:
+    def test_the_leaders_server_takes_direct_calls(self, store: kv.Client) -> None:
         server = store.servers[leader().id]
         versions = ray.get([server.append.remote("direct", "x") for _ in range(10)], timeout=10)
         assert len(set(versions)) == 10
@@ -250,10 +248,10 @@ class TestServers:
         assert ray.get(server.delete.remote("direct"), timeout=10) is True
 
 
-class TestOneClientForAll:
+class TestSharedClient:
     """One client object in 50 tasks and 50 threads, 100 appends each: all 10,000 are there, once."""
 
-    def test_fifty_tasks_and_fifty_threads(self, store: kv.Client) -> None:
+    def test_appends_from_fifty_tasks_and_fifty_threads_are_each_applied_once(self, store: kv.Client) -> None:
         def thread(number: int) -> None:
             for turn in range(100):
                 store.append("shared", [f"thread-{number} {turn}"], timeout_s=SLOW_S * 2)
@@ -279,10 +277,10 @@ def _hundred_appends(store: kv.Client, writer: str) -> None:
 
 
 class TestFromAnotherNode:
-    """Clients there call servers through Ray. Here all are on one node, so a process plays one of another."""
+    """A client on another node calls servers through Ray. A task imitates one by refusing all sockets."""
 
-    def test_every_kind_of_call(self, store: kv.Client) -> None:
-        large = bytes(range(256)) * 1000  # Ray takes longer arguments out of a call, so it travels in fragments
+    def test_every_kind_of_call_works_without_a_socket(self, store: kv.Client) -> None:
+        large = bytes(range(256)) * 1000  # too large for Ray to inline, so it is sent in fragments
         assert ray.get(_use_from_another_node.remote(store, large), timeout=SLOW_S * 2) == {
             "read": large,
             "changes": [1, 2],
@@ -291,17 +289,17 @@ class TestFromAnotherNode:
         }
         assert store.get("far") == large
 
-    def test_here_they_call_by_a_socket(self, store: kv.Client) -> None:
+    def test_a_client_on_the_same_node_uses_sockets(self, store: kv.Client) -> None:
         store.put("near", 1)
         eventually(lambda: _linked_count(store) == 3)
 
 
-@ray.remote(num_cpus=0, max_calls=1)  # the next task in this process is to find a socket again
+@ray.remote(num_cpus=0, max_calls=1)  # a fresh process, so that later tasks can use sockets
 def _use_from_another_node(store: kv.Client, large: bytes) -> dict[str, Any]:
     def reject(_: str) -> None:
         raise ConnectionRefusedError("nobody listens there on this node")
 
-    shared_client.close_all()  # those of earlier tasks in this process have one
+    shared_client.close_all()  # clients of earlier tasks in this process have sockets
     ray_servers.ServerLink = reject  # type: ignore[assignment, misc]
     store.put("far", large, timeout_s=SLOW_S)
     with store.watch("far/") as changes:
@@ -333,7 +331,7 @@ class TestFailures:
         return Load(lambda label: store.append(key, [label], timeout_s=SLOW_S), threads=8)
 
     @pytest.mark.parametrize("turn", [1, 2])
-    def test_the_leader_is_killed_under_load(self, store: kv.Client, turn: int) -> None:
+    def test_no_write_is_lost_when_the_leader_is_killed_under_load(self, store: kv.Client, turn: int) -> None:
         load = self.load(store, f"killed {turn}")
         with load:
             kill_process(leader().pid)
@@ -341,7 +339,7 @@ class TestFailures:
         load.check(Counter(store.get(f"killed {turn}", timeout_s=SLOW_S)))
         eventually(equal_hashes)
 
-    def test_without_a_majority_an_operation_ends_as_unknown_and_not_later_than_it_may(self, store: kv.Client) -> None:
+    def test_a_write_without_a_majority_times_out_with_an_unknown_outcome(self, store: kv.Client) -> None:
         store.append("paused", ["before"])
         stopped = [member.pid for member in kv.status(NAME).members if member.role != "leader"]
         for pid in stopped:
@@ -379,13 +377,13 @@ class TestFailures:
                 os.kill(pid or 0, signal.SIGCONT)
         assert store.get("leased", consistency="lease", timeout_s=SLOW_S) == "new"
 
-    def test_a_whole_restart_from_the_data_directories(self, store: kv.Client, module_data_dir: str) -> None:
+    def test_the_store_restarts_from_its_data_directories(self, store: kv.Client, module_data_dir: str) -> None:
         versions = store.put_many({f"kept {number}": [number, "x" * number] for number in range(50)})
         kv.shutdown(NAME)
         with pytest.raises(kv.OperationError):
             store.get("kept 1", timeout_s=0.5)
         kv.start(NAME, members=3, data_dir=module_data_dir, config=kv.Config(raft=FAST)).close()
-        assert store.get("kept 1", timeout_s=SLOW_S) == [1, "x"]  # the client of before finds it again
+        assert store.get("kept 1", timeout_s=SLOW_S) == [1, "x"]  # the old client reconnects
         kept = store.scan("kept ", timeout_s=SLOW_S)
         assert sorted(kept.values()) == [[number, "x" * number] for number in range(50)]
         assert store.put("kept 1", 0) > max(versions.values())
@@ -409,7 +407,7 @@ def put_command(number: int) -> bytes:
 class TestMembersStayEqual:
     """The state hash covers commands and results; members differ in nothing but their hash seeds."""
 
-    def test_over_more_than_1024_entries(self, store: kv.Client) -> None:
+    def test_state_hashes_agree_after_more_than_1024_entries(self, store: kv.Client) -> None:
         for member in kv.status(NAME).members:
             assert psutil.Process(member.server_pid).environ().get("PYTHONHASHSEED", "random") == "random"
         before = eventually(equal_hashes)[0].last_applied or 0
@@ -425,7 +423,7 @@ class TestMembersStayEqual:
 class TestCost:
     """An append costs what is appended, however long the value is already."""
 
-    def test_ten_bytes_to_a_megabyte_weigh_what_ten_bytes_to_nothing_do(self, store: kv.Client) -> None:
+    def test_an_append_to_a_large_value_logs_only_the_appended_bytes(self, store: kv.Client) -> None:
         def written_by_twenty_appends(key: str) -> int:
             before = leader().log_bytes or 0
             for _ in range(20):
@@ -450,9 +448,9 @@ class TestThreads:
 
 
 class TestUsersCode:
-    """Beside the operations of everybody else in its process."""
+    """A user's callback or fork must not disturb the process's other operations."""
 
-    def test_a_callback_may_leave_or_stay_and_others_continue(self, store: kv.Client) -> None:
+    def test_a_callback_that_exits_or_blocks_does_not_stop_other_operations(self, store: kv.Client) -> None:
         stays, end = threading.Event(), threading.Event()
 
         def stay(_: object) -> None:
@@ -466,9 +464,10 @@ class TestUsersCode:
         assert store.get("u", timeout_s=SLOW_S) == 1
         end.set()
 
-    @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # it is meant
-    def test_a_forked_pool_is_told_why_it_cannot_read(self, store: kv.Client) -> None:
-        """As gunicorn's workers with `preload` are, and those of PyTorch's DataLoader."""
+    # the test forks on purpose
+    @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
+    def test_a_forked_process_gets_an_error_that_recommends_spawn(self, store: kv.Client) -> None:
+        """gunicorn with `preload` and PyTorch's DataLoader fork like this."""
         store.put("u", 1)
         with (
             multiprocessing.get_context("fork").Pool(2) as pool,
@@ -478,7 +477,7 @@ class TestUsersCode:
         assert store.get("u") == 1
 
 
-def test_the_logs_lie_where_they_were_asked_for(store: kv.Client, module_data_dir: str) -> None:
+def test_the_members_directories_are_under_data_dir(store: kv.Client, module_data_dir: str) -> None:
     assert sorted(path.name for path in (Path(module_data_dir) / NAME).iterdir()) == ["0", "1", "2"]
 
 
@@ -494,10 +493,8 @@ class LeaseHolder:
 
 
 class TestLeases:
-    def test_keys_of_a_killed_process_go_though_the_leader_is_killed_too_and_nobody_writes(
-        self, store: kv.Client
-    ) -> None:
-        """Schedule 23."""
+    def test_a_killed_holders_keys_expire_in_an_idle_store_across_a_failover(self, store: kv.Client) -> None:
+        """Schedule 23 of docs/internals/hazards.md."""
         holder = LeaseHolder.remote()
         assert ray.get(holder.write.remote("leased"), timeout=3 * SLOW_S) == "held"
         ray.kill(holder)
@@ -514,7 +511,7 @@ class TestLeases:
 
 
 class TestWatching:
-    def test_servers_end_one_after_the_other_and_no_change_is_missed(self, store: kv.Client) -> None:
+    def test_a_watch_misses_no_change_while_servers_are_killed_in_turn(self, store: kv.Client) -> None:
         with store.watch("watched/") as changes:
             store.put("watched/x", 0, timeout_s=SLOW_S)
             assert next(changes).value == 0

@@ -34,7 +34,7 @@ def without_varying_figures(text: str) -> str:
 
 
 def printed_by(command: str, folder: Path) -> str:
-    """Its stdout, without Ray's own remarks on killed workers."""
+    """Runs the command, and returns its stdout without Ray's messages about killed workers."""
     words = [sys.executable if word == "python" else word for word in command.split()]
     environment = {name: value for name, value in os.environ.items() if name != "RAY_ADDRESS"}
     ended = subprocess.run(

@@ -1,4 +1,7 @@
-"""A task that waits for the store gives its CPU back, as in `ray.get`. Ray has two here."""
+"""Tests that a Ray task releases its CPUs while it waits for the store, as it does in `ray.get`.
+
+The cluster has two CPUs, so a waiting task that kept both would block all other tasks.
+"""
 
 from __future__ import annotations
 
@@ -100,7 +103,8 @@ def test_every_kind_of_wait_frees_the_cpus_and_can_be_cancelled(store: kv.Client
 
 def test_a_mailbox_and_a_future_wake_the_task_without_waiting_for_a_poll(store: kv.Client) -> None:
     def wait(client: kv.Client) -> object:
-        task_cpu._state.anchor, task_cpu._state._next_anchor_s = None, 0.0  # the end of an old one would wake it too
+        # an old anchor's end would wake the task too
+        task_cpu._state.anchor, task_cpu._state._next_anchor_s = None, 0.0
         waiter, future = calls.ThreadWaiter(client._calls), Future[int]()
         mailbox, began_s = waiter.mailbox(), time.monotonic()
         with mock.patch.object(calls, "POLL_S", LONG_S):

@@ -1,5 +1,4 @@
-"""Ray's workers are forks in these tests (tests/support/cluster/workers), and have to be as different as new processes
-are."""
+"""Tests that the workers that the tests' fork server creates (tests/support/cluster/workers) get unique Ray ids."""
 
 from __future__ import annotations
 
@@ -16,12 +15,12 @@ pytestmark = pytest.mark.cluster
 @ray.remote(num_cpus=0)
 class Worker:
     def drawn(self) -> tuple[int, str]:
-        """Who forked this process, and a number of those by which Ray tells everything apart."""
+        """Returns the parent's pid, and an id from Ray's random generator."""
         return os.getppid(), UniqueID.from_random().hex()
 
 
-def test_forks_of_one_process_draw_numbers_of_their_own(ray_cluster: None) -> None:
-    """With the same ones Ray ends a process, if two who call it name their calls alike."""
+def test_forks_of_one_process_generate_different_ids(ray_cluster: None) -> None:
+    """Ray terminates a process if two of its callers use the same task id."""
     workers = [Worker.remote() for _ in range(3)]
     parents, numbers = zip(*ray.get([worker.drawn.remote() for worker in workers], timeout=60), strict=True)
     assert len(set(parents)) < len(workers)

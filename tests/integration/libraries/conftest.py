@@ -1,4 +1,4 @@
-"""A Ray with its dashboard, by which jobs are submitted, and with workers that load what libraries need."""
+"""A Ray cluster for the tests with other libraries. It has a dashboard, for submitting jobs, and ordinary workers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ OBJECT_STORE_BYTES = 200 * 1024 * 1024
 
 @pytest.fixture(scope="session")
 def whole_ray(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """It has the store `running`."""
+    """Starts Ray, and a store named `running`."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAFT_ACTORS_HOME", str(tmp_path_factory.mktemp("home")))
         patch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)  # a job's `python` is the node's

@@ -1,8 +1,4 @@
-"""What the tests with other libraries share: a program runs as its user runs it, and what it started outlives it.
-
-Here:   programs/ in a folder of their own, run by their commands; members that come back without that folder.
-Never:  which programs there are, and what they need (test_libraries.py, tests/integration/cluster/test_processes.py).
-"""
+"""Runs a script of programs/ as a user would, and checks that the stores that the script started outlive it."""
 
 from __future__ import annotations
 
@@ -38,9 +34,9 @@ def running_store(data_dir: str) -> Iterator[None]:
 
 
 def check_program(command: str, starts: tuple[str, ...], folder: Path) -> None:
-    """Run it, take its folder away, and see that the stores that it started come back from the death of all they are.
+    """Runs `command` in a copy of programs/, and deletes the copy.
 
-    command: as typed in the folder of the programs.
+    Then kills the members of the stores in `starts`, which must restart.
     """
     shutil.copytree(PROGRAMS, folder)
     shutil.copy(SERVE_CAP, folder)

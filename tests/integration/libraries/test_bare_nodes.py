@@ -1,4 +1,7 @@
-"""The nodes have only Ray, and a submitted job brings raft-actors (ADR 52). Needs a package index."""
+"""Tests a store whose package comes from a submitted job, on nodes that have only Ray (ADR 52).
+
+The test needs a package index.
+"""
 
 from __future__ import annotations
 

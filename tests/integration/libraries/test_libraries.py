@@ -1,7 +1,6 @@
-"""A store is used, and started, in the processes of Ray's libraries, in a submitted job and in a notebook.
+"""Tests that a store can be used and started inside Ray's libraries, a submitted job and a notebook.
 
-`make test-libraries` runs these, for nearly all need Ray's extras. Spawned children are in
-tests/integration/cluster/test_processes.py.
+The scripts are in programs/. Nearly all of them need Ray's extras.
 """
 
 from __future__ import annotations
@@ -41,7 +40,9 @@ pytestmark = pytest.mark.cluster
         pytest.param("jupyter execute notebook.ipynb", ("notebook", "notebook-task"), id="notebook"),
     ],
 )
-def test_a_store_is_used_and_started_in(command: str, starts: tuple[str, ...], whole_ray: None, tmp_path: Path) -> None:
+def test_a_program_can_use_and_start_a_store(
+    command: str, starts: tuple[str, ...], whole_ray: None, tmp_path: Path
+) -> None:
     check_program(command, starts, tmp_path / "programs")
 
 
@@ -52,7 +53,7 @@ def test_the_guides_test_on_ray_starts_a_ray_of_its_own(tmp_path: Path) -> None:
 
 
 def test_the_notebook_on_reading_a_run_has_no_error_and_a_picture(tmp_path: Path) -> None:
-    """The pictures and the tables that it was committed with are those of a demo."""
+    """Runs the notebook on a synthetic run."""
     shutil.copy(READING, tmp_path)
     with RunWriter(tmp_path / "runs" / "one", RunFacts(cluster_size=3, began="created")) as writer:
         for number in range(300):

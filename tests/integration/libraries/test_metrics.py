@@ -1,6 +1,6 @@
-"""Prometheus reads a real node of Ray, and every query of the board finds data there.
+"""Tests the dashboard and the alerts of docs/monitoring with a real Prometheus that scrapes a Ray node.
 
-`make test-libraries` runs this: it takes `ray[default]`, and Debian's package `prometheus`.
+Needs `ray[default]`, and Debian's package `prometheus`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.cluster, needs_prometheus]
 
 @contextlib.contextmanager
 def prometheus(directory: Path) -> Iterator[str]:
-    """Its address while it reads this node."""
+    """Runs a Prometheus that scrapes this node, and yields its address."""
     (port,) = free_ports(1)
     (node,) = ray.nodes()
     target = f"{node['NodeManagerAddress']}:{node['MetricsExportPort']}"

@@ -1,6 +1,6 @@
-"""The page of a run in a browser: pictures are shown, tables sort, nothing is asked of the network, nothing complains.
+"""Opens a run's HTML report in a headless browser. Needs Debian's package `chromium`.
 
-`make test-libraries` runs this: it takes Debian's package `chromium`.
+The images must show and the tables must sort, without network requests or console messages.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.skipif(BROWSER is None, reason="apt-get install chromiu
 MS: Final = 1_000_000
 S: Final = 1000 * MS
 
-LOOK: Final = """<script>
+PROBE_SCRIPT: Final = """<script>
 const table = [...document.querySelectorAll("table")].find(each => each.textContent.includes("p99_ms"));
 const column = [...table.querySelectorAll("th")].findIndex(each => each.textContent === "count");
 const counts = () => [...table.tBodies[0].rows].map(row => row.cells[column].dataset.value).join(" ");
@@ -34,7 +34,7 @@ said.push(getComputedStyle(document.body).backgroundColor, performance.getEntrie
 said.push([...document.querySelectorAll("table")].every(each => each.offsetWidth <= each.parentNode.clientWidth));
 document.body.replaceChildren("SAID " + said.join("|") + " END");
 </script>"""
-"""What a reader would do and see, written into the page."""
+"""A script that is added to the page. It acts as a reader would, and writes down what it finds."""
 
 
 @pytest.fixture(scope="module")
@@ -62,13 +62,13 @@ def page(tmp_path_factory: pytest.TempPathFactory) -> Path:
     run = analysis.load_run(directory)
     path = directory / "page.html"
     analysis.write_report(run, analysis.check_run(run), path)
-    path.write_text(path.read_text().replace("</body>", f"{LOOK}</body>"))
+    path.write_text(path.read_text().replace("</body>", f"{PROBE_SCRIPT}</body>"))
     return path
 
 
 @pytest.mark.parametrize("size", ["1200,900", "390,800"], ids=["desktop", "phone"])
 @pytest.mark.parametrize("dark", [False, True], ids=["light", "dark"])
-def test_in_a_browser(page: Path, size: str, dark: bool, tmp_path: Path) -> None:
+def test_the_report_renders_and_sorts_in_a_browser(page: Path, size: str, dark: bool, tmp_path: Path) -> None:
     assert BROWSER is not None
     options = [
         "--headless=new",

@@ -1,4 +1,4 @@
-"""Durable actors with Ray Serve and Ray Data: what is rejected, and the guide's recipes for both."""
+"""Tests that a durable class is rejected inside Ray Serve and Ray Data, and that the guide's recipes work."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`@task_consumer` on real Serve, with our adapter. tests/unit/serve has the edges, which need no Serve."""
+"""Tests our adapter for Ray Serve's `@task_consumer` on real Serve. Edge cases are in tests/unit/serve."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def ended(tasks: Adapter, task: TaskResult) -> tuple[str, Any]:
 
 
 def worker() -> type:
-    """A class of a function, so that it travels by value."""
+    """Returns a local consumer class, which is pickled by value."""
 
     class Worker:
         def __init__(self) -> None:

@@ -1,1 +1,1 @@
-"""The product as a new user meets it: on several builds of Python, installed in several ways, and not as root."""
+"""Installs and tries the package as a new user would: on several builds of Python, in several ways, not as root."""

@@ -1,4 +1,4 @@
-"""`make test-platforms`: plays each row of rows.py, and says what it skipped and why."""
+"""Installs and tries the package on each platform of rows.py, and reports which were skipped and why."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""A user's first day, run by the Python that is tried: the README's example, a lock, a queue and a leader's death.
+"""A smoke test of a fresh install: the README's example, a lock, a queue and a leader's death.
 
-Never:  imports from `tests`: only what was installed may be found. Arguments: the README, and optionally "measure".
+rows.py runs this script with the Python under test, so it must not import from `tests`. Its arguments are the README's
+path, and optionally "measure".
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ def check_priority(name: str) -> None:
 
 
 def start_at_low_priority(name: str, members: int) -> kv.Client:
-    """Where Ray is made to lower it all the same, `start` and `doctor` name the cure."""
+    """Forces a low priority on the members, and checks that `start` and `doctor` name the fix."""
     warnings = logging.handlers.BufferingHandler(100)
     logging.getLogger("raft_actors").addHandler(warnings)
     store = kv.start(name, members=members, runtime_env=RAYS_NICENESS)
@@ -92,7 +93,7 @@ def start_at_low_priority(name: str, members: int) -> kv.Client:
 
 
 def measure(stores: dict[str, kv.Client]) -> None:
-    """A put's median beside two busy processes, the stores in turns."""
+    """Prints each store's median put latency while two other processes keep the CPUs busy."""
     times_ms: dict[str, list[float]] = {title: [] for title in stores}
     with ExitStack() as busy:
         for _ in range(2):

@@ -1,6 +1,6 @@
-"""The platforms that are tried, and how each is set up: a Python, an install and a first day, by an ordinary user.
+"""The table of tested platforms, and the steps that install the package on each and run first_day.py.
 
-Never:  what is done on them (first_day.py), which of them run (__main__.py).
+A `Row` is a build of Python, its version, and a way to install. All steps run as an ordinary user in a new home.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ def new_home() -> Iterator[Home]:
 
 
 def play(row: Row, home: Home) -> None:
-    """Raises `Skipped` or `Failed`."""
+    """Installs and tests one platform. Raises `Skipped` or `Failed`."""
     python = _conda(row.version, home) if row.build == "conda" else _on_the_path(row.version, home)
     home.run("tar", "xf", "sources.tar")
     checkout = home.path / "raft-actors"

@@ -1,4 +1,4 @@
-"""The reference model of keys with leases and expiries, as transactions write them (docs/internals/adr/0028 and 0029)."""
+"""The reference model of keys with leases and expiries, as transactions write them (ADRs 28 and 29)."""
 
 from __future__ import annotations
 

@@ -63,9 +63,9 @@ class Descriptor:
 
 
 class FaultyFiles:
-    """`Files` with faults. Calls that change something are counted; `stop_at` and `fail_at` name one of them.
+    """`Files` with faults. `stop_at` and `fail_at` select a modifying call by its number.
 
-    Calls that only look are counted apart; `fail_read_at` names one of those.
+    Read-only calls are numbered separately, for `fail_read_at`.
     """
 
     def __init__(self, *, seed: int = 1) -> None:

@@ -1,4 +1,4 @@
-"""Spawned children, of a driver and of a task. Those of a forking context cannot use Ray."""
+"""Uses the store in spawned children of a driver and of a task. Run by tests/integration/cluster/test_processes.py."""
 
 import multiprocessing
 

@@ -1,4 +1,4 @@
-"""What each program here does in the processes of a library: it uses the store that runs, and starts one of its own."""
+"""The check that the programs of this folder run inside a library's process: use a running store, and start one."""
 
 import ray
 
@@ -16,6 +16,6 @@ def use(own: str) -> int:
 
 
 def use_in_child(address: str, own: str) -> None:
-    """The same in a process that Ray does not know yet."""
+    """Connects a new process to Ray, and calls `use`."""
     ray.init(address)
     assert use(own) == len(own)

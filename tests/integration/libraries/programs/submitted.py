@@ -1,4 +1,4 @@
-"""A submitted job: its driver and a task, both with the job's `working_dir`."""
+"""Uses the store in the driver and in a task of a submitted Ray job. Run by test_libraries.py."""
 
 import ray
 import stores

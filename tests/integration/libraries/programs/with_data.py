@@ -1,4 +1,4 @@
-"""Ray Data: a function and a class that `map` calls."""
+"""Uses the store in a function and in a class that Ray Data's `map` calls. Run by test_libraries.py."""
 
 from typing import Any
 

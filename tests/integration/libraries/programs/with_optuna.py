@@ -1,4 +1,4 @@
-"""Ray Tune with Optuna's search, whose study lies in the store."""
+"""Keeps the Optuna study of a Ray Tune search in the store. Run by test_libraries.py."""
 
 import os
 from typing import Any

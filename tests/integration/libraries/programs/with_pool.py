@@ -1,4 +1,4 @@
-"""Ray's own multiprocessing.Pool."""
+"""Uses the store in a worker of Ray's `multiprocessing.Pool`. Run by test_libraries.py."""
 
 import ray
 import stores

@@ -1,4 +1,4 @@
-"""Ray Serve: an async replica. Its event loop must not wait: calls are awaited, and what blocks gets a thread."""
+"""Uses the store in an async replica of Ray Serve, without blocking its event loop. Run by test_libraries.py."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""Ray Train: a worker. The trainers of PyTorch, JAX, XGBoost and so on are this one with a framework set up."""
+"""Uses the store in a worker of Ray Train's base trainer. Run by test_libraries.py."""
 
 import os
 

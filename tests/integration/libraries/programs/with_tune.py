@@ -1,4 +1,4 @@
-"""Ray Tune: a trial."""
+"""Uses the store in a trial of Ray Tune. Run by test_libraries.py."""
 
 import os
 from typing import Any
