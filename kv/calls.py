@@ -29,6 +29,7 @@ from traceback import walk_tb
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakMethod
 
+from raft_actors import cpython
 from raft_actors.client import task_cpu
 from raft_actors.client.futures import ITERATION_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
@@ -274,9 +275,7 @@ class Calls(Requester):
 
 def _in_event_loop() -> bool:
     """Whether blocking here would stall an event loop. Notebook cells also run in a loop, but may block."""
-    if (
-        asyncio._get_running_loop() is None
-    ):  # exported by asyncio; `get_running_loop` would raise at every blocking call
+    if cpython.running_loop() is None:  # exported by asyncio; `get_running_loop` would raise at every blocking call
         return False
     notebook = sys.modules.get("IPython")
     return notebook is None or notebook.get_ipython() is None

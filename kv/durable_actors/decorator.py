@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
+from raft_actors import cpython
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
@@ -283,7 +283,7 @@ class atomic:
             actor: An object of a `durable` class, usually `self`.
         """
         self._actor = actor
-        self._function = sys._getframe(1).f_code.co_name
+        self._function = cpython.caller_name()
         self._block: nested.AtomicBlock | None = None
         """None: the block is part of a step or a hold."""
 

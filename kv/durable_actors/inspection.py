@@ -15,7 +15,7 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_chan
 from raft_actors.kv.durable_actors.layout import INDEX, KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots, read_index
-from raft_actors.kv.durable_actors.state.unpickling import readable_attributes, readable_fields
+from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
 
@@ -51,8 +51,6 @@ def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
 
 
 def _names(store: Client, keys: ActorKeys, manifest: ActorManifest) -> tuple[str, ...]:
-    if manifest.fields is not None:
-        return tuple(sorted(manifest.fields))
     index = store.get(keys.prefix(manifest.fields_generation) + INDEX, None)
     return tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial))
 
@@ -79,8 +77,6 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
 
 
 def _opened(manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool) -> dict[str, Any]:
-    if manifest.fields is not None:
-        return readable_fields(manifest, stored, allow_pickle=allow_pickle)
     snapshots = ObjectSnapshots(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
     attributes = readable_attributes(snapshots, allow_pickle=allow_pickle)
     tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
@@ -97,9 +93,8 @@ def read_generation(store: Client, keys: ActorKeys, manifest: ActorManifest) -> 
             stored[change.key] = change.value
     if _read_manifest(store, keys) != manifest:
         return None
-    if manifest.fields is None:
-        for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
-            apply_changes(stored, step)
+    for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
+        apply_changes(stored, step)
     return {key.removeprefix(prefix): value for key, value in stored.items() if key.startswith(prefix)}
 
 

@@ -29,6 +29,8 @@ NO_ACTOR: Final = "-" * 32
 # A *path* is a key within a generation. These are the paths of the attributes' generation:
 INDEX: Final = "index"
 ATTRIBUTES: Final = "a/"
+ALIASES: Final = "__table_aliases__"
+"""Stored like an attribute, as the last pickle: the entries of tables that the attributes hold."""
 TABLES: Final = "t/"
 CHUNKS: Final = "c/"
 # And these, beside the records, are the paths of the records' generation:
@@ -93,8 +95,6 @@ class ActorManifest:
     """The attributes that `__init__` has created, each with the fingerprint of its first value."""
     replaced: tuple[str, ...] = (NO_ACTOR,) * REPLACED_MAX
     """The Ray actors that have lost the state, latest first. The size is constant, as the head's is."""
-    fields: dict[str, str] | None = None
-    """Only in format 1: whether each declared field is a "value" or a "dict"."""
 
     def encode(self) -> dict[str, Any]:
         return {
@@ -103,11 +103,8 @@ class ActorManifest:
             "fields_generation": self.fields_generation,
             "records_generation": self.records_generation,
             "replaced": self.replaced,
-            **(
-                {"format": FORMAT, "initial": self.initial}
-                if self.fields is None
-                else {"format": 1, "fields": self.fields}
-            ),
+            "format": FORMAT,
+            "initial": self.initial,
         }
 
     @staticmethod
@@ -119,16 +116,14 @@ class ActorManifest:
                     f"this durable actor's state has format {number}, and this release reads up to {FORMAT}: install "
                     "a newer raft-actors"
                 )
-            case {"format": 1, "fields": dict(fields)} if all(kind in ("value", "dict") for kind in fields.values()):
-                details: dict[str, Any] = {"fields": fields, "initial": dict.fromkeys(fields, "")}
-            case {"format": 2, "initial": dict(initial)}:
-                details = {"initial": initial}
-            case _:
-                raise damaged("manifest")
-        if isinstance(value.get("replaced"), tuple):
-            details["replaced"] = value["replaced"]
-        match value:
+            case {"format": 1}:
+                raise IncompatibleVersion(
+                    "this durable actor's state has format 1, from before raft-actors 1.0.0: start the actor once with "
+                    "1.0.0, which converts the state, or remove the state with kv.delete_durable"
+                )
             case {
+                "format": 2,
+                "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),
                 "fields_generation": str(fields_generation),
@@ -139,24 +134,11 @@ class ActorManifest:
                     version=version,
                     fields_generation=fields_generation,
                     records_generation=records_generation,
-                    **details,
+                    initial=initial,
+                    replaced=value.get("replaced", (NO_ACTOR,) * REPLACED_MAX),
                 )
             case _:
                 raise damaged("manifest")
-
-    def assemble(self, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Turns the values of format 1, by path, into values by field."""
-        assert self.fields is not None
-        fields: dict[str, Any] = {name: {} if kind == "dict" else None for name, kind in self.fields.items()}
-        for path, value in sorted(values.items()):
-            name, slash, key = path.partition("/")
-            if self.fields.get(name) != ("dict" if slash else "value"):
-                raise damaged("fields")
-            if slash:
-                fields[name][key] = value
-            else:
-                fields[name] = value
-        return fields
 
 
 @dataclass(slots=True, eq=False)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMappin
 from dataclasses import dataclass, field
 from typing import Any, Self, TypeVar, final
 
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.state.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
 
 K = TypeVar("K")
@@ -42,8 +42,9 @@ class Table(MutableMapping[K, V]):
 
     - It is not a subclass of `dict`. `dict(table)` makes one, for example for `json.dumps`.
     - A key is a str, an int or a tuple of them.
-    - Each entry is pickled alone. An object that is in two entries, or in an entry and another attribute, is two
-      objects after a restart. Keep the key in the other place, not the object.
+    - Each entry is pickled alone, so an object that is in two entries is two objects after a restart.
+    - Another attribute may hold a whole entry, as after `self.current = self.tasks[key]`. If it holds only a mutable
+      part of an entry, the call raises `TypeMismatch`.
 
     Example:
         @kv.durable
@@ -75,7 +76,7 @@ class Table(MutableMapping[K, V]):
         value = self._entries[key]
         if type(value) is UnreadEntry:
             value = self._entries[key] = value.read(key)
-        if self._uses is not None and type(value) not in IMMUTABLE:
+        if self._uses is not None and type(value) not in SCALARS:
             self._uses.touched[key] = None
         return value  # type: ignore[no-any-return]
 

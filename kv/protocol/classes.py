@@ -20,10 +20,12 @@ import weakref
 from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
-from types import FrameType, FunctionType
+from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 import cloudpickle
+
+from raft_actors import cpython
 
 _LOCAL: Final = "<locals>"
 """Part of the qualified name of a class that a function defines."""
@@ -190,11 +192,9 @@ def _search(name: ClassName) -> type | None:
 
 def _in_callers_globals(module: str, qualname: str) -> type | None:
     """Looks where the running code of that module would. In a worker, each function has globals of its own."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        if frame.f_globals.get("__name__") == module and (cls := _below(frame.f_globals, qualname)) is not None:
+    for variables in cpython.globals_of_callers():
+        if variables.get("__name__") == module and (cls := _below(variables, qualname)) is not None:
             return cls
-        frame = frame.f_back
     return None
 
 

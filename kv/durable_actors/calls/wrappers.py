@@ -11,7 +11,6 @@ method's signature, and refers to nothing but what can be imported.
 from __future__ import annotations
 
 import contextlib
-import dis
 import functools
 import inspect
 import weakref
@@ -19,6 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from raft_actors import cpython
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
@@ -153,7 +153,7 @@ def _wrap_methods(cls: type[Any]) -> None:
         if name == "__init__":
             setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
         elif not (inspect.isgeneratorfunction(definition) or inspect.isasyncgenfunction(definition)):
-            marks = {"may_suspend": _may_suspend(definition), **getattr(definition, MARKS, {})}
+            marks = {"may_suspend": cpython.may_suspend(definition), **getattr(definition, MARKS, {})}
             method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(definition), **marks)
             setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
         elif name == "__call__" or not name.startswith("_"):  # a helper is part of the call that iterates over it
@@ -161,12 +161,6 @@ def _wrap_methods(cls: type[Any]) -> None:
                 f"{cls.__name__}.{name} is a generator, whose items would reach the caller before the call is "
                 "committed: return a list, or begin its name with _ if only other methods use it"
             )
-
-
-def _may_suspend(function: Any) -> bool:
-    if not function.__code__.co_flags & inspect.CO_COROUTINE:
-        return inspect.iscoroutinefunction(function)  # a plain function can be marked as returning a coroutine
-    return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))
 
 
 def _replace_descriptors(cls: type) -> None:

@@ -11,7 +11,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 import ray
-from ray.actor import ActorClass, ActorHandle
+from ray.actor import ActorClass
 from ray.core.generated.gcs_pb2 import ActorTableData
 
 from raft_actors.errors import HeadUnreachable
@@ -43,14 +43,6 @@ def users_class(cls: type) -> type:
 
 
 # -- references and handles -------------------------------------------------------------------------------------------
-
-
-def is_reference(value: object) -> bool:
-    return isinstance(value, ray.ObjectRef)
-
-
-def is_handle(value: object) -> bool:
-    return isinstance(value, ActorHandle)
 
 
 def value_of(reference: Any, timeout_s: float) -> Any:

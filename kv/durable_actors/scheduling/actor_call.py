@@ -11,10 +11,10 @@ from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.errors import Interrupted
-from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
+from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
@@ -86,8 +86,8 @@ class BodyEnding:
         """Returns the ending as it is now. It may refer to live state, which later calls change before it leaves."""
         failure = self.failure
         if failure is None:
-            return self if type(self.result) in IMMUTABLE else BodyEnding(_copied(self.result))
-        if IMMUTABLE.issuperset(map(type, (*failure.args, *vars(failure).values()))):
+            return self if type(self.result) in SCALARS else BodyEnding(_copied(self.result))
+        if SCALARS.issuperset(map(type, (*failure.args, *vars(failure).values()))):
             return self
         copied = _copied(failure)
         copied.__cause__, copied.__context__ = failure.__cause__, failure.__context__
@@ -171,15 +171,15 @@ def _copied(value: Any) -> Any:
 
 def _reduce_shared(obj: Any) -> Any:
     shared, copied_classes = _SHARED.get()
-    if (kind := type(obj)) in copied_classes or obj is _shared:
+    if (cls := type(obj)) in copied_classes or obj is _shared:
         return NotImplemented
-    is_code = kind is FunctionType or issubclass(kind, type)
-    if is_code or hasattr(kind, "__del__") or ray_host.is_reference(obj) or ray_host.is_handle(obj):
-        if is_code and classes.is_importable(obj):
-            return NotImplemented
+    is_definition = cls is FunctionType or issubclass(cls, type)
+    if is_definition and classes.is_importable(obj):
+        return NotImplemented
+    if is_definition or has_finalizer(cls) or kind_of(obj) in (Kind.REFERENCE, Kind.HANDLE):
         shared.append(obj)
         return _shared, (len(shared) - 1,)
-    copied_classes.add(kind)
+    copied_classes.add(cls)
     return NotImplemented
 
 

@@ -2,21 +2,18 @@
 
 from __future__ import annotations
 
-import contextlib
 import inspect
 import uuid
-from enum import Enum
 from numbers import Integral
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.kv.errors import InvalidArgument
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
-IMMUTABLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 ID_LENGTH_MAX: Final = 1024
 """A longer id is replaced by its fingerprint."""
 
@@ -47,7 +44,7 @@ def copy_arguments(arguments: Arguments) -> Arguments | None:
     """Returns a copy that the body cannot change; None if an argument may change and is no plain container. Such an
     object may be large, or mean something else as a copy."""
     args, kwargs = arguments
-    if IMMUTABLE.issuperset(map(type, (*args, *kwargs.values()))):
+    if SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
         return arguments
     try:
         copied: Arguments = _copy_containers(arguments, {})
@@ -59,17 +56,17 @@ def copy_arguments(arguments: Arguments) -> Arguments | None:
 def _copy_containers(value: Any, copies: dict[int, Any]) -> Any:
     """`copies`: by the id of the original, so that one list in two places stays one list."""
     kind = type(value)
-    if kind in IMMUTABLE:
+    if kind in SCALARS:
         return value
     if id(value) in copies:
         return copies[id(value)]
     if kind is dict:
-        copy = {key: _copy_containers(entry, copies) for key, entry in value.items()}
+        copy = {_copy_containers(key, copies): _copy_containers(entry, copies) for key, entry in value.items()}
     elif kind is not tuple and kind is not list and kind is not set:
-        if not (is_constant(value) or _is_read_only(value)):
+        if not (is_constant(value) or is_read_only(value)):
             raise _MayChange
         copy = value
-    elif IMMUTABLE.issuperset(map(type, value)):
+    elif SCALARS.issuperset(map(type, value)):
         copy = kind(value)
     else:
         copy = kind([_copy_containers(element, copies) for element in value])
@@ -79,22 +76,3 @@ def _copy_containers(value: Any, copies: dict[int, Any]) -> Any:
 
 class _MayChange(Exception):
     """An argument is neither constant nor a plain container."""
-
-
-def is_constant(value: Any) -> bool:
-    """Whether the value is hashable by its content, like a handle or a frozen dataclass, or is a part of the code."""
-    if isinstance(value, type | Enum | ModuleType | CodeType) or value is None:
-        return True
-    if isinstance(value, FunctionType | BuiltinFunctionType):
-        return not getattr(value, "__closure__", None) and isinstance(
-            getattr(value, "__self__", None), ModuleType | None
-        )
-    with contextlib.suppress(Exception):  # the value's own methods may raise anything
-        return hash(value) not in (object.__hash__(value), id(value))  # the hash of PyTorch's tensor is its id
-    return False
-
-
-def _is_read_only(value: Any) -> bool:
-    with contextlib.suppress(Exception):
-        return memoryview(value).readonly
-    return False

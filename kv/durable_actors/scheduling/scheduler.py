@@ -16,6 +16,7 @@ from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeVar
 
+from raft_actors import cpython
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
@@ -115,7 +116,7 @@ class Scheduler:
         return _Scoped(self, scope)
 
     def _watch_tasks(self) -> None:
-        if (loop := asyncio._get_running_loop()) is not None:
+        if (loop := cpython.running_loop()) is not None:
             self.loop = loop if self._is_async else None
             if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
                 loop.set_task_factory(_TaskFactory(factory))
@@ -259,8 +260,7 @@ class Scheduler:
 
 def _refers_to(coroutine: Any, actor: object) -> bool:
     """Whether the actor is an argument of the coroutine, or a variable of its closure."""
-    frame = getattr(coroutine, "cr_frame", None)
-    variables = () if frame is None else frame.f_locals.values()
+    variables = cpython.variables_of_coroutine(coroutine)
     return any(each is actor or (type(each) is types.MethodType and each.__self__ is actor) for each in variables)
 
 

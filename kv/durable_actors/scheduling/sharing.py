@@ -9,15 +9,15 @@ The rules here only decide where sharing pays. Safety does not depend on them (l
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Final
 
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE, Arguments
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Latch
 from raft_actors.kv.durable_actors.settings import Method
+from raft_actors.kv.durable_actors.state.kinds import is_plain_data
 
 STATE_BYTES_MIN: Final = 16 * 1024
 """A smaller state is pickled about as fast as a thread is woken, so each call takes its own snapshot."""
@@ -56,7 +56,7 @@ class SharingPolicy:
         # nothing. A stale call that has changed nothing needs no commit.
         needs_own_snapshot = method.may_suspend or method.once_by is not None or method.is_stale
         # With an `ObjectRef` among its arguments, a body could wait for the answer that it is itself delaying.
-        return not needs_own_snapshot and self._is_suitable(method) and _is_plain(arguments, ARGUMENTS_BYTES_MAX)
+        return not needs_own_snapshot and self._is_suitable(method) and is_plain_data(arguments, ARGUMENTS_BYTES_MAX)
 
     def _is_suitable(self, method: Method) -> bool:
         return method.name in self._suitable
@@ -70,18 +70,4 @@ class SharingPolicy:
 
 def is_cheap_to_record(ending: BodyEnding) -> bool:
     """Whether the body has returned a small value of built-in types."""
-    return ending.failure is None and _is_plain(ending.result, RESULT_BYTES_MAX)
-
-
-def _is_plain(whole: Any, bytes_max: int) -> bool:
-    pending = [whole]
-    size_bytes = 0
-    while pending:
-        kind = type(value := pending.pop())
-        if kind not in IMMUTABLE and kind not in (tuple, list, dict):
-            return False
-        if (size_bytes := size_bytes + sys.getsizeof(value)) > bytes_max:
-            return False
-        if kind not in IMMUTABLE:
-            pending += (*value, *value.values()) if kind is dict else value
-    return True
+    return ending.failure is None and is_plain_data(ending.result, RESULT_BYTES_MAX)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-from raft_actors.kv.durable_actors.start.holders import reachable
+from raft_actors.kv.durable_actors.state.parts import reachable
 
 OBJECTS_MAX: Final = 200
 """The most objects that the walk from one thread visits."""

@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, Final, Protocol
 
+from raft_actors import cpython
 from raft_actors.kv.calls import run
 
 IDLE_S: Final = 2.0
@@ -62,7 +63,7 @@ def _resume(*futures: asyncio.Future[None]) -> None:
 
 
 def is_on_event_loop() -> bool:
-    return asyncio._get_running_loop() is not None  # exported by asyncio; its twin raises
+    return cpython.running_loop() is not None
 
 
 class BackgroundThread:

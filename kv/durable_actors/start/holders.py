@@ -7,31 +7,23 @@ has handed to a task, a thread or a callback.
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import inspect
-import logging
 import sys
-import threading
-from collections import Counter, deque
-from collections.abc import Container, Iterable, Iterator, Mapping
-from contextvars import Context
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping
 from functools import partial
-from itertools import islice
-from types import BuiltinMethodType, CellType, FrameType, FunctionType, MethodType, MethodWrapperType, ModuleType
+from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodWrapperType, ModuleType
 from typing import Any, Final
 
+from raft_actors import cpython
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE, is_constant
 from raft_actors.kv.durable_actors.state.attributes import all_attributes
-from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant
+from raft_actors.kv.durable_actors.state.parts import reachable
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.views import is_array
 from raft_actors.kv.durable_actors.table import Table, UnreadEntry
 
-OBJECTS_MAX: Final = 100_000
-"""The most objects that the walk from one holder visits."""
-_LEAD_EVERYWHERE: Final = (type, ModuleType, FrameType, Context, logging.Logger, asyncio.AbstractEventLoop)
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 
 
@@ -54,11 +46,11 @@ def require_released(
         (holder, part)
         for holder, objects in roots.items()
         for part in reachable(objects, actor)
-        if id(part) in parts and type(part) not in (tuple, FunctionType) and not is_constant(part)
+        if id(part) in parts and type(part) not in (tuple, FunctionType, MethodType) and not is_constant(part)
     ]
     current = _parts(codec, saved.values()) if suspects else {}
     for holder, part in suspects:
-        if id(part) not in current and not _is_saved_by_name(codec, part):
+        if id(part) not in current and not codec.is_saved_by_name(part):
             name = next((name for name, value in created.items() if id(part) in _parts(codec, [value])), "the state")
             raise DurableActorError(
                 f"{type(actor).__name__}.__init__ lets {holder} share a {type(part).__name__} with the saved attribute "
@@ -70,64 +62,19 @@ def require_released(
 
 def _parts(codec: StateCodec, values: Iterable[Any]) -> dict[int, Any]:
     """Returns the objects that a snapshot of these values would save, by id."""
-    parts: dict[int, Any] = {}
     pending = list(values)
 
     def add_entries(table: Table[Any, Any]) -> int:
         pending.append([value for value in table._entries.values() if type(value) is not UnreadEntry])
         return 0
 
-    codec.dump(pending, add_entries, memo=parts)
-    return parts
-
-
-def _is_saved_by_name(codec: StateCodec, part: object) -> bool:
-    """Whether a load returns this very object, as it does for a logger."""
-    try:
-        return not has_finalizer(type(part)) and codec.decode(codec.encode(part)) is part
-    except Exception:  # an object's own methods may raise anything
-        return False
-
-
-def reachable(
-    roots: Iterable[Any], actor: object = None, limit: int = OBJECTS_MAX, leaves: Container[type] = ()
-) -> Iterator[Any]:
-    """Yields the objects that the roots refer to, nearest first. It does not walk through the actor, whose attributes
-    are the current ones, nor into the program's globals, nor into objects of the types in `leaves`."""
-    pending, seen = deque(roots), {id(actor)}
-    while pending and len(seen) < limit:
-        if type(each := pending.popleft()) in IMMUTABLE or id(each) in seen:
-            continue
-        seen.add(id(each))
-        yield each
-        if type(each) in leaves or _is_boundary(each):
-            continue
-        if type(each) is FunctionType:
-            pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
-        elif is_array(type(each)):
-            pending.append(each.base)
-        else:
-            pending += islice(gc.get_referents(each), limit)
-
-
-def _is_boundary(obj: object) -> bool:
-    kind = type(obj)
-    return issubclass(kind, _LEAD_EVERYWHERE) or (kind is not Table and str(kind.__module__).startswith(__package__))
-
-
-def used_by(thread: threading.Thread) -> list[Any]:
-    """Returns the variables of all functions that the thread is in."""
-    variables, frame = [thread], sys._current_frames().get(thread.ident or 0)
-    while frame is not None:
-        variables += frame.f_locals.values()
-        frame = frame.f_back
-    return variables
+    return {key: part for key, (_, part) in cpython.memo_of(codec.dump(pending, add_entries).pickler).items()}
 
 
 def _enclosed(cls: type) -> list[Any]:
     """Returns what the constructors take from an enclosing function. Like an argument, it has a holder already."""
     constructors = [inspect.unwrap(vars(base)["__init__"]) for base in cls.__mro__ if "__init__" in vars(base)]
-    return gc.get_referents(*(cell for each in constructors for cell in getattr(each, "__closure__", None) or ()))
+    return cpython.referents(*(cell for each in constructors for cell in getattr(each, "__closure__", None) or ()))
 
 
 def _callbacks(created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
@@ -154,23 +101,23 @@ def _callbacks(created: dict[str, Any], parts: Mapping[int, Any], arguments: lis
 def _unexplained(created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers."""
     unpickled = [  # such as the `__dict__` of an object whose pickle has a copy of it
-        each for each in gc.get_referents(*parts.values()) if type(each) is dict and id(each) not in parts
+        each for each in cpython.referents(*parts.values()) if type(each) is dict and id(each) not in parts
     ]
     holders = {id(each): each for each in unpickled}
-    explained = Counter(map(id, gc.get_referents(created, parts, *parts.values(), *holders.values())))
+    explained = Counter(map(id, cpython.referents(created, *parts.values(), *holders.values())))
     explained.update(map(id, created.values()))  # `created` is a selection from `CreatedState.attributes`
     return {
         key
         for key in parts
-        if type(parts[key]) not in IMMUTABLE
-        and sys.getrefcount(parts[key]) - 1 > explained[key]
+        if type(parts[key]) not in SCALARS
+        and cpython.outside_references(parts, key) > explained[key]
         and not is_constant(parts[key])
     }
 
 
 def _find_callbacks(shared: Container[int], parts: Container[int]) -> list[tuple[int, int]]:
     """Returns the ids of each unsaved callback and of the shared part that it holds."""
-    callbacks = [each for each in gc.get_objects() if type(each) in _CALLBACKS and id(each) not in parts]
+    callbacks = [each for each in cpython.all_objects() if type(each) in _CALLBACKS and id(each) not in parts]
     return [(id(each), id(held)) for each in callbacks for held in _held_by(each) if id(held) in shared]
 
 
@@ -178,7 +125,7 @@ def _held_by(callback: Any) -> Iterable[Any]:
     if type(callback) is partial:
         return *callback.args, *callback.keywords.values()
     if type(callback) is not FunctionType:
-        return gc.get_referents(callback)
+        return cpython.referents(callback)
     if "__init__.<locals>" not in callback.__qualname__:  # its defaults are older than the state
         return ()
     return *(callback.__defaults__ or ()), *(callback.__kwdefaults__ or {}).values()

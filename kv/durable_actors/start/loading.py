@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raft_actors.errors import GenerationChanged
+from raft_actors.errors import GenerationChanged, IncompatibleVersion
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, HeadChanged
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes, in_steps
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
@@ -90,11 +90,11 @@ class Loader:
         """In format 1, the actors of one name in all UUID namespaces shared a key. Only the user knows whose state that
         is, and starting empty beside it would look like a loss."""
         found = self.current.store.get(ActorKeys(key).manifest)
-        if found is not None and ActorManifest.decode(found).fields is not None:
-            raise DurableActorError(
-                f"an earlier release has saved a durable state as {key!r}, without the namespace, and this actor's key "
-                f"is {self.current.key!r}: pass key={key!r} to kv.durable for the actor that continues from that "
-                "state, or remove the state with kv.delete_durable"
+        if isinstance(found, dict) and found.get("format") == 1:
+            raise IncompatibleVersion(
+                f"a version from before raft-actors 1.0.0 has saved a durable state as {key!r}, and this actor's key "
+                f"is {self.current.key!r}: pass key={key!r} to kv.durable and start the actor once with 1.0.0, or "
+                "remove the state with kv.delete_durable"
             )
 
     def _require_successor(self, owner: ActorHead, manifest: ActorManifest | None) -> None:
@@ -155,10 +155,9 @@ class Loader:
         """Reads the current generations. Completes a staged change, and removes what an interrupted one has left."""
         keys, manifest = self.current.keys, state.manifest
         stored = dict(self.current.store.scan_iter(keys.data, limit=KEYS_AT_ONCE))
-        if manifest.fields is None:
-            for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
-                self.current.write(step)
-                apply_changes(stored, step)
+        for step in StagingArea(keys, manifest.fields_generation).remaining_steps(stored):
+            self.current.write(step)
+            apply_changes(stored, step)
         leftovers = []
         for key, value in stored.items():
             generation, _, path = key.removeprefix(keys.data).partition("/")

@@ -18,6 +18,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raft_actors import cpython
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -27,19 +28,18 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.inspection import delete_dead
-from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes, new_generation
+from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.holders import require_released, used_by
+from raft_actors.kv.durable_actors.start.holders import require_released
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
 from raft_actors.kv.durable_actors.state.attributes import set_attributes
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
-from raft_actors.kv.durable_actors.state.unpickling import readable_attributes, readable_fields
+from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
-from raft_actors.kv.protocol.values import decode
 
 T = TypeVar("T")
 
@@ -167,14 +167,10 @@ class ObjectBuilder:
     ) -> tuple[ObjectSnapshots, dict[str, Any]]:
         """Returns the stored snapshot, and its attributes as they fit the class. Raises `MigrationFailed`."""
         allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
-        snapshots = ObjectSnapshots(self._class_name, live.codec, stored if manifest.fields is None else {})
+        snapshots = ObjectSnapshots(self._class_name, live.codec, stored)
         saved: dict[str, Any] = {}
         try:
-            if manifest.fields is not None and migrates:
-                saved = readable_fields(manifest, stored, allow_pickle=allow_pickle)
-            elif manifest.fields is not None:
-                saved = manifest.assemble({path: decode(value, allow_pickle) for path, value in stored.items()})
-            elif migrates:
+            if migrates:
                 saved = readable_attributes(snapshots, allow_pickle=allow_pickle)
             else:
                 snapshots.load(saved)
@@ -216,7 +212,7 @@ class ObjectBuilder:
         holders: dict[str, list[Any]] = {
             f"the task {getattr(x, '__qualname__', '')}": [x] for x in live.scheduler.coroutines()
         }
-        holders |= {f"the thread {thread.name!r}": used_by(thread) for thread in threads}
+        holders |= {f"the thread {thread.name!r}": [thread, *cpython.variables_of_thread(thread)] for thread in threads}
         require_released(
             live.actor,
             live.codec,
@@ -275,8 +271,6 @@ class ObjectBuilder:
             class_name=self._class_name,
             version=self._settings.version,
             initial=created.initial(old, self._settings),
-            fields=None,
-            fields_generation=old.fields_generation if old.fields is None else new_generation(),
         )
 
     def _write_start(
@@ -288,8 +282,6 @@ class ObjectBuilder:
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
-        if old.fields is not None:
-            writes |= {keys.prefix(old.fields_generation) + path: MISSING for path in stored.attributes}
         if is_needed := manifest != old or not stored.exists:
             writes[keys.manifest] = manifest.encode()
         # What `__init__` has enqueued or recorded belongs to the state that it has created, and shares its fate.

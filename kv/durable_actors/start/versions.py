@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final
@@ -100,13 +99,7 @@ def _migrated(
 
 
 def _converted(name: str, saved: Any, created: Any, manifest: ActorManifest) -> Any:
-    """A dict becomes a table when `__init__` begins to create one. Format 1 had its own kind of mapping."""
+    """A dict becomes a table when `__init__` begins to create one."""
     if type(created) is Table and isinstance(saved, dict) and manifest.initial.get(name) != A_TABLE:
         return Table(saved)
-    is_old_mapping = manifest.fields is not None and manifest.fields.get(name) == "dict"
-    if is_old_mapping and isinstance(created, dict) and type(saved) is dict:
-        converted = copy.copy(created)  # keeps the factory of a defaultdict
-        converted.clear()
-        converted.update(saved)
-        return converted
     return saved

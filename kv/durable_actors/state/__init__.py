@@ -1,7 +1,9 @@
 """From the attributes of a durable object to bytes, and back.
 
+- kinds.py: the table of types, which says what can change. parts.py: the objects that a value consists of.
 - attributes.py: which attributes are the state. class_attributes.py: warns of state that belongs to the class.
 - snapshots.py: what has changed in the attributes. entries.py: what has changed in a table.
+- aliases.py: the objects that an attribute shares with the entry of a table.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
 - finalizers.py: keeps objects with a `__del__` out of a trial load.
 - unpickling.py: reads attributes without their classes.

@@ -1,29 +1,40 @@
 """Which entries of a table have changed since the last snapshot (hazards.md#unseen-change).
 
+No call may scan a table, so a snapshot compares only the entries that code can have changed:
+
+- those that were taken from the table or assigned since the last snapshot;
+- those that a call which is still open has used, and the last ones that background work has taken;
+- those to which anything else refers, such as an attribute, a task or a thread.
+
 An entry's path is its table's number and a number of its own, which counts insertions. So the paths give the table's
 order, and a key may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
 """
 
 from __future__ import annotations
 
-import gc
 import json
-import sys
-from collections.abc import Collection, Mapping
+import logging
+import weakref
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from raft_actors import cpython
 from raft_actors.kv.durable_actors.layout import TABLES, Changes
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE, is_constant
-from raft_actors.kv.durable_actors.start.holders import reachable
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.parts import saved_parts
 from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.state.primitives import Author
+from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
 
-PARTS_MAX: Final = 1000
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+SHARED_ENTRIES_WARNING: Final = 1000
+"""The actor logs a warning when every snapshot has to compare this many entries of one table."""
 BACKGROUND_ENTRIES_MAX: Final = 100
 """Background work has no end at which its entries could be released. So many of its last ones are still compared, in
 case it holds a part of one."""
@@ -35,6 +46,16 @@ class _SavedEntry:
     number: int
     key_text: bytes
     data: bytes
+
+
+@dataclass(slots=True)
+class Comparison:
+    """What one snapshot has found in a table."""
+
+    changed: dict[Any, bytes]
+    """The encoded values that are new or have changed, by key."""
+    shared: set[Any]
+    """The keys of the mutable entries to which something outside the table refers."""
 
 
 class TableEntries:
@@ -54,12 +75,15 @@ class TableEntries:
         """The uses that the next snapshot saves."""
         self._new_uses = TableUses()
         """Where the table notes further uses."""
-        self._taken: dict[Any, set[ActorCall]] = {}
+        self._taken: dict[Any, set[Author]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
+        self.aliased: dict[Any, None] = {}
+        """The entries that saved attributes held at the last snapshot (aliases.py)."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
+        self._has_warned = False
         table._uses = self._new_uses
 
     def load(self, stored: Mapping[int, bytes]) -> None:
@@ -70,6 +94,23 @@ class TableEntries:
             key = _with_tuples(json.loads(key_text))
             self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, data), unread
             self._next_number = number + 1
+
+    def load_alias(self, key_text: bytes, value: Any) -> None:
+        """Makes a loaded entry the very object that a loaded attribute holds."""
+        key = _with_tuples(json.loads(key_text))
+        if type(self.table._entries[key]) is not UnreadEntry:
+            LOG.warning(
+                "a value's __setstate__ has taken the entry %.80r of a kv.Table during the load, and has got a copy "
+                "that is not saved: take the entry in the actor's own __setstate__",
+                key,
+            )
+        self.table._entries[key], self.aliased[key] = value, None
+
+    def key_text(self, key: Any) -> bytes:
+        return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()
+
+    def describe(self, key: Any) -> str:
+        return f"the entry {key!r:.80} of the table in {self.attribute}"
 
     def readable(self) -> dict[Any, Any]:
         """Returns the loaded entries, with a `kv.Encoded` for each that cannot be read here."""
@@ -98,32 +139,43 @@ class TableEntries:
     def collect_uses(self) -> bool:
         """Takes over what the table has noted, so that what a thread does during a snapshot is left for the next one.
         Returns whether any entry has to be compared or removed."""
+        if self.table._uses is not self._new_uses:  # another durable object has this table too, and got the notes
+            self._new_uses = self.table._uses = TableUses(dict.fromkeys(self.table), set(self._saved))
         if (new := self._new_uses).touched or new.removed:
             self._new_uses = self.table._uses = TableUses()
             for key in new.removed:
                 self._uses.touched.pop(key, None)
             self._uses.removed |= new.removed
             self._uses.touched |= new.touched
-        return bool(self._uses.touched or self._uses.removed or self._taken or self._shared or self._in_background)
+        is_watching = self._taken or self._shared or self.aliased or self._in_background
+        return bool(self._uses.touched or self._uses.removed or is_watching)
 
-    def compare(self) -> dict[Any, bytes]:
-        """Returns the encoded values that are new or have changed. It notes nothing, so a snapshot may still fail
-        afterwards. Raises `TypeMismatch`."""
-        changed = {}
-        watched = {*self._taken, *self._shared, *self._in_background}
-        for key in (*self._uses.touched, *watched.difference(self._uses.touched)):
+    def _compared_keys(self) -> dict[Any, None]:
+        """New keys are in the order of the table. Aliases keep their order, so that their pickle stays the same."""
+        aliased = [key for key in self.aliased if key not in self._uses.removed]
+        return dict.fromkeys([*aliased, *self._uses.touched, *self._taken, *self._shared, *self._in_background])
+
+    def compared_values(self) -> Iterator[tuple[Any, Any]]:
+        """Yields the key and the value of each entry that may have changed."""
+        for key in self._compared_keys():
             if (value := self.table._entries.get(key, _ABSENT)) is not _ABSENT:
                 if type(value) is UnreadEntry:  # the table was loaded by another snapshot
                     value = self.table._entries[key] = value.read(key)
-                saved = None if key in self._uses.removed else self._saved.get(key)
-                old = None if saved is None else saved.data
-                try:
-                    if (data := self._codec.encode(value, unless=old)) != old:
-                        changed[key] = data
-                except Unsaveable as failure:
-                    what = f"the entry {key!r:.80} of the table in {self.attribute}"
-                    raise failure.error(what, self.attribute.partition(".")[2]) from failure.__cause__
-        return changed
+                yield key, value
+
+    def compare(self) -> Comparison:
+        """Notes nothing, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
+        # The holders are counted first. Otherwise a thread could change an entry that is already pickled, and drop it.
+        comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
+        for key, value in self.compared_values():
+            saved = None if key in self._uses.removed else self._saved.get(key)
+            old = None if saved is None else saved.data
+            try:
+                if (data := self._codec.encode(value, unless=old)) != old:
+                    comparison.changed[key] = data
+            except Unsaveable as failure:
+                raise failure.error(self.describe(key), self.attribute.partition(".")[2]) from failure.__cause__
+        return comparison
 
     def apply(self, changed: Mapping[Any, bytes], changes: Changes) -> None:
         """Adds the changes for the result of `compare`, and for the removed entries."""
@@ -138,32 +190,65 @@ class TableEntries:
             saved.data = data
             self._chunks.put(self._path(saved), [saved.key_text + b"\n" + data], changes)
 
-    def watch(self, authors: Collection[ActorCall]) -> None:
+    def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
         """Decides which entries the next snapshot compares. `authors`: the calls that have used the table."""
         calls = {call for call in authors if not call.is_background}
         for key in self._uses.touched:
-            if type(self.table._entries.get(key)) not in IMMUTABLE:
+            if type(self.table._entries.get(key)) not in SCALARS:
                 self._taken.setdefault(key, set()).update(calls)
                 if len(calls) < len(authors):
                     self._in_background.pop(key, None)
                     self._in_background[key] = None
         self._uses.touched.clear()
-        if not (self._taken or self._shared):
-            return
+        if open_calls := {call for call in calls if call.is_open}:
+            for key in (*self._shared, *self.aliased):  # a call can have reached these without the table
+                self._taken.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
-        self._shared = set(filter(self._is_shared, {*self._shared, *self._taken}))
+        if not self._has_warned and len(shared & self._shared) >= SHARED_ENTRIES_WARNING:
+            self._has_warned = True
+            LOG.warning(
+                "every call compares %d entries of the table in %s, because something outside the table refers to "
+                "them: keep their keys there instead",
+                len(shared),
+                self.attribute,
+            )
+        self._shared = shared
         still_open = {key: {call for call in takers if call.is_open} for key, takers in self._taken.items()}
         self._taken = {key: takers for key, takers in still_open.items() if takers}
 
     def _is_shared(self, key: Any) -> bool:
         """Whether something other than the table and the entry's own parts refers to a value that can change."""
         entries = self.table._entries
-        if key not in entries or (others := sys.getrefcount(entries[key]) - _OWN_REFERENCES) <= 0:
+        if type(entries.get(key)) is UnreadEntry or is_constant(entries.get(key)):
             return False
-        value = entries[key]
-        parts = reachable([value], self._codec.actor, limit=PARTS_MAX)
-        return not is_constant(value) and others > sum(each is value for each in gc.get_referents(*parts))
+        try:
+            return key in self.aliased or self._has_weak_holder(entries[key]) or self._has_strong_holder(key)
+        except Exception:  # the value's own methods may raise anything, and a thread may have removed the entry
+            return True
+
+    def _has_strong_holder(self, key: Any) -> bool:
+        """Takes the key, because a variable with the value would count as a holder."""
+        entries = self.table._entries
+        bases = dict(enumerate(same_memory(entries[key])[1:]))
+        if bases and cpython.outside_references(bases, 0) > 1:  # a slice of the entry
+            return True
+        if not cpython.outside_references(entries, key):
+            return False
+        # A part may refer back to its entry. An object that is not saved, such as the entry's task, is no part.
+        parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
+        objects = [part for part in parts.values() if kind_of(part) in (Kind.MUTABLE, Kind.RECORD)]
+        parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
+        own = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
+        return cpython.outside_references(entries, key) != own
+
+    def _has_weak_holder(self, value: Any) -> bool:
+        if not (references := dict(enumerate(weakref.getweakrefs(value)))):
+            return False
+        # A pandas frame has one weak reference to itself, and our reducer has one to each lock and semaphore.
+        kind = kind_of(value)
+        own = kind is Kind.DATA_FRAME or (kind is Kind.PRIMITIVE and self._codec.primitives.follows(value))
+        return sum(cpython.outside_references(references, key) for key in references) != int(own)
 
     def remove(self, changes: Changes) -> None:
         """Adds the changes that remove all entries. The table is no longer part of the state, but stays usable."""
@@ -174,15 +259,6 @@ class TableEntries:
 
     def _path(self, saved: _SavedEntry) -> str:
         return f"{TABLES}{self.number:x}/{saved.number:x}"
-
-
-def _count_own_references() -> int:
-    entries = {0: object()}
-    return sys.getrefcount(entries[0])
-
-
-_OWN_REFERENCES: Final = _count_own_references()
-"""What `getrefcount` returns for an object that only its table holds."""
 
 
 def _with_tuples(key: Any) -> Any:

@@ -2,6 +2,9 @@
 
 A pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on the job that
 defined a class.
+
+Fingerprints are stored, so the result for a value must never change. They only detect a `kv.once` id that is reused
+with other arguments, and a changed `__init__`. No fingerprint decides what is saved.
 """
 
 from __future__ import annotations
@@ -12,12 +15,11 @@ from collections.abc import Iterator
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, kind_of
 
 OBJECTS_MAX: Final = 50_000
 FLAT_LENGTH_MIN: Final = 1000
 """A longer list of scalars is hashed at once, and counts as one object."""
-_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 
 
 def fingerprint(value: Any) -> str:
@@ -55,7 +57,7 @@ def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
         content = value.__name__.encode()
     elif isinstance(value, set | frozenset):
         content = b"".join(sorted([_digest(each, budget, outer) for each in value]))
-    elif kind in (list, tuple) and len(value) > FLAT_LENGTH_MIN and _SCALARS.issuperset(map(type, value)):
+    elif kind in (list, tuple) and len(value) > FLAT_LENGTH_MIN and SCALARS.issuperset(map(type, value)):
         content = marshal.dumps(value, 2)  # this version of the format does not show which items are one object
     elif kind is dict:
         content = b"".join(sorted([_digest(each, budget, outer) for each in value.items()]))
@@ -68,7 +70,7 @@ def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
 
 def _parts(value: Any) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
-    if ray_host.is_reference(value) or ray_host.is_handle(value):  # a restarted caller passes new ones
+    if kind_of(value) in (Kind.REFERENCE, Kind.HANDLE):  # a restarted caller passes new ones
         return []
     try:
         return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]

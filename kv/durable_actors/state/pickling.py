@@ -5,7 +5,6 @@ See also: classes of the user's script (kv/protocol/pickles.py), and synchronisa
 
 from __future__ import annotations
 
-import io
 import pickle
 import sys
 from collections.abc import Callable, Iterable
@@ -16,10 +15,10 @@ from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.hosts import ray_host
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
-from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer, is_primitive
-from raft_actors.kv.durable_actors.state.views import is_view, reduce_view
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, kind_of
+from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.state.views import reduce_view
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
@@ -67,6 +66,8 @@ class _Pieces(list[bytes]):
 class Pickled:
     """The outcome of one pickler."""
 
+    pickler: pickle.Pickler
+    file: _Pieces
     values: list[list[bytes]] = field(default_factory=list)
     """The pieces of each value's pickle."""
     classes: set[type] = field(default_factory=set)
@@ -96,8 +97,10 @@ class StateCodec:
         """`timeout_s`: for the value of a reference."""
         self.allow_pickle: Final = allow_pickle
         self.actor: Final = actor
+        self.has_nested_tables = False
+        """Whether the entry of a table has ever held another table."""
         self._timeout_s = timeout_s
-        self._primitives = primitives or PrimitiveReducer()
+        self.primitives: Final = primitives or PrimitiveReducer()
         self._loadable: set[type] = set()
         """The classes that have passed a trial."""
 
@@ -109,58 +112,69 @@ class StateCodec:
         number_of: Callable[[Table[Any, Any]], int] | None = None,
         *,
         is_state: bool = True,
-        memo: dict[int, Any] | None = None,
         has_placeholders: bool = False,
+        after: Pickled | None = None,
     ) -> Pickled:
-        """Pickles the objects with one pickler, so that they may share parts. `memo` receives every part, by its id.
+        """Pickles the objects with one pickler, so that they may share parts. `after`: a dump to continue.
         `has_placeholders`: for the objects with a finalizer. Raises `Unsaveable`."""
-        pickled, file = Pickled(), _Pieces()
-        pickler = pickles.pickler(file, _reduce)  # type: ignore[arg-type]
+        file = _Pieces()
+        pickled = after or Pickled(pickles.pickler(file, _reduce), file)  # type: ignore[arg-type]
         token = _WRITING.set(_Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
             for each in objects:
-                pickler.dump(each)
-                pickled.values.append(file.copy())
-                file.clear()
+                pickled.pickler.dump(each)
+                pickled.values.append(pickled.file.copy())
+                pickled.file.clear()
         except Exception as failure:  # an object's own methods may raise anything
             raise Unsaveable(len(pickled.values), failure) from failure
         finally:
             _WRITING.reset(token)
-        if memo is not None:
-            memo.update({key: part for key, (_, part) in pickler.memo.copy().items()})
         return pickled
 
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
         """Sees each special object, and the first object of every other class."""
-        kind = type(obj)
-        if kind is Table and writing.number_of is not None:
-            return load_table, (writing.number_of(obj),)
+        cls, kind = type(obj), kind_of(obj)
+        if kind is Kind.TABLE:
+            if writing.number_of is not None:
+                return load_table, (writing.number_of(obj),)
+            self.has_nested_tables |= writing.is_state
         if not self.allow_pickle:
             if obj is load_table:
                 return NotImplemented
-            raise _Rejected(f"it holds a {kind.__name__}, and allow_pickle=False permits only built-in data")
-        if is_primitive(kind):
-            return self._primitives.reduce(obj)
-        if kind is type(self.actor):
-            return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
-        if ray_host.is_reference(obj):
-            if not writing.is_state:
-                raise _Rejected("it holds an ObjectRef")
-            return load_reference, (ray_host.value_of(obj, self._timeout_s),)
-        if ray_host.is_handle(obj):
-            if (name := ray_host.name_of(obj)) is None:
+            raise _Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
+        match kind:
+            case Kind.PRIMITIVE:
+                return self.primitives.reduce(obj)
+            case _ if cls is type(self.actor):
+                return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
+            case Kind.REFERENCE:
+                if not writing.is_state:
+                    raise _Rejected("it holds an ObjectRef")
+                return load_reference, (ray_host.value_of(obj, self._timeout_s),)
+            case Kind.HANDLE:
+                if (name := ray_host.name_of(obj)) is not None:
+                    return load_handle, name
                 raise _Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
-            return load_handle, name
-        if is_view(kind):  # an entry or a result is pickled alone, and would hold a whole array for one row of it
-            return NotImplemented if writing.number_of is None else reduce_view(obj)
-        if kind is io.TextIOWrapper:  # cloudpickle would save the file's text in place of the file
-            if obj not in (sys.stdout, sys.stderr):
-                raise _Rejected("it holds an open file")
-            return NotImplemented
-        if writing.has_placeholders and has_finalizer(kind):
-            return reduce_to_placeholder(obj)
-        writing.pickled.classes.add(kind)
-        return NotImplemented
+            case Kind.ARRAY | Kind.DICT_VIEW:
+                # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
+                return NotImplemented if writing.number_of is None else reduce_view(obj)
+            case Kind.TEXT_FILE:  # cloudpickle would save the file's text in place of the file
+                if obj not in (sys.stdout, sys.stderr):
+                    raise _Rejected("it holds an open file")
+                return NotImplemented
+            case _ if writing.has_placeholders and has_finalizer(cls):
+                return reduce_to_placeholder(obj)
+            case _:
+                writing.pickled.classes.add(cls)
+                return NotImplemented
+
+    def is_saved_by_name(self, value: object) -> bool:
+        """Whether a load returns this very object, as it does for a logger."""
+        try:
+            has_finalizers = any(map(has_finalizer, self.dump([value]).classes))  # a copy would run them
+            return not has_finalizers and self.decode(self.encode(value)) is value
+        except Exception:  # an object's own methods may raise anything
+            return False
 
     def require_loadable(self, pickled: Pickled, objects: Iterable[Any], *, is_whole: bool) -> None:
         """Loads the pickles on trial if they hold a new class, or one whose loading depends on the data. Otherwise a
@@ -200,7 +214,7 @@ class StateCodec:
     def encode(self, value: Any, *, is_state: bool = True, unless: bytes | None = None) -> bytes:
         """Encodes a table's entry or a call's result. `unless`: bytes that need no trial. Raises `Unsaveable`."""
         kind = type(value)
-        if kind in IMMUTABLE and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
+        if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
             return values.encode(value, value_bytes_max=sys.maxsize).data
         pickled = self.dump([value], is_state=is_state)
         if (data := b"".join([_OPAQUE, *pickled.values[0]])) != unless:

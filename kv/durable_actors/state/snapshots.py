@@ -12,15 +12,17 @@ import logging
 import pickle
 import time
 from collections import defaultdict
-from collections.abc import Collection, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Collection, Mapping
+from typing import Any, Final, TypeAlias
 
-from raft_actors.kv.durable_actors.layout import ATTRIBUTES, INDEX, TABLES, Changes, damaged
-from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.arguments import IMMUTABLE
+from raft_actors import cpython
+from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
+from raft_actors.kv.durable_actors.state.aliases import UsedEntry, find_aliases, require_no_shared_part, used_entries
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.entries import TableEntries
+from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
+from raft_actors.kv.durable_actors.state.kinds import SCALARS
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder
 
@@ -31,10 +33,11 @@ SLOW_COUNT: Final = 5
 """The warning comes when this many snapshots in a row have each taken more than `SLOW_S` seconds of CPU time."""
 SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
-_CONSTANT: Final = IMMUTABLE | {Table}
+_CONSTANT: Final = SCALARS | {Table}
 """The types whose objects always have the same pickle."""
 _NUMBERS: Final = frozenset({type(None), bool, int, float})
 """A pickler does not count these among its objects, so a new one changes the pickle of no other attribute."""
+_Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
 
 
 def read_index(data: bytes) -> tuple[list[str], list[str]]:
@@ -92,9 +95,14 @@ class ObjectSnapshots:
             self._next_table = max(self._next_table, number + 1)
         return self._stored_tables[number]
 
-    def load(self, attributes: dict[str, Any], find: Finder | None = None) -> None:
+    def load(
+        self,
+        attributes: dict[str, Any],
+        find: Finder | None = None,
+        is_readable: Callable[[Any], bool] = lambda _: True,
+    ) -> None:
         """Puts the stored attributes into the dict. After a failure the dict has those before the one that failed.
-        Raises whatever the objects' own methods raise."""
+        `is_readable`: whether `find` has found a value's classes. Raises whatever the objects' own methods raise."""
         loaded: list[Any] = []
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
         try:
@@ -104,6 +112,9 @@ class ObjectSnapshots:
         finally:
             found = dict(zip(self._pickles, loaded, strict=False))
             attributes.update({name: found[name] for name in self.names if name in found})
+        for number, key_text, value in found.get(ALIASES, ()):
+            if is_readable(value):
+                self._stored_table(number).load_alias(key_text, value)
 
     def pickles(self) -> dict[str, bytes]:
         """Returns the pickle of each attribute, in the order of the pickles."""
@@ -114,12 +125,39 @@ class ObjectSnapshots:
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 
-    def take(self, attributes: Mapping[str, Any], authors: Collection[ActorCall] = ()) -> Changes:
+    def take(self, attributes: Mapping[str, Any], authors: Collection[Author] = ()) -> Changes:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
         `TypeMismatch`, and then the last snapshot stays as it was."""
         if (numbers := self._new_numbers(attributes)) is not None:
-            self.pickled_bytes = 0
-            return self._take_numbers(attributes, numbers, authors)
+            compared = _compare_entries(self._tables)
+            if not self._codec.has_nested_tables:  # or else an attribute's table may be an entry too
+                return self._take_numbers(attributes, numbers, compared, authors)
+        pickled, pickles, tables = self._pickle_attributes(attributes)
+        compared = _compare_entries(tables)
+        if aliases := self._find_aliases(attributes, pickled, tables):
+            rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
+            pickles[ALIASES] = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled).values[
+                -1
+            ]
+
+        changes: Changes = {}
+        self._note_attributes(pickles, list(attributes), changes)
+        for key in self._tables.keys() - tables.keys():
+            self._tables[key].remove(changes)
+        self._tables = tables
+        self._stored_tables.clear()
+        self._constants = list(attributes.values()) if _CONSTANT.issuperset(map(type, attributes.values())) else None
+        _save_entries(compared, authors, changes)
+        for entries, _ in compared:
+            entries.aliased.clear()
+        for alias in aliases:
+            alias.entries.aliased[alias.key] = None
+        return changes
+
+    def _pickle_attributes(
+        self, attributes: Mapping[str, Any]
+    ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
+        """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id."""
         clock = time.thread_time if self._slow_count else time.perf_counter  # only the first needs a system call
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
@@ -127,29 +165,28 @@ class ObjectSnapshots:
         pickled, tables = self._dump(attributes, order)
         self._warn_if_slow(clock() - began_s)
         self.pickled_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
-        pickles, names = dict(zip(order, pickled.values, strict=True)), list(attributes)
-        has_changed = pickles != self._pickles or names != self.names or self._index is None
-        if has_changed:
-            if len(order) > 1 and order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
-                pickled, tables = self._dump(attributes, order, tables)
-                pickles = dict(zip(order, pickled.values, strict=True))
-            self._require_loadable(pickled, attributes, order)
-        compared = _compare_entries(tables)
+        pickles = dict(zip(order, pickled.values, strict=True))
+        if pickled.values == (earlier := [self._pickles.get(name, []) for name in order]):
+            return pickled, dict(zip(order, earlier, strict=True)), tables  # the same objects compare at no cost
+        if len(order) > 1 and order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
+            pickled, tables = self._dump(attributes, order, tables)
+            pickles = dict(zip(order, pickled.values, strict=True))
+        self._require_loadable(pickled, attributes, order)
+        return pickled, pickles, tables
 
-        changes: Changes = {}
-        if has_changed:
-            self._note_attributes(pickles, names, changes)
-        for key in self._tables.keys() - tables.keys():
-            self._tables[key].remove(changes)
-        self._tables = tables
-        self._stored_tables.clear()
-        self._constants = list(attributes.values()) if _CONSTANT.issuperset(map(type, attributes.values())) else None
-        _save_entries(compared, authors, changes)
-        return changes
+    def _find_aliases(
+        self, attributes: Mapping[str, Any], pickled: Pickled, tables: Mapping[int, TableEntries]
+    ) -> list[UsedEntry]:
+        """Returns the entries that the attributes hold. Raises `TypeMismatch` if they hold only a part of one."""
+        if not (used := used_entries(tables)):
+            return []
+        in_attributes = cpython.memo_of(pickled.pickler)
+        require_no_shared_part(attributes, used, in_attributes, tables, self._codec)
+        return find_aliases(used, in_attributes)
 
     def _new_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
         """Returns the attributes in which one number has replaced another. None: something else may have changed."""
-        if self._constants is None or list(attributes) != self.names:
+        if self._constants is None or self._codec.has_nested_tables or list(attributes) != self.names:
             return None
         names = []
         for (name, new), old in zip(attributes.items(), self._constants, strict=True):
@@ -159,9 +196,11 @@ class ObjectSnapshots:
                 names.append(name)
         return names
 
-    def _take_numbers(self, attributes: Mapping[str, Any], names: list[str], authors: Collection[ActorCall]) -> Changes:
+    def _take_numbers(
+        self, attributes: Mapping[str, Any], names: list[str], compared: _Compared, authors: Collection[Author]
+    ) -> Changes:
         """The snapshot of a state of counters and tables, for which no other attribute has to be pickled."""
-        compared = _compare_entries(self._tables)
+        self.pickled_bytes = 0
         changes: Changes = {}
         for name in names:
             if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
@@ -235,16 +274,14 @@ class ObjectSnapshots:
             )
 
 
-def _compare_entries(tables: Mapping[int, TableEntries]) -> list[tuple[TableEntries, dict[Any, bytes]]]:
+def _compare_entries(tables: Mapping[int, TableEntries]) -> _Compared:
     return [(entries, entries.compare()) for entries in tables.values() if entries.collect_uses()]
 
 
-def _save_entries(
-    compared: list[tuple[TableEntries, dict[Any, bytes]]], authors: Collection[ActorCall], changes: Changes
-) -> None:
-    for entries, changed in compared:
-        entries.apply(changed, changes)
-        entries.watch(authors)
+def _save_entries(compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
+    for entries, comparison in compared:
+        entries.apply(comparison.changed, changes)
+        entries.watch(comparison.shared, authors)
 
 
 def _size_class(pieces: list[bytes]) -> int:

@@ -8,16 +8,15 @@ replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
-from raft_actors.kv.durable_actors.layout import ActorManifest, damaged
-from raft_actors.kv.durable_actors.start.holders import reachable
+from raft_actors.kv.durable_actors.layout import damaged
+from raft_actors.kv.durable_actors.state.parts import reachable
 from raft_actors.kv.durable_actors.state.pickling import find_only_tables
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
-from raft_actors.kv.protocol.values import decode_listed
 
 
 def readable_attributes(snapshots: ObjectSnapshots, *, allow_pickle: bool) -> dict[str, Any]:
@@ -25,23 +24,13 @@ def readable_attributes(snapshots: ObjectSnapshots, *, allow_pickle: bool) -> di
     for find in (_import_if_present, _import_nothing) if allow_pickle else (_import_nothing,):
         attributes: dict[str, Any] = {}
         try:
-            snapshots.load(attributes, find)
+            snapshots.load(attributes, find, is_readable=lambda value: not _holds_absent(value))
         except Exception:  # a pickle runs its writer's code, which may raise anything
             continue
         pickles = snapshots.pickles()
         unreadable = [name for name, value in attributes.items() if _holds_absent(value)]
         return attributes | {name: Encoded(bytes([ValueKind.OPAQUE]) + pickles[name]) for name in unreadable}
     raise damaged("attributes")
-
-
-def readable_fields(manifest: ActorManifest, stored: Mapping[str, Any], *, allow_pickle: bool) -> dict[str, Any]:
-    """Returns the fields of format 1, in which each field and each entry of a dict was a value of the store."""
-    return manifest.assemble(
-        {
-            path: decode_listed(value, allow_pickle) if type(value) is Encoded else value
-            for path, value in stored.items()
-        }
-    )
 
 
 class _Absent(type):

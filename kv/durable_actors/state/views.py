@@ -6,28 +6,34 @@ self.by_name.keys()` its dict. This file does not import NumPy.
 
 from __future__ import annotations
 
-import gc
 from typing import Any, Final
+
+from raft_actors import cpython
+from raft_actors.kv.durable_actors.state.kinds import Kind, kind_of
 
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
 
 
-def is_array(kind: type) -> bool:
-    return kind.__name__ == "ndarray" and kind.__module__ == "numpy"
+def same_memory(value: Any) -> tuple[Any, ...]:
+    """Returns the value, and its base too if the value is an array that shows all of its base.
+
+    An unpickled array is such a view, and NumPy gives its slices that base, not the array itself."""
+    is_whole_view = kind_of(value) is Kind.ARRAY and _stays_a_view(value) and value.nbytes == value.base.nbytes
+    return (value, value.base) if is_whole_view else (value,)
 
 
-def is_view(kind: type) -> bool:
-    """Whether objects of this class can be views."""
-    return kind in _DICT_VIEWS or is_array(kind)
+def _stays_a_view(array: Any) -> bool:
+    base = array.base
+    if not (kind_of(base) is Kind.ARRAY and array.size and array.flags.writeable and base.flags.forc):
+        return False
+    return not (array.dtype.hasobject or base.dtype.hasobject)  # their bytes are addresses
 
 
 def reduce_view(view: Any) -> Any:
     """Returns a reduction, or `NotImplemented` for an array that has its own data or cannot be written."""
     if (method := _DICT_VIEWS.get(type(view))) is not None:
-        return method, tuple(gc.get_referents(view))
+        return method, tuple(cpython.referents(view))
+    if not _stays_a_view(view):
+        return NotImplemented
     base = view.base
-    if not (is_array(type(base)) and view.size and view.flags.writeable and base.flags.forc):
-        return NotImplemented
-    if view.dtype.hasobject or base.dtype.hasobject:  # its bytes are addresses
-        return NotImplemented
     return type(view), (view.shape, view.dtype, base, view.ctypes.data - base.ctypes.data, view.strides)

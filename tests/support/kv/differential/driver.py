@@ -20,10 +20,15 @@ from hypothesis import strategies as st
 from raft_actors import RaftActorsError, kv
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.durable_actors.calls import wrappers
+from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
+from raft_actors.kv.durable_actors.state.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.testing import memory_store
 from tests.support.kv import durable
 from tests.support.kv.differential import oracle
+from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.loop import SteppedLoop
 from tests.support.kv.differential.oracle import Call, Carried, Epoch, Idle, Tick
 from tests.support.kv.differential.subjects import Subject
@@ -33,6 +38,7 @@ OPEN_CALLS_MAX: Final = 4
 STRAY: Final = -1
 """The number of a call that reaches a replaced process."""
 PATIENCE_S: Final = 60.0
+WAIT_WITHOUT_FAULTS: Final = Calls.wait
 CRASHES: Final = ("crash before", "crash after", "crash, and it arrives late")
 FAULTS: Final = (*CRASHES, "answer lost", "request lost", "rejected")
 
@@ -165,6 +171,23 @@ class Driver:
         self._settle()
         if self._processes[-1].is_dead:
             self._restart(Crash())
+        if not self._open and not self._jobs:
+            self._compare_store_with_object(self._processes[-1].actor)
+
+    def _compare_store_with_object(self, actor: object) -> None:
+        """Every call is answered, so the store must hold the whole live object. A later call could hide a loss."""
+        live = getattr(wrappers.instance_of(actor), "live", None)
+        if live is None or live.is_discarded or live.has_background_work:
+            return
+        with mock.patch.object(Calls, "wait", WAIT_WITHOUT_FAULTS):
+            store, keys = kv.connect(), live.current.keys
+            prefix = keys.prefix(ActorManifest.decode(store.get(keys.manifest)).fields_generation)
+            stored = {key.removeprefix(prefix): value for key, value in store.scan_iter(prefix)}
+        saved: dict[str, Any] = {}
+        ObjectSnapshots("", StateCodec(live.actor, allow_pickle=True, timeout_s=0), stored).load(saved)
+        self._seen["comparisons of the store with the object"] += 1
+        in_memory = saved_attributes(live.actor, self._subject.transient)
+        assert fingerprint(saved, live.actor) == fingerprint(in_memory, live.actor), "the store differs from the object"
 
     def _begin(self, step: Send) -> None:
         self._calls.append(call := Call(len(self._calls), step.method, step.arguments))

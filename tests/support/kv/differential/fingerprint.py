@@ -20,6 +20,7 @@ from typing import Any, Final
 import numpy as np
 
 from raft_actors import kv
+from raft_actors.kv.durable_actors.table import UnreadEntry
 
 LOCKS: Final = (asyncio.Lock, type(threading.Lock()), type(threading.RLock()))
 
@@ -28,16 +29,24 @@ class PlainTable(dict):
     """Stands for `kv.Table` in the plain class."""
 
 
-def fingerprint(value: object) -> Any:
-    return _Walk(None).visit(value)
+def fingerprint(value: object, actor: object = None) -> Any:
+    walk = _Walk(actor)
+    described = walk.visit(value)
+    return (described, aliases) if (aliases := walk.aliases_of_entries()) else described
 
 
 def state_of(actor: object, ignored: Collection[str]) -> Any:
     """What has to survive a crash: the result of `__getstate__`, or else the attributes that are not ignored."""
     if type(actor).__getstate__ is not object.__getstate__:
-        return _Walk(actor).visit(actor.__getstate__())
-    kept = {name: each for name, each in _attributes(actor).items() if name not in ignored}
-    return _Walk(actor).visit(kept)
+        return fingerprint(actor.__getstate__(), actor)
+    return fingerprint({name: each for name, each in _attributes(actor).items() if name not in ignored}, actor)
+
+
+def _entries(table: Any) -> dict[Any, Any]:
+    """Bypasses `kv.Table.__getitem__`, which would make the next snapshot compare the entry, and so hide a bug."""
+    if isinstance(table, PlainTable):
+        return table
+    return {key: each.read(key) if type(each) is UnreadEntry else each for key, each in table._entries.items()}
 
 
 def _attributes(value: object) -> dict[str, Any]:
@@ -57,18 +66,28 @@ class _Walk:
         self._actor = actor
         self._seen: dict[int, tuple[int, object]] = {}
 
+    def aliases_of_entries(self) -> list[tuple[int, str, int]]:
+        """For each entry that the walk has also met outside its table: the table's number, the key, and its number."""
+        return sorted(
+            (number, repr(key), self._seen[id(entry)][0])
+            for number, table in self._seen.values()
+            if isinstance(table, PlainTable | kv.Table)
+            for key, entry in _entries(table).items()
+            if id(entry) in self._seen
+        )
+
     def visit(self, value: Any) -> Any:
         if type(value) is int or value is None:
             return value
         if isinstance(value, str | bytes) and len(value) > 100:
             return type(value).__name__, len(value), zlib.crc32(value.encode() if isinstance(value, str) else value)
-        if isinstance(value, str | bytes | bool | float | Decimal | datetime | enum.Enum):
+        if type(value) in (str, bytes, bool, float) or isinstance(value, Decimal | datetime | enum.Enum | np.generic):
             return repr(value)
         if value is self._actor:
             return "the actor"
         if isinstance(value, type | FunctionType):
             return value.__name__
-        if not isinstance(value, tuple | frozenset | MethodType):
+        if not isinstance(value, tuple | frozenset | MethodType) or hasattr(value, "counter"):
             if id(value) in self._seen:
                 return "alias of", self._seen[id(value)][0]
             self._seen[id(value)] = len(self._seen), value
@@ -77,8 +96,10 @@ class _Walk:
 
     def _parts(self, value: Any) -> list[Any]:
         match value:
+            case object(counter=list() as counter):  # a class of values.py, whatever its base class
+                return [self.visit(counter)]
             case PlainTable() | kv.Table():  # which promises neither a dict's order nor aliases between entries
-                entries = sorted((repr(key), fingerprint(each)) for key, each in value.items())
+                entries = sorted((repr(key), fingerprint(each)) for key, each in _entries(value).items())
                 return entries if len(entries) < 100 else [len(entries), zlib.crc32(repr(entries).encode())]
             case set() | frozenset():
                 return sorted(map(fingerprint, value), key=repr)

@@ -59,7 +59,7 @@ class Subject:
 
     def constructor_arguments(self, *, is_durable: bool) -> tuple[Any, ...]:
         if "table" in inspect.signature(self.cls).parameters:
-            return (kv.Table if is_durable else PlainTable,)
+            return (kv.Table if is_durable else PlainTable, *self.arguments)
         return self.arguments
 
     @cached_property

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Any
 
 import pytest
@@ -16,10 +16,12 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from raft_actors.kv.durable_actors.scheduling import sharing
-from tests.support.kv.differential.driver import Step, history_of, scripts
+from raft_actors.kv.durable_actors.state import entries
+from tests.support.kv.differential.driver import Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
 from tests.support.kv.differential.subjects import SUBJECTS, Subject
+from tests.support.kv.differential.values import VALUE_CLASSES, Board, value_class
 
 LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
 """Scripts for each sync class; 0: the short run."""
@@ -47,6 +49,19 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
 
     explained()
     print(subject, dict(+seen))
+
+
+@pytest.mark.long
+@settings(
+    max_examples=10 * LONG_RUN or 60,
+    derandomize=not LONG_RUN,
+    database=None,
+    suppress_health_check=[HealthCheck.too_slow],
+)
+@given(VALUE_CLASSES, scripts(Subject(Board), 20))
+def test_values_of_any_class_are_saved_through_any_alias(cls: type, script: list[Step]) -> None:
+    subject = Subject(Board, (cls,), transient=("cache",))
+    check(subject, history_of(subject, script, Counter()))
 
 
 # -- the test can fail ------------------------------------------------------------------------------------------------
@@ -114,3 +129,10 @@ def test_the_scripts_expose_a_class_that_saves_nothing(name: str) -> None:
 
     with pytest.raises(AssertionError, match="differs from the plain class"):
         explained()
+
+
+def test_the_driver_notices_a_change_that_a_snapshot_has_missed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(entries, "is_constant", lambda value: isinstance(value, Hashable))
+    cls = value_class(object, has_hash=True, has_eq=True, has_slots=False, is_frozen=False)
+    with pytest.raises(AssertionError, match="the store differs from the object"):
+        history_of(Subject(Board, (cls,), transient=("cache",)), [Send("step_cached")] * 2, Counter())

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict, deque
+import sys
 from collections.abc import Callable
+from datetime import date
+from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
+from ray import ObjectRef
 
 from raft_actors import IncompatibleVersion, kv
 from raft_actors.kv.durable_actors import inspection
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
+from raft_actors.kv.durable_actors.hosts import ray_host
 from tests.support import error_cases
 from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, call, die, passes
 
@@ -147,9 +152,39 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
     assert second(lambda old, _: old | {"names": {}, "large": kv.MISSING}).share == Fraction(1, 2)
 
 
-def put_a_state_of_format_1(store: kv.Client) -> None:
-    stored = json.loads(Path(__file__).with_name("format_1.json").read_text())
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the stored class holds bytecode of Python 3.11")
+def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pickles in the file use every name of kv/protocol/renamed.py. Never write the file again."""
+
+    @kv.durable
+    class Released:
+        @kv.once(by="order")
+        def fill(self, order: str, details: Any) -> str:
+            raise AssertionError("release 1.0.0 has already run this call")
+
+        def describe(self: Any) -> tuple[Any, ...]:
+            return (
+                self.table["a"] == [self],
+                self.event.is_set(),
+                self.reference,
+                self.handle,
+                self.durable_class.__name__,
+            )
+
+    stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
     store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+    monkeypatch.setattr(ray_host, "reference_to", lambda value: f"reference to {value}")
+    monkeypatch.setattr(ray_host, "find_actor", lambda name, _: f"handle of {name}")
+    assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
+    assert Released().describe() == (True, True, "reference to 5", "handle of other", "Helper")
+    details = [UUID(int=1), date(2026, 1, 1), Decimal(1), {"a": {1.5, b"b"}}, list(range(1001)), len, ObjectRef.nil()]
+    assert Released().fill("first", details) == "filled"
+    with pytest.raises(kv.InvalidArgument, match="other arguments"):
+        Released().fill("first", details[1:])
+
+
+def put_a_state_of_format_1(store: kv.Client) -> None:
+    store.put(".durable/actors/it", {"format": 1, "class": "First", "version": 1, "fields": {"names": "value"}})
 
 
 def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside_its_old_state(
@@ -159,7 +194,7 @@ def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside
     monkeypatch.setattr(PlayedHost, "former_key", "it")
     monkeypatch.setattr(PlayedHost, "default_key", lambda _: "tenant/it")
     tenant = First()
-    with pytest.raises(kv.DurableActorError, match="pass key='it'"):
+    with pytest.raises(kv.IncompatibleVersion, match="pass key='it'"):
         tenant.add("x")
     kv.delete_durable(store, "it")
     with monkeypatch.context() as neighbour:  # a state of the present format is another actor's
@@ -168,36 +203,14 @@ def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside
     assert tenant.add("x") == 1
 
 
-def test_a_state_of_format_1_loads_with_its_records(store: kv.Client) -> None:
-    @kv.durable(version=2)
-    class Tracker:
-        def __init__(self) -> None:
-            self.tasks, self.owners = kv.Table[str, Any](), defaultdict[str, Any](tuple)
-            self.empty, self.finished, self.recent = dict[str, int](), 0, deque[str]()
-
-        def finish(self, task: str) -> Any:
-            self.finished += 1
-            return self.finished, type(self.tasks), self.owners[task]
-
-        @kv.once(by="task")
-        def publish(self, task: str) -> None:
-            raise AssertionError("it has run before")
-
+def test_a_state_from_before_the_first_release_is_rejected_until_it_is_deleted(store: kv.Client) -> None:
     put_a_state_of_format_1(store)
-    half, owner = {"share": Fraction(1, 2)}, ("ann", 1)
-    expected = {
-        "tasks": {"a": half, "b/1": half},
-        "owners": {"a": owner, "b/1": owner},
-        "empty": {},
-        "finished": 12,
-        "recent": deque(["b/1", "a"]),
-    }
-    assert kv.read_durable(store, "it") == expected
-    tracker = Tracker()
-    assert kv.read_durable(store, "it") == expected
-    assert (call("task-2", tracker.finish, "a"), tracker.publish("a")) == (2, {"a"})
-    assert Tracker().finish("c") == (13, kv.Table, ())
-    assert not [key for key in store.scan() if key.endswith(("/tasks/a", "/recent")) and "/a/" not in key]
+    actor = First()
+    for use in (lambda: actor.add("x"), lambda: kv.read_durable(store, "it")):
+        with pytest.raises(kv.IncompatibleVersion, match=r"from before raft-actors 1\.0\.0"):
+            use()
+    kv.delete_durable(store, "it")
+    assert actor.add("x") == 1
 
 
 def test_a_migration_opens_pickles() -> None:

@@ -1,0 +1,188 @@
+"""The one table of types: what durable actors assume about a value, given its class.
+
+For example, a `UUID` is a constant, so a table's entry that is a `UUID` is never compared again. A class that the table
+does not know is mutable, whatever its `__hash__` and `__eq__` do. So a missing row costs time or raises an error, and
+only a wrong row can lose a change.
+
+A row names its class as text, so that this file imports no library.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Iterable
+from enum import Enum, auto
+from functools import cached_property
+from typing import Any, Final
+
+
+class Kind(Enum):
+    """How durable actors treat the values of a class."""
+
+    SCALAR = auto()
+    """None, a bool, an int, a float, a str or bytes."""
+    CONSTANT = auto()
+    """Cannot change, such as a date."""
+    CODE = auto()
+    """Belongs to the program and not to the state: a class or a module."""
+    REFERENCE = auto()
+    """Ray's `ObjectRef`. It is saved as its value."""
+    HANDLE = auto()
+    """The handle of a Ray actor. It is saved as the actor's name."""
+
+    TUPLE = auto()
+    """A tuple or a frozenset. It is constant if its items are."""
+    RECORD = auto()
+    """A frozen dataclass or a named tuple. It is constant if its fields are."""
+    FUNCTION = auto()
+    """A function or a bound method. It is constant if it has no closure, and its `self` and defaults are constant."""
+
+    CONTAINER = auto()
+    """A list, a dict or a set."""
+    TABLE = auto()
+    """A `kv.Table`."""
+    PRIMITIVE = auto()
+    """A lock, an event, a semaphore or a queue (primitives.py)."""
+    ARRAY = auto()
+    """A NumPy array, which may be a view of another array (views.py)."""
+    DICT_VIEW = auto()
+    """The keys, values or items of a dict (views.py)."""
+    DATA_FRAME = auto()
+    """A pandas frame or series. Even independent ones share internal objects, so those do not count as aliases."""
+    TEXT_FILE = auto()
+    """An open file, which cannot be saved."""
+    PROCESS = auto()
+    """Belongs to the process and refers to much of it, such as a logger or an event loop."""
+    MUTABLE = auto()
+    """Every other class."""
+
+
+SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+"""The classes of `Kind.SCALAR`, for loops in which a call of `kind_of` would be too slow."""
+
+_ROWS: Final = (
+    # A name with + includes the subclasses. Other subclasses are mutable, because they may add attributes.
+    (Kind.CONSTANT, "builtins", "complex range"),
+    (Kind.CONSTANT, "types", "EllipsisType NotImplementedType GenericAlias UnionType"),
+    (Kind.CONSTANT, "enum", "Enum+"),
+    (Kind.CONSTANT, "uuid", "UUID"),
+    (Kind.CONSTANT, "datetime", "date datetime time timedelta timezone"),
+    (Kind.CONSTANT, "zoneinfo", "ZoneInfo"),
+    (Kind.CONSTANT, "pytz", "BaseTzInfo+"),
+    (Kind.CONSTANT, "dateutil.tz", "tzfile tzlocal tzoffset tzutc"),
+    (Kind.CONSTANT, "pathlib", "PosixPath PurePosixPath PureWindowsPath"),
+    (Kind.CONSTANT, "decimal", "Decimal"),
+    (Kind.CONSTANT, "fractions", "Fraction"),
+    (Kind.CONSTANT, "re", "Pattern"),
+    (Kind.CONSTANT, "ipaddress", "IPv4Address IPv6Address IPv4Network IPv6Network IPv4Interface IPv6Interface"),
+    (Kind.CONSTANT, "numpy", "bool_ int8 int16 int32 int64 uint8 uint16 uint32 uint64 float16 float32 float64"),
+    (Kind.CONSTANT, "numpy", "complex64 complex128 str_ bytes_ datetime64 timedelta64 dtype+ ufunc"),
+    (Kind.CONSTANT, "pandas", "Timestamp Timedelta Period Interval"),
+    (Kind.CONSTANT, "pyarrow", "DataType+ Field Schema"),
+    (Kind.CONSTANT, "torch", "device dtype Size"),
+    (Kind.CONSTANT, "ray", "ActorID JobID NodeID PlacementGroupID TaskID WorkerID"),
+    (Kind.CONSTANT, "ray.util.placement_group", "PlacementGroup"),
+    (Kind.CODE, "builtins", "type+"),
+    (Kind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
+    (Kind.REFERENCE, "ray", "ObjectRef+"),
+    (Kind.HANDLE, "ray.actor", "ActorHandle+"),
+    (Kind.CONSTANT, "raft_actors.kv.durable_actors.stored_names", "AbsentActor"),
+    (Kind.TUPLE, "builtins", "tuple frozenset"),
+    (Kind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
+    (Kind.CONTAINER, "builtins", "list dict set"),
+    (Kind.TABLE, "raft_actors.kv.durable_actors.table", "Table"),
+    (Kind.PRIMITIVE, "_thread", "LockType RLock"),
+    (Kind.PRIMITIVE, "threading", "Condition+ Semaphore+"),
+    (Kind.PRIMITIVE, "asyncio", "Lock+ Condition+ Event+ Semaphore+ Queue+"),
+    (Kind.ARRAY, "numpy", "ndarray"),
+    (Kind.DICT_VIEW, "_collections_abc", "dict_keys dict_values dict_items"),
+    (Kind.DATA_FRAME, "pandas", "DataFrame+ Series+"),
+    (Kind.TEXT_FILE, "io", "TextIOWrapper"),
+    (Kind.PROCESS, "types", "FrameType"),
+    (Kind.PROCESS, "contextvars", "Context"),
+    (Kind.PROCESS, "logging", "Logger+"),
+    (Kind.PROCESS, "asyncio", "AbstractEventLoop+"),
+)
+ALWAYS_CONSTANT: Final = (Kind.SCALAR, Kind.CONSTANT, Kind.CODE, Kind.REFERENCE, Kind.HANDLE)
+FROZEN: Final = (Kind.TUPLE, Kind.RECORD, Kind.FUNCTION)
+"""These values cannot change themselves, but may hold something that can."""
+
+CLASSES_MAX: Final = 10_000
+_KINDS: Final[dict[type, Kind]] = {}
+"""A cache of up to `CLASSES_MAX` classes."""
+
+
+def kind_of(value: object) -> Kind:
+    if (kind := _KINDS.get(cls := type(value))) is None:
+        if len(_KINDS) >= CLASSES_MAX:
+            _KINDS.clear()
+        kind = _KINDS[cls] = _look_up(cls)
+    return kind
+
+
+def _look_up(cls: type) -> Kind:
+    if cls in SCALARS:
+        return Kind.SCALAR
+    for kind, module, names in _ROWS:
+        for name in names.split():
+            # No value of a library's class can exist before the library is imported.
+            listed = getattr(sys.modules.get(module), name.removesuffix("+"), None)
+            if cls is listed or (name.endswith("+") and listed in cls.__mro__):
+                return kind
+    return Kind.RECORD if _is_record(cls) else Kind.MUTABLE
+
+
+def _is_record(cls: type) -> bool:
+    if issubclass(cls, tuple):
+        return hasattr(cls, "_fields") and not cls.__dictoffset__
+    options = vars(cls).get("__dataclass_params__")  # a subclass that is no dataclass itself can set new attributes
+    if options is None or not (options.frozen and options.eq):
+        return False
+    has_cache = any(isinstance(member, cached_property) for base in cls.__mro__ for member in vars(base).values())
+    return not has_cache and cls.__new__ is object.__new__  # a base class such as list has contents beside the fields
+
+
+def is_constant(value: Any) -> bool:
+    """Whether nothing in the value can change, at any depth."""
+    pending, seen = [value], set[int]()
+    while pending:
+        if (kind := kind_of(each := pending.pop())) in ALWAYS_CONSTANT or id(each) in seen:
+            continue
+        if kind not in FROZEN:
+            return False
+        seen.add(id(each))
+        pending += contents(each)
+    return True
+
+
+def contents(frozen: Any) -> Iterable[Any]:
+    """Returns what a value of a kind in `FROZEN` holds."""
+    if isinstance(frozen, tuple | frozenset):
+        return frozen
+    if kind_of(frozen) is Kind.RECORD:
+        fields = [getattr(frozen, field.name, None) for field in dataclasses.fields(frozen)]
+        return [*fields, *getattr(frozen, "__dict__", {}).values()]
+    if hasattr(frozen, "__self__"):
+        return [frozen.__self__]
+    keyword_defaults = frozen.__kwdefaults__ or {}
+    return [frozen.__closure__, frozen.__defaults__, *keyword_defaults.values(), *vars(frozen).values()]
+
+
+def is_read_only(value: Any) -> bool:
+    """Whether the value is a buffer through which nothing can be written, as the arrays among Ray's arguments are."""
+    if kind_of(value) is Kind.ARRAY:
+        return not (value.flags.writeable or value.dtype.hasobject)
+    return type(value) is memoryview and value.readonly
+
+
+def is_plain_data(value: Any, bytes_max: int) -> bool:
+    """Whether the value consists of scalars and built-in containers, in at most `bytes_max` bytes of memory."""
+    pending = [value]
+    while pending:
+        kind = kind_of(each := pending.pop())
+        if kind not in (Kind.SCALAR, Kind.TUPLE, Kind.CONTAINER) or (bytes_max := bytes_max - sys.getsizeof(each)) < 0:
+            return False
+        if kind is not Kind.SCALAR:
+            pending += (*each, *each.values()) if type(each) is dict else each
+    return True

@@ -1,0 +1,108 @@
+"""Finds the objects that a value consists of: those that its pickle would hold, or all that it refers to."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Container, Iterable, Iterator
+from contextvars import ContextVar
+from itertools import islice
+from types import CellType, FunctionType
+from typing import Any, Final
+
+from raft_actors import cpython
+from raft_actors.kv.durable_actors.state.kinds import (
+    ALWAYS_CONSTANT,
+    FROZEN,
+    SCALARS,
+    Kind,
+    contents,
+    is_constant,
+    kind_of,
+)
+from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
+from raft_actors.kv.protocol import pickles
+
+OBJECTS_MAX: Final = 100_000
+"""The most objects that `reachable` visits by default."""
+NO_STATE: Final = (*ALWAYS_CONSTANT, Kind.PROCESS, Kind.TEXT_FILE)
+"""The kinds whose values hold nothing that a call could change and a snapshot would save."""
+_OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
+
+_SEPARATE_TABLES: Final[ContextVar[Container[int]]] = ContextVar("tables whose entries are no parts")
+
+
+def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int] = ()) -> dict[int, Any]:
+    """Returns the objects that a pickle of the values would hold, by id, without the insides of code and constants.
+
+    A pickler does the search, so the search is fast and follows `__getstate__`. It leaves out the `skipped` objects and
+    what only they lead to, and the entries of the tables whose ids are in `separate_tables`."""
+    pickler = pickles.pickler(_NoFile(), _reduce_to_parts)  # type: ignore[arg-type]
+    cpython.skip_objects(pickler, skipped)
+    token = _SEPARATE_TABLES.set(separate_tables)
+    try:
+        pickler.dump(values)
+    finally:
+        _SEPARATE_TABLES.reset(token)
+    parts = {key: part for key, (_, part) in cpython.memo_of(pickler).items() if type(part) not in SCALARS}
+    for each in (values, *skipped):
+        parts.pop(id(each), None)
+    return parts
+
+
+class _NoFile:
+    def write(self, _: object) -> None:
+        """Only the pickler's memo is of interest."""
+
+
+def _reduce_to_parts(value: Any) -> Any:
+    """Nobody loads this pickle, so a reduction only has to list the value's parts, as the state of a dummy object."""
+    kind = kind_of(value)
+    if value is object:
+        return NotImplemented
+    if kind in NO_STATE or kind is Kind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
+        return object, ()
+    if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # its variables are the program's
+        return object, ()
+    if kind is Kind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
+        return NotImplemented
+    if kind in FROZEN:
+        return object, (), list(contents(value))
+    if kind is Kind.DICT_VIEW or type(value) is CellType:
+        return object, (), cpython.referents(value)
+    if kind is Kind.ARRAY:
+        base = value.base if kind_of(value.base) is Kind.ARRAY or type(value.base) is bytearray else None
+        return object, (), [base, value.tolist() if value.dtype.hasobject else None]
+    if kind is Kind.PRIMITIVE:
+        return PrimitiveReducer().reduce(value)
+    return NotImplemented
+
+
+def _has_own_pickle(cls: type) -> bool:
+    """Such a record may have a field that is not saved, and cannot be pickled."""
+    return any(isinstance(getattr(cls, name), FunctionType) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
+
+
+def reachable(
+    roots: Iterable[Any], actor: object = None, limit: int = OBJECTS_MAX, leaves: Container[type] = ()
+) -> Iterator[Any]:
+    """Yields the objects that the roots refer to, nearest first, whether or not they can be pickled.
+
+    The walk does not enter the actor, the program's globals, or objects of the classes in `leaves`."""
+    pending, seen = deque(roots), {id(actor)}
+    while pending and len(seen) < limit:
+        if type(each := pending.popleft()) in SCALARS or id(each) in seen:
+            continue
+        seen.add(id(each))
+        yield each
+        cls, kind = type(each), kind_of(each)
+        is_ours = kind is not Kind.TABLE and str(cls.__module__).startswith(_OUR_PACKAGE)
+        if cls in leaves or kind in NO_STATE or is_ours:
+            continue
+        if cls is FunctionType:
+            pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
+        elif kind is Kind.RECORD:
+            pending += contents(each)
+        elif kind is Kind.ARRAY:
+            pending.append(each.base)
+        else:
+            pending += islice(cpython.referents(each), limit)

@@ -1,0 +1,173 @@
+"""What the package reads of CPython's internals: reference counts, frames, bytecode and private attributes.
+
+Python promises none of this, so check this file first when a new Python comes out. Two answers decide what a durable
+actor saves: `outside_references` and `may_suspend`. Both are tried on a known case at import. If that trial fails, they
+give the answer that costs time and loses nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dis
+import gc
+import inspect
+import pickle
+import sys
+import threading
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
+from typing import Any, Final
+
+# -- who refers to an object ------------------------------------------------------------------------------------------
+
+referents: Final = gc.get_referents
+"""Returns the objects to which the arguments refer directly. An extension type may hide some."""
+all_objects: Final = gc.get_objects
+"""Returns every object of the process that can refer to another object."""
+
+
+def outside_references(mapping: Mapping[Any, Any], key: Any) -> int:
+    """Counts the references to `mapping[key]` other than the mapping's own; `sys.maxsize` if Python cannot tell."""
+    return sys.maxsize if _OWN_REFERENCES is None else _reference_count(mapping, key) - _OWN_REFERENCES
+
+
+def _reference_count(mapping: Mapping[Any, Any], key: Any) -> int:
+    return sys.getrefcount(mapping[key])
+
+
+def _count_own_references() -> int | None:
+    """Returns the count of an object that only a mapping holds. None: the count does not show a further holder."""
+    if not hasattr(sys, "getrefcount"):
+        return None
+    mapping = {0: object()}
+    alone = _reference_count(mapping, 0)
+    _holder = mapping[0]
+    return alone if _reference_count(mapping, 0) == alone + 1 else None
+
+
+_OWN_REFERENCES: Final = _count_own_references()
+
+
+# -- the memo of a pickler --------------------------------------------------------------------------------------------
+
+
+def memo_of(pickler: pickle.Pickler) -> dict[int, tuple[int, Any]]:
+    """Returns the number and the object for the id of each object that the pickler has written, except numbers."""
+    return pickler.memo.copy()
+
+
+def skip_objects(pickler: pickle.Pickler, objects: Iterable[Any]) -> None:
+    """Makes a new pickler treat the objects as already written. Its output can then not be loaded."""
+    pickler.memo = {id(each): (number, each) for number, each in enumerate(objects)}
+
+
+# -- frames and bytecode ----------------------------------------------------------------------------------------------
+
+running_loop: Final = asyncio._get_running_loop
+"""Returns this thread's running event loop, or None. The public function raises instead, which is slow."""
+
+
+def caller_name() -> str:
+    """Returns the name of the function that has called this function's caller."""
+    return sys._getframe(2).f_code.co_name
+
+
+def globals_of_callers() -> Iterator[dict[str, Any]]:
+    """Yields the global variables of each function that this thread is in, innermost first."""
+    return (frame.f_globals for frame in _outwards(sys._getframe(1)))
+
+
+def variables_of_thread(thread: threading.Thread) -> list[Any]:
+    """Returns the values of the local variables of all functions that the thread is in."""
+    frames = _outwards(sys._current_frames().get(thread.ident or 0))
+    return [value for frame in frames for value in list(frame.f_locals.values())]
+
+
+def variables_of_coroutine(coroutine: object) -> Iterable[Any]:
+    frame = getattr(coroutine, "cr_frame", None)
+    return () if frame is None else frame.f_locals.values()
+
+
+def _outwards(frame: FrameType | None) -> Iterator[FrameType]:
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
+def may_suspend(function: Any) -> bool:
+    """False for a sync function, and for an async function without an `await`."""
+    if not function.__code__.co_flags & inspect.CO_COROUTINE:
+        return inspect.iscoroutinefunction(function)  # a plain function can be marked as returning a coroutine
+    return _yields(function) or not _AWAIT_YIELDS
+
+
+def _yields(function: Any) -> bool:
+    return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))
+
+
+_AWAIT_YIELDS: Final = _yields(asyncio.sleep)
+
+
+# -- locks, events, semaphores and queues -----------------------------------------------------------------------------
+
+WAITER_ATTRIBUTES: Final[dict[type, frozenset[str]]] = {
+    asyncio.Lock: frozenset({"_loop", "_waiters"}),
+    asyncio.Condition: frozenset({"_loop", "_waiters"}),
+    asyncio.Event: frozenset({"_loop", "_waiters"}),
+    asyncio.Semaphore: frozenset({"_loop", "_waiters"}),
+    asyncio.Queue: frozenset({"_loop", "_getters", "_putters"}),
+    threading.Condition: frozenset({"_waiters"}),
+    threading.Semaphore: frozenset(),
+}
+"""The attributes in which each class keeps its waiters and their event loop."""
+LOCKED_ATTRIBUTE: Final = "_locked"
+"""Whether an `asyncio.Lock` is acquired."""
+PERMITS_ATTRIBUTE: Final = "_value"
+"""The free permits of a semaphore."""
+_ENTER: Final = asyncio.Lock.__aenter__.__code__
+"""Locks, semaphores and conditions share this method."""
+
+
+def lock_of(condition: object) -> object:
+    return vars(condition)["_lock"]
+
+
+def permits_handed_over(semaphore: asyncio.Semaphore) -> int:
+    """Counts the permits that waiters have received, and have not yet woken up to take."""
+    return sum(waiter.done() and not waiter.cancelled() for waiter in semaphore._waiters or ())
+
+
+def count_with_blocks(coroutines: Iterable[object]) -> Counter[int]:
+    """Counts the `with` and `async with` blocks that these suspended coroutines are in, by the id of the primitive.
+
+    A block keeps its `__aexit__` method on the stack of its coroutine, from before it awaits `__aenter__`."""
+    blocks, seen, pending = Counter[int](), set[int](), list(coroutines)
+    while pending:
+        if id(coroutine := pending.pop()) in seen:
+            continue
+        seen.add(id(coroutine))
+        stack = gc.get_referents(coroutine)
+        if getattr(coroutine, "cr_code", None) is _ENTER:
+            blocks.subtract(map(_lock_id, stack))
+        for each, following in zip(stack, [*stack[1:], None], strict=False):
+            if isinstance(manager := _exited_by(each, following), contextlib._GeneratorContextManagerBase):
+                pending.append(manager.gen)
+            elif manager is not None:
+                blocks[_lock_id(manager)] += 1
+            elif isinstance(each, CoroutineType | AsyncGeneratorType | GeneratorType):
+                pending.append(each)
+    return +blocks
+
+
+def _lock_id(manager: object) -> int:
+    return id(lock_of(manager) if isinstance(manager, asyncio.Condition) else manager)
+
+
+def _exited_by(entry: object, following: object) -> object:
+    """Returns the context manager whose `__aexit__` or `__exit__` this stack entry is. Python 3.14 keeps the function
+    and its `self` as two entries."""
+    if isinstance(entry, MethodType | FunctionType) and getattr(entry, "__name__", "") in ("__aexit__", "__exit__"):
+        return getattr(entry, "__self__", following)
+    return None

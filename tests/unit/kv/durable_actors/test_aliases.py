@@ -1,0 +1,312 @@
+"""The entry of a `kv.Table` is saved however a method reaches that entry, and an alias survives a restart.
+
+Creating a second `Board` plays a restart: the new object loads what the first one has committed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import threading
+import weakref
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from functools import cached_property
+from pathlib import Path
+from typing import Any, NamedTuple
+from uuid import UUID
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from raft_actors import cpython, kv
+from raft_actors.kv.durable_actors.scheduling.arguments import copy_arguments
+from raft_actors.kv.durable_actors.state import entries
+from raft_actors.kv.durable_actors.state.kinds import is_constant
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from tests.support.kv.durable import DurableRig, live, on_a_loop, settle
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+
+class Job:
+    """Hashable by its name, and still mutable. `unsaved` is left out of its pickle."""
+
+    def __init__(self, name: str = "a", part: Any = None) -> None:
+        self.name, self.steps, self.part = name, 0, part
+
+    def __hash__(self) -> int:
+        return hash(self.name)
+
+    def __eq__(self, other: Any) -> bool:
+        return self.name == other.name
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "unsaved"}
+
+    def step(self) -> int:
+        self.steps += 1
+        return self.steps
+
+
+@dataclass(frozen=True)
+class Frozen:
+    field: Any = 1
+
+
+class FrozenSubclass(Frozen):
+    """Not a dataclass itself, so it accepts new attributes."""
+
+
+@dataclass(frozen=True)
+class FrozenWithCache:
+    @cached_property
+    def log(self) -> list[str]:
+        return []
+
+
+class Pair(NamedTuple):
+    first: Any
+    second: Any = 2
+
+
+@kv.durable(transient=("cache",))
+class Board:
+    def __init__(self) -> None:
+        self.jobs, self.current, self.cache = kv.Table(), None, None
+
+    def put(self, entry: Any, **attributes: Any) -> None:
+        self.jobs["a"] = entry
+        vars(self).update(attributes)
+
+    def begin(self, make: Callable[[], Any] = Job) -> None:
+        self.current = self.jobs["a"] = make()
+
+    def run(self, function: Callable[[Any], Any]) -> Any:
+        return function(self)
+
+
+def saved_steps() -> int:
+    return kv.read_durable(kv.connect(), "it")["jobs"]["a"].steps
+
+
+def compared_count(board: Board) -> int:
+    """The number of entries that the next call will compare, even if that call uses none."""
+    return sum(len(list(each.compared_values())) for each in live(board)._snapshots.tables())
+
+
+CONSTANTS = [UUID(int=1), datetime(2026, 1, 1, tzinfo=UTC), Path("a"), Decimal(1), np.float32(1), np.dtype("f4"), len]
+CONSTANTS += [Frozen(Frozen((UUID(int=1), "a"))), Pair(1), frozenset({(1,)}), pd.Timestamp(0), Job, saved_steps]
+MUTABLES = [Job(), (Job(),), Frozen(Job()), Pair([]), frozenset({Job()}), FrozenSubclass(), FrozenWithCache()]
+MUTABLES += [Job().step, [].append, type("Text", (str,), {})(), type("Id", (UUID,), {})(int=1), np.zeros(1, "i,i")[0]]
+
+
+def test_only_known_types_are_constant() -> None:
+    assert [value for value in CONSTANTS if not is_constant(value)] == []
+    assert [value for value in MUTABLES if is_constant(value)] == []
+
+
+def test_a_call_does_not_run_again_with_an_argument_that_its_first_run_may_have_changed() -> None:
+    objects = np.array([Job()])
+    objects.flags.writeable = False
+    for argument in (Job(), {Job(): 1}, Frozen(Job()), objects):
+        assert copy_arguments(((argument,), {})) is None
+    assert copy_arguments(((*CONSTANTS, np.frombuffer(bytes(8))), {})) is not None
+
+
+class TestAttributeHoldsAWholeEntry:
+    def test_a_change_through_the_attribute_reaches_the_entry_before_and_after_a_restart(self) -> None:
+        board = Board()
+        board.begin()
+        assert [board.run(lambda self: self.current.step()) for _ in range(3)] == [1, 2, 3]
+        assert Board().run(lambda self: self.jobs["a"].steps) == saved_steps() == 3
+        assert Board().run(lambda self: self.current.step()) == saved_steps() == 4
+
+    @pytest.mark.parametrize("make", [list, set, Frozen, kv.Table, pd.DataFrame, lambda: ([],), lambda: np.zeros(2)])
+    def test_the_two_are_one_object_after_a_restart(self, make: Callable[[], Any], rig: DurableRig) -> None:
+        Board().begin(make)
+        Board()
+        board = Board()
+        writes_before = rig.write_count
+        assert board.run(lambda self: self.current is self.jobs["a"])
+        assert rig.write_count == writes_before
+
+    def test_a_saved_table_becomes_an_entry_while_no_attribute_changes(self) -> None:
+        board = Board()
+        board.put(1, current=kv.Table())
+        board.run(lambda self: self.jobs.update(a=self.current))
+        assert Board().run(lambda self: self.current is self.jobs["a"])
+
+    def test_a_view_of_an_entry_stays_a_view(self) -> None:
+        Board().put(array := np.zeros(3), current=array[1:])
+        Board().run(lambda self: self.current.fill(1))
+        assert Board().run(lambda self: self.jobs["a"].tolist()) == [0, 1, 1]
+        for holder in ("current", "cache"):  # now of an array that a load has made
+            Board().put(np.zeros(3))
+            board = Board()
+            board.run(lambda self, holder=holder: setattr(self, holder, self.jobs["a"][:1]))
+            board.run(lambda self, holder=holder: getattr(self, holder).fill(2))
+            assert Board().run(lambda self: self.jobs["a"].tolist()) == [2, 0, 0]
+
+    def test_an_alias_of_built_in_data_needs_no_pickled_class(self) -> None:
+        restricted = kv.durable(allow_pickle=False)(type("Restricted", (Board,), {}))
+        restricted().begin(list)
+        assert restricted().run(lambda self: self.current is self.jobs["a"])
+
+    def test_a_migration_keeps_the_alias(self) -> None:
+        Board().begin()
+        newer = kv.durable(version=2, migrate=lambda saved, _: saved)(type("Newer", (Board,), {}))
+        assert newer().run(lambda self: self.current.step()) == saved_steps() == 1
+
+    def test_a_reader_without_the_class_still_gets_the_other_entries(self) -> None:
+        Board().begin()
+        Board().run(lambda self: self.jobs.update(b=1))
+        jobs = kv.read_durable(kv.connect(allow_pickle=False), "it")["jobs"]
+        assert (type(jobs["a"]), jobs["b"]) == (kv.Encoded, 1)
+
+    def test_a_part_that_two_entries_share_is_no_error(self) -> None:
+        board = Board()
+        board.begin(lambda: Job(part=[]))
+        board.run(lambda self: self.jobs.update(b=Job("b", self.current.part)))
+        assert Board().run(lambda self: list(self.jobs)) == ["a", "b"]
+
+
+class TestAttributeHoldsAPartOfAnEntry:
+    @pytest.mark.parametrize(
+        ("part", "hold"),
+        [
+            ([], lambda job: job.part),
+            (Job("inner"), lambda job: {"deep": [Frozen(job.part)]}),
+            ([], lambda job: (job, job.part)),
+            ([], lambda job: job.part.append),
+            ([], lambda job: (lambda part: lambda: part)(job.part)),  # noqa: PLC3002 - a closure over the part
+            ({}, lambda job: job.part.keys()),
+            (np.zeros(4), lambda job: job.part[:2]),
+            (np.zeros(4)[:2], lambda job: job.part.base),
+            (pd.Series([1]), lambda job: job.part),
+            (threading.Lock(), lambda job: job.part),
+            (kv.Table(), lambda job: job.part),
+        ],
+    )
+    def test_the_call_fails_and_changes_nothing(self, part: Any, hold: Callable[[Job], Any]) -> None:
+        board = Board()
+        board.put(Job(part=part))
+        with pytest.raises(kv.TypeMismatch, match=r"Board\.current shares a \w+ with the entry 'a' of .* Board\.jobs"):
+            board.run(lambda self: setattr(self, "current", hold(self.jobs["a"])))
+        assert board.run(lambda self: (self.current, list(self.jobs))) == (None, ["a"])
+
+    def test_the_call_fails_if_the_attribute_had_the_part_first(self) -> None:
+        board = Board()
+        board.put(1, current=[])
+        with pytest.raises(kv.TypeMismatch, match="shares a list"):
+            board.run(lambda self: self.jobs.update(a=Job(part=self.current)))
+
+    @pytest.mark.parametrize("part", [[{}], np.zeros(2), pd.DataFrame({"a": ["x"]}), np.random.default_rng(1)])
+    def test_each_cure_in_the_message_works(self, part: Any) -> None:
+        job = Job(part=part)
+        for current in (job, "a", copy.deepcopy(part)):
+            Board().put(job, current=current)
+        Board().put(job, jobs={"a": job}, current=part)
+        assert Board().run(lambda self: self.current is self.jobs["a"].part)
+
+    def test_constants_code_and_the_actor_may_be_shared(self) -> None:
+        def share(self: Any) -> None:
+            shared = [*CONSTANTS, self, self.put, logging.getLogger("jobs"), np.frombuffer(bytes(8)), pd.NA]
+            self.jobs["a"], self.current = ([*shared, defaultdict(lambda: self)] for _ in range(2))
+
+        Board().run(share)
+        assert Board().run(lambda self: self.jobs["a"][0] == self.current[0])
+
+
+class TestSomethingUnsavedHoldsAnEntry:
+    @staticmethod
+    def through_the_entry(job: Job) -> Callable[[], Job]:
+        """Like a task that an entry has started and keeps: the entry leads to its own holder."""
+        job.unsaved = lambda: job
+        return job.unsaved
+
+    @pytest.mark.parametrize("hold", [lambda job: lambda: job, weakref.ref, through_the_entry])
+    @pytest.mark.parametrize("has_reference_counts", [True, False])
+    def test_a_change_is_saved(self, hold: Any, has_reference_counts: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+        if not has_reference_counts:
+            monkeypatch.setattr(cpython, "_OWN_REFERENCES", None)
+        board = Board()
+        board.put(Job())
+        board.run(lambda self: setattr(self, "cache", hold(self.jobs["a"])))
+        for steps in (1, 2, 3):
+            assert board.run(lambda self: self.cache().step()) == saved_steps() == steps
+
+    def test_a_change_during_a_snapshot_is_saved_by_the_next(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        board, in_thread, encode = Board(), [Job()], StateCodec.encode
+        board.put(in_thread[0])
+
+        def encode_then_change(codec: StateCodec, value: Any, **options: Any) -> bytes:
+            data = encode(codec, value, **options)
+            if in_thread:
+                in_thread.pop().step()
+            return data
+
+        monkeypatch.setattr(StateCodec, "encode", encode_then_change)
+        board.run(id)
+        board.run(id)
+        assert saved_steps() == 1
+
+    @on_a_loop
+    async def test_an_open_call_keeps_a_part_after_the_alias_is_gone(self) -> None:
+        class AsyncBoard(Board):
+            async def finish(self, resume: asyncio.Event) -> None:
+                part, self.current = self.current.part, None
+                await resume.wait()
+                part.append("done")
+
+            async def look(self) -> None:
+                """Causes a snapshot."""
+
+        board, resume = AsyncBoard(), asyncio.Event()
+        board.begin(lambda: Job(part=[]))
+        finishing = asyncio.create_task(board.finish(resume))
+        await settle()
+        for _ in range(3):
+            await board.look()
+        resume.set()
+        await finishing
+        assert AsyncBoard().run(lambda self: self.jobs["a"].part) == ["done"]
+
+    def test_a_table_that_another_durable_object_has_too_is_still_saved(self) -> None:
+        board, other = Board(), kv.durable(key="other")(type("Other", (Board,), {}))()
+        other.put(1, current=board.jobs)
+        board.put(Job())
+        assert saved_steps() == 0
+
+
+class TestNoCallScansATable:
+    @staticmethod
+    def job_in_a_cycle() -> Job:
+        job = Job()
+        job.part = [Job("child", job), Frozen(job), job.step]
+        return job
+
+    @pytest.mark.parametrize("make", [Job, job_in_a_cycle, asyncio.Lock, pd.DataFrame, lambda: CONSTANTS[0]])
+    def test_an_entry_without_another_holder_is_not_compared_again(self, make: Callable[[], Any]) -> None:
+        board = Board()
+        board.begin(make)
+        board.run(lambda self: setattr(self, "current", None))
+        board.run(id)
+        assert compared_count(board) == 0
+
+    def test_one_record_under_many_keys_is_one_alias(self) -> None:
+        board = Board()
+        board.begin(Frozen)
+        board.run(lambda self: self.jobs.update(dict.fromkeys(range(50), self.current)))
+        assert compared_count(board) == 1
+
+    def test_many_held_entries_cause_one_warning(self, caplog: pytest.LogCaptureFixture) -> None:
+        board, held = Board(), {key: [] for key in range(entries.SHARED_ENTRIES_WARNING)}
+        board.run(lambda self: self.jobs.update(held))
+        board.run(id)
+        assert caplog.text.count("entries of the table in Board.jobs") == 1
