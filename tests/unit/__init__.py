@@ -1,1 +1,1 @@
-"""Tests without Ray: one folder for each folder of the product, under its name."""
+"""Unit tests, which never start Ray. Each folder here tests the product's folder of the same name."""

@@ -1,4 +1,4 @@
-"""What all unit tests share."""
+"""Fixtures for all unit tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from raft_actors.network.actors import runtime_context
 
 @pytest.fixture(autouse=True)
 def _forget_the_runtime_context() -> Iterator[None]:
-    """A process keeps Ray's context permanently, and some tests stand in for Ray."""
+    """Clears the cached Ray runtime context, so that a fake one does not leak into the next test."""
     runtime_context.cache_clear()
     yield
     runtime_context.cache_clear()

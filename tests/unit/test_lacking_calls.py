@@ -1,4 +1,8 @@
-"""Each call that a build of Python, a kernel or a seccomp profile may lack has a fallback, or is rejected by name."""
+"""Behaviour on platforms that lack a system call: either a fallback is used, or the error names the call.
+
+A Python build may omit a function, and a kernel or seccomp profile may forbid it. The `disable_call` fixture simulates
+both cases.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ def forbidden(*_: object, **__: object) -> NoReturn:
 
 
 @pytest.fixture(params=["not built", "forbidden"])
-def take_away(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any:
+def disable_call(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Any:
     return monkeypatch.delattr if request.param == "not built" else lambda name: monkeypatch.setattr(name, forbidden)
 
 
@@ -41,15 +45,15 @@ def take_away(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -
         ("psutil.Process.cpu_times", "/proc"),
     ],
 )
-def test_what_a_member_needs_is_rejected_by_name(take_away: Any, call: str, named: str) -> None:
+def test_a_missing_required_call_is_named_in_the_error(disable_call: Any, call: str, named: str) -> None:
     require_calls()
-    take_away(call)
+    disable_call(call)
     with pytest.raises(UnsupportedEnvironment, match=f"members need .*{named}.*: use another build of Python"):
         require_calls()
 
 
 @pytest.mark.parametrize("method", ["bind", "connect", "getsockopt"])
-def test_so_is_a_socket_that_may_not_be_used(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
+def test_forbidden_unix_sockets_are_named_in_the_error(monkeypatch: pytest.MonkeyPatch, method: str) -> None:
     monkeypatch.setattr(socket.socket, method, forbidden)
     with pytest.raises(UnsupportedEnvironment, match="Unix sockets"):
         require_calls()
@@ -65,16 +69,16 @@ def test_so_is_a_socket_that_may_not_be_used(monkeypatch: pytest.MonkeyPatch, me
         ("os.fstatvfs", "fstatvfs"),
     ],
 )
-def test_and_what_its_storage_needs(take_away: Any, tmp_path: Path, call: str, named: str) -> None:
+def test_a_missing_storage_call_is_named_in_the_error(disable_call: Any, tmp_path: Path, call: str, named: str) -> None:
     try_location(str(tmp_path / "not" / "yet"), allow_unsafe_data_dir=True, files=Files())
-    take_away(call)
+    disable_call(call)
     with pytest.raises(UnsupportedEnvironment, match=f"members need {named}"):
         try_location(str(tmp_path / "not" / "yet"), allow_unsafe_data_dir=True, files=Files())
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_member_runs_without_a_reserve(take_away: Any, tmp_path: Path) -> None:
-    take_away("os.posix_fallocate")
+def test_storage_opens_without_posix_fallocate(disable_call: Any, tmp_path: Path) -> None:
+    disable_call("os.posix_fallocate")
     storage = FileStorage.open(
         str(tmp_path / "0"), group="g", member_id=MemberId(0), segment_bytes_max=1000, allow_unsafe_data_dir=True
     )
@@ -84,7 +88,7 @@ def test_a_member_runs_without_a_reserve(take_away: Any, tmp_path: Path) -> None
     assert usage.free_bytes > 0
 
 
-def test_a_place_that_is_a_file_or_cannot_be_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_data_dir_that_is_a_file_or_not_writable_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StorageError, match=r"[Nn]ot a directory"):
         try_location(str(tmp_path / "file" / "g"), allow_unsafe_data_dir=True, files=Files())
@@ -93,13 +97,13 @@ def test_a_place_that_is_a_file_or_cannot_be_written(tmp_path: Path, monkeypatch
         try_location(str(tmp_path / "g"), allow_unsafe_data_dir=True, files=Files())
 
 
-def test_cores_are_counted_without_their_affinity(take_away: Any) -> None:
-    take_away("os.sched_getaffinity")
+def test_cpu_count_works_without_sched_getaffinity(disable_call: Any) -> None:
+    disable_call("os.sched_getaffinity")
     assert process.cpu_count() == os.cpu_count()
 
 
-def test_leases_have_a_clock_without_the_one_since_boot(take_away: Any) -> None:
-    take_away("time.clock_gettime")
+def test_the_lease_clock_falls_back_to_the_monotonic_clock(disable_call: Any) -> None:
+    disable_call("time.clock_gettime")
     assert clock._best_clock() == time.CLOCK_MONOTONIC
 
 
@@ -137,7 +141,7 @@ def test_on_macos_a_start_rejects_at_once_and_names_a_container() -> None:
     assert [line.partition(", for example")[0] for line in done.stdout.splitlines()] == [f"Error: {sentence}"] * 5, done
 
 
-def test_the_versions_that_are_tried_are_those_that_are_promised() -> None:
+def test_the_tested_python_versions_are_those_in_pyproject() -> None:
     promised = (REPOSITORY / "pyproject.toml").read_text()
     assert f'requires-python = ">={OLDEST}"' in promised
     assert f'"Programming Language :: Python :: {NEWEST}",\n    "Topic' in promised

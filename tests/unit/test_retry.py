@@ -1,4 +1,4 @@
-"""Pauses double up to a bound, and begin again after a success."""
+"""`Backoff` and `RetryTimer`: the pause between retries doubles up to a maximum, until it is reset."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_a_backoff_doubles_up_to_its_longest_pause_until_it_is_reset() -> None:
 
 
 class TestRetryTimer:
-    def test_doubles_up_to_its_longest_and_begins_again(self) -> None:
+    def test_the_pause_doubles_up_to_its_maximum_until_reset(self) -> None:
         backoff = RetryTimer(100, 400, random.Random(1))
         pauses = []
         for _ in range(4):
@@ -27,12 +27,12 @@ class TestRetryTimer:
         backoff.grow(0)
         assert backoff.until_ms <= 100
 
-    def test_is_no_shorter_than_its_caller_wants(self) -> None:
+    def test_least_ms_lengthens_the_pause(self) -> None:
         backoff = RetryTimer(100, 400, random.Random(1))
         backoff.grow(0, least_ms=1_000)
         assert 500 <= backoff.until_ms <= 1_000
 
-    def test_without_jitter_is_exact_and_a_shortened_pause_still_counts(self) -> None:
+    def test_without_jitter_pauses_are_exact_and_double_even_after_being_shortened(self) -> None:
         timer = RetryTimer(100, 400)
         timer.grow(5)
         assert timer.until_ms == 105

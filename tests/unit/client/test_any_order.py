@@ -1,7 +1,8 @@
-"""Engines of several clients against one group, at random: calls lost, held up, failed, copied; sessions that end.
+"""A randomised test of the client engine: several clients, with lost, delayed and duplicated calls and expiring
+sessions.
 
-What must be true whatever happens: an operation with a result was applied once, one that was not done never, one of
-unknown outcome once at most; and when all is well again, the next operation ends soon.
+A successful operation must have been applied once, a "not_done" one never, and an "unknown" one at most once. After the
+faults stop, the next operation must finish soon. Each `Rig` is one engine with a manual clock.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from tests.support.client.world import FakeGroup, Rig, applied
 EFFECTS = ("deliver", "lose", "mute", "fail", "break", "reject", "hold")
 STEPS = 40
 SOON_MS = 8_000
-"""Enough for a call that is silent to be doubted, whatever the client has learned of how slow the group is."""
+"""Longer than any attempt timeout that a client may have learned."""
 
 
-class Story:
-    """Some clients of one group, and what became of all that they asked for."""
+class Scenario:
+    """Several clients of one group, and the operations that they submitted."""
 
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(seed)
@@ -42,7 +43,7 @@ class Story:
         self.asked: list[tuple[bytes, Rig, int]] = []
         """Command, client, number of the operation."""
         self.left: list[ServerCall] = []
-        """Calls with commands, of which the network may have a copy."""
+        """Sent calls with commands, which the network may duplicate."""
 
     def _limits(self) -> ClientLimits:
         return ClientLimits(
@@ -61,8 +62,8 @@ class Story:
         self.asked.append((command, rig, number))
         return number
 
-    def suffer(self, rig: Rig) -> None:
-        """Effects are drawn again, each with another weight."""
+    def randomise_faults(self, rig: Rig) -> None:
+        """Draws new weights for what the network does to this client's calls."""
         weights = [3, *(self.rng.choice((0, 1, 5)) for _ in EFFECTS[1:])]
 
         def effect(call: ServerCall) -> str:
@@ -98,12 +99,12 @@ class Story:
                 copied = rng.choice(self.left)
                 group.submit(copied.member_id, copied.data)
             case _:
-                self.suffer(rig)
+                self.randomise_faults(rig)
         for each in self.rigs if rng.random() < 0.6 else ():
             each.pass_time(rng.choice((1, 20, 100, 500, 2_000, 11_000)))
 
     def heal(self) -> None:
-        """There is a leader, and all calls that are open end."""
+        """Elects a leader and ends all open calls."""
         self.group.rejection = None
         self.group.elect(0)
         for rig in self.rigs:
@@ -118,22 +119,22 @@ class Story:
 def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
     direct_count = 0
     for seed in range(first, first + 20):
-        story = Story(seed)
+        scenario = Scenario(seed)
         for _ in range(STEPS):
-            story.go_on()
-        story.heal()
-        for rig in story.rigs:
-            number = story.ask(rig, 60_000)
+            scenario.go_on()
+        scenario.heal()
+        for rig in scenario.rigs:
+            number = scenario.ask(rig, 60_000)
             rig.pass_time(SOON_MS)
             assert number in rig.outcomes, f"seed {seed}: all is well, and a client stands still"
-        for rig in story.rigs:
+        for rig in scenario.rigs:
             rig.pass_time(70_000)
-        for call in story.left:
-            story.group.submit(call.member_id, call.data)
-        times = Counter(applied(story.rigs[0]))
-        for command, rig, number in story.asked:
+        for call in scenario.left:
+            scenario.group.submit(call.member_id, call.data)
+        times = Counter(applied(scenario.rigs[0]))
+        for command, rig, number in scenario.asked:
             result = rig.result(number)
             expected = {1} if isinstance(result, bytes) else {0, 1} if result.outcome == "unknown" else {0}
             assert times[command] in expected, f"seed {seed}: {command!r} ended as {result!r}"
-        direct_count += sum(rig.direct_count for rig in story.rigs)
+        direct_count += sum(rig.direct_count for rig in scenario.rigs)
     assert direct_count > 20

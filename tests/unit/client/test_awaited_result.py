@@ -1,4 +1,7 @@
-"""Coroutines that wait for operations, in event loops of their own: results, cancellations, loops that end."""
+"""`await GroupClient.perform(...)`: results, cancellation, and event loops that close while operations are pending.
+
+The client's sender thread and the event loops are real. `FakeServers` is a group in this process, without a network.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,7 @@ def servers() -> FakeServers:
 
 @pytest.fixture
 def client(servers: FakeServers) -> Iterator[GroupClient]:
-    """Its session is open, so that what is sent next leaves at once."""
+    """A client whose session is already open, so that the next command is sent at once."""
     given = GroupClient("test", servers, limits=ClientLimits(commands_max=2_000))
     given.submit(b"first", LONG_S).result(LONG_S)
     yield given
@@ -49,7 +52,7 @@ def applied(servers: FakeServers) -> list[bytes]:
     return journal.commands
 
 
-def holds_no_room(client: GroupClient) -> bool:
+def holds_no_capacity(client: GroupClient) -> bool:
     pools = client._pools.values()
     return client._begun_bytes == client._over_bytes and all(pool.begun_count == pool.over_count for pool in pools)
 
@@ -61,14 +64,14 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def lose_the_leader(client: GroupClient, servers: FakeServers) -> None:
-    """From now on nothing is sent."""
+    """Leaves the group without a leader, so that the client sends no further command."""
     servers.group.elect(None)
-    with pytest.raises(OperationError):  # its rejection tells the client
+    with pytest.raises(OperationError):  # the rejection shows the client that there is no leader
         await put(client, b"lost", timeout_s=0.1)
 
 
 async def cancelled(task: asyncio.Task[bytes]) -> list[str]:
-    """Cancel it; what the error's notes say."""
+    """Cancels the task, and returns the notes of its `CancelledError`."""
     task.cancel()
     with pytest.raises(asyncio.CancelledError) as error:
         await task
@@ -76,14 +79,14 @@ async def cancelled(task: asyncio.Task[bytes]) -> list[str]:
 
 
 class TestResults:
-    def test_come_to_the_coroutine_and_are_decoded_in_its_thread(self, client: GroupClient) -> None:
+    def test_a_result_is_decoded_in_the_coroutines_thread(self, client: GroupClient) -> None:
         async def main() -> tuple[str, str]:
             decode = lambda result: (result.decode(), threading.current_thread().name)  # noqa: E731
             return await client.perform(StoreRequest("get", b"?", decode, "linearizable"), LONG_S)
 
         assert asyncio.run(main()) == ("?:first", threading.current_thread().name)
 
-    def test_wake_a_loop_once_for_all_that_ended_together(
+    def test_results_that_arrive_together_wake_the_loop_once(
         self, client: GroupClient, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         async def main() -> int:
@@ -104,7 +107,7 @@ class TestResults:
         servers.group.batches.clear()
         assert asyncio.run(main()) <= len(servers.group.batches) < 100
 
-    def test_of_what_a_loop_began_in_one_turn_come_from_one_call(
+    def test_operations_begun_in_one_loop_iteration_share_one_call(
         self, client: GroupClient, servers: FakeServers
     ) -> None:
         async def main() -> None:
@@ -115,7 +118,7 @@ class TestResults:
         asyncio.run(main())
         assert servers.group.batches == [(0, 300)] * 10
 
-    def test_that_are_large_leave_the_loop_turns_for_others(self) -> None:
+    def test_large_results_are_delivered_over_several_loop_iterations(self) -> None:
         async def main() -> int:
             deliveries, turns = Deliveries(), 0
             results = [asyncio.get_running_loop().create_future() for _ in range(8)]
@@ -130,7 +133,7 @@ class TestResults:
 
         assert asyncio.run(main()) >= 8
 
-    def test_of_a_burst_of_callers_come_in_parts_and_the_sender_is_woken_between_them(
+    def test_a_burst_of_results_is_delivered_in_parts_and_the_sender_runs_between_them(
         self, client: GroupClient
     ) -> None:
         async def resume(result: asyncio.Future[None]) -> None:
@@ -157,7 +160,7 @@ class TestResults:
         asyncio.run(main())
         assert {ITERATION_COUNT_MAX, 2 * ITERATION_COUNT_MAX} <= set(begun_counts)
 
-    def test_may_be_failures(self, client: GroupClient, servers: FakeServers) -> None:
+    def test_failures_are_raised_in_the_coroutine(self, client: GroupClient, servers: FakeServers) -> None:
         async def main() -> None:
             servers.answering = False
             with pytest.raises(OperationError) as late:
@@ -173,7 +176,7 @@ class TestResults:
 
         asyncio.run(main())
 
-    def test_come_though_another_coroutine_tries_again_and_again(self) -> None:
+    def test_a_coroutine_that_retries_in_a_tight_loop_does_not_block_results(self) -> None:
         async def insist() -> bytes:
             while True:
                 try:
@@ -189,7 +192,7 @@ class TestResults:
         assert sorted(asyncio.run(main())) == [b"1", b"2", b"3", b"4", b"5"]
         client.close()
 
-    def test_come_to_three_loops_in_three_threads(self, client: GroupClient) -> None:
+    def test_three_loops_in_three_threads_get_their_results(self, client: GroupClient) -> None:
         async def main(thread: int) -> list[bytes]:
             return await asyncio.gather(*[put(client, b"%d" % thread) for _ in range(300)])
 
@@ -197,7 +200,7 @@ class TestResults:
             results = list(pool.map(lambda thread: asyncio.run(main(thread)), range(3)))
         assert sorted(int(result) for each in results for result in each) == list(range(2, 902))
 
-    def test_leave_nobody_waiting_when_the_sender_fails(self) -> None:
+    def test_a_crash_of_the_sender_raises_client_closed(self) -> None:
         class Broken(FakeServers):
             def begin(self, *args: object) -> bool:
                 raise AssertionError("a fault of ours")
@@ -209,8 +212,8 @@ class TestResults:
         client.close()
 
 
-class TestACancellation:
-    def test_withdraws_what_was_not_sent(self, client: GroupClient, servers: FakeServers) -> None:
+class TestCancellation:
+    def test_an_unsent_command_is_withdrawn(self, client: GroupClient, servers: FakeServers) -> None:
         async def main() -> None:
             await lose_the_leader(client, servers)
             seen: list[Result] = []
@@ -225,7 +228,7 @@ class TestACancellation:
         assert b"withdrawn" not in applied(servers)
         assert applied(servers)[-1] == b"next"
 
-    def test_gives_its_place_back_at_once(self) -> None:
+    def test_cancellation_frees_capacity_at_once(self) -> None:
         servers = FakeServers()
         servers.group.elect(None)
         client = GroupClient("test", servers, limits=ClientLimits(commands_max=3, queries_max=1, waiting_bytes_max=40))
@@ -246,10 +249,10 @@ class TestACancellation:
         asyncio.run(main())
         servers.group.elect(0)
         assert client.submit(b"x", LONG_S).result(LONG_S) == b"1"
-        assert holds_no_room(client)
+        assert holds_no_capacity(client)
         client.close()
 
-    def test_lets_continue_what_was_sent(self, client: GroupClient, servers: FakeServers) -> None:
+    def test_a_sent_command_still_takes_effect(self, client: GroupClient, servers: FakeServers) -> None:
         async def main() -> None:
             servers.holding = True
             task = asyncio.create_task(put(client, b"sent"))
@@ -260,15 +263,17 @@ class TestACancellation:
 
         asyncio.run(main())
 
-    def test_at_any_moment_says_the_truth(self, client: GroupClient, servers: FakeServers) -> None:
-        """Whether a command was withdrawn is decided between two threads: none is lost, and none is sent after all."""
+    def test_the_errors_note_says_correctly_whether_the_command_was_sent(
+        self, client: GroupClient, servers: FakeServers
+    ) -> None:
+        """The loop's thread and the sender thread race for each command."""
         rng = random.Random(1)
 
         async def one(number: int) -> str:
             task = asyncio.create_task(put(client, b"%d" % number))
             for _ in range(rng.randrange(4)):
                 await asyncio.sleep(0)
-            if number % 10 == 0:  # a loop that never rests may withdraw all before the sender has had a turn
+            if number % 10 == 0:  # a busy loop could withdraw every command before the sender runs
                 await asyncio.sleep(rng.random() / 1_000)
             if number % 100 == 0:
                 await task
@@ -276,7 +281,7 @@ class TestACancellation:
             try:
                 await task
             except asyncio.CancelledError as error:
-                return getattr(error, "__notes__", [NOT_SENT])[0]  # one that had not begun has none
+                return getattr(error, "__notes__", [NOT_SENT])[0]  # a task that never started has no note
             return SENT
 
         async def main() -> dict[bytes, str]:
@@ -295,7 +300,7 @@ class TestACancellation:
         assert 0 < len(sent) < len(said)
 
     @pytest.mark.parametrize("is_sent", [True, False])
-    def test_by_a_time_limit_says_so_in_its_cause(
+    def test_an_asyncio_timeout_has_the_note_in_its_cause(
         self, client: GroupClient, servers: FakeServers, is_sent: bool
     ) -> None:
         async def with_timeout() -> None:
@@ -317,7 +322,9 @@ class TestACancellation:
 
 
 class TestALoopThatEnds:
-    def test_under_way_harms_nobody(self, client: GroupClient, servers: FakeServers) -> None:
+    def test_closing_a_loop_with_pending_operations_leaves_the_client_usable(
+        self, client: GroupClient, servers: FakeServers
+    ) -> None:
         loop = asyncio.new_event_loop()
         servers.holding = True
         tasks = [loop.create_task(put(client, b"x")) for _ in range(5)]
@@ -332,7 +339,9 @@ class TestALoopThatEnds:
         for task in tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
 
-    def test_by_asyncio_run_withdraws_or_leaves_behind(self, client: GroupClient, servers: FakeServers) -> None:
+    def test_operations_cancelled_by_asyncio_run_free_their_capacity(
+        self, client: GroupClient, servers: FakeServers
+    ) -> None:
         reports: list[OperationReport] = []
 
         async def main() -> None:
@@ -348,4 +357,4 @@ class TestALoopThatEnds:
             if not servers._held.empty():
                 servers.release()
         assert client.submit(b"y", LONG_S).result(LONG_S)
-        assert holds_no_room(client)
+        assert holds_no_capacity(client)

@@ -1,6 +1,7 @@
-"""A group that is slower than a client's patience does as much work as ever: nobody's doubts take it from the others.
+"""An overloaded group keeps its throughput: the clients' timeouts and retries must not crowd out useful work.
 
-One processor serves all calls, each for the same time, in their order. Clients ask for one thing after the other.
+In this simulation one processor serves all calls in order, at a fixed cost. Each client submits one operation after
+another.
 """
 
 from __future__ import annotations
@@ -14,33 +15,33 @@ from raft_actors.client.operation import ServerCall
 from tests.support.client.world import FakeGroup, Rig
 
 CALL_MS = 10
-"""What a call takes, whoever is called and whatever the answer: on one processor that is a hundred a second."""
+"""The cost of every call, so the group serves 100 calls a second."""
 OPERATION_MS = 3_000
 SETTLED_MS = 30_000
-"""All begin at once, and none knows yet how long an answer takes here."""
+"""The warm-up, in which the clients learn how long an answer takes."""
 MEASURED_MS = 10_000
 
 
 class BusyGroup:
-    """So many clients and one processor."""
+    """The clients and the one processor."""
 
     def __init__(self, clients: int) -> None:
         group = FakeGroup(5)
         self.now_ms = 0
         self.done = 0
-        """Operations that went well."""
+        """The number of successful operations."""
         self._rigs = [
             Rig(group, effect=lambda _: "hold", seed=number, first_id=1 + number * 1_000) for number in range(clients)
         ]
         self._numbers = [0] * clients
         self._calls: deque[tuple[int, ServerCall]] = deque()
         self._free_ms = 0
-        """When the processor has served the first of them."""
+        """When the processor will have served the first queued call."""
         self._ticks = [(0, number) for number in range(clients)]
         self._next_tick_ms = [0] * clients
 
     def run(self, until_ms: int) -> None:
-        """Everything that happens until then."""
+        """Runs the simulation up to `until_ms`."""
         while self.now_ms < until_ms:
             if self._calls and self._free_ms <= self._ticks[0][0]:
                 self.now_ms, (number, call) = self._free_ms, self._calls.popleft()
@@ -51,7 +52,7 @@ class BusyGroup:
             else:
                 self.now_ms, number = heapq.heappop(self._ticks)
                 if self.now_ms != self._next_tick_ms[number]:
-                    continue  # it wanted another time since
+                    continue  # the tick has been rescheduled
             self._go_on(number)
 
     def _go_on(self, number: int) -> None:
@@ -76,8 +77,8 @@ class BusyGroup:
 
 @pytest.mark.long
 @pytest.mark.parametrize("clients", [10, 60, 200])
-def test_it_does_what_it_can_however_many_ask(clients: int) -> None:
-    """Two hundred wait two seconds for each answer, five times as long as a client's first patience."""
+def test_throughput_stays_near_capacity_with_any_number_of_clients(clients: int) -> None:
+    """With 200 clients an answer takes two seconds, five times the initial attempt timeout."""
     busy = BusyGroup(clients)
     busy.run(SETTLED_MS)
     before = busy.done

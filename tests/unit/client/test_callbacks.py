@@ -1,4 +1,7 @@
-"""Callbacks of futures: users' code, which has a thread of its own."""
+"""The done-callbacks of the client's futures run in their own thread, so that user code cannot block the sender.
+
+`FakeServers` is a group in this process, without a network.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ def client(servers: FakeServers) -> Iterator[GroupClient]:
 
 
 class Stuck:
-    """A callback that does not return before it is told to."""
+    """A callback that blocks until `end` is set."""
 
     def __init__(self) -> None:
         self.begun = threading.Event()
@@ -47,7 +50,7 @@ class Stuck:
 
 @pytest.fixture
 def stuck(servers: FakeServers, client: GroupClient) -> Iterator[Stuck]:
-    """One that has begun."""
+    """A callback that is already blocking the callback thread."""
     given = Stuck()
     attach(servers, client, given)
     assert given.begun.wait(LONG_S)
@@ -56,7 +59,7 @@ def stuck(servers: FakeServers, client: GroupClient) -> Iterator[Stuck]:
 
 
 def attach(servers: FakeServers, client: GroupClient, *each: Callable[[Future[bytes]], object]) -> Future[bytes]:
-    """To an operation that ends behind that."""
+    """Submits an operation, attaches the callbacks, and only then lets the operation finish."""
     servers.holding = True
     future = client.submit(b"x", LONG_S)
     for callback in each:
@@ -67,7 +70,7 @@ def attach(servers: FakeServers, client: GroupClient, *each: Callable[[Future[by
 
 
 @pytest.mark.parametrize("kind", [ValueError, SystemExit, KeyboardInterrupt])
-def test_what_one_raises_is_logged_and_touches_nothing_else(
+def test_an_exception_in_a_callback_is_only_logged(
     servers: FakeServers, client: GroupClient, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
 ) -> None:
     called: queue.SimpleQueue[bytes] = queue.SimpleQueue()
@@ -84,7 +87,7 @@ def test_what_one_raises_is_logged_and_touches_nothing_else(
 
 
 @pytest.mark.usefixtures("stuck")
-def test_one_that_does_not_return_holds_up_no_operation(client: GroupClient) -> None:
+def test_a_blocked_callback_delays_no_operation(client: GroupClient) -> None:
     async def awaited() -> bytes:
         return await asyncio.wait_for(asyncio.wrap_future(client.submit(b"z", LONG_S)), LONG_S)
 
@@ -93,7 +96,7 @@ def test_one_that_does_not_return_holds_up_no_operation(client: GroupClient) -> 
     assert asyncio.run(awaited()) == b"4", "a coroutine waits by a callback, too"
 
 
-def test_they_are_called_in_the_order_in_which_futures_end(
+def test_callbacks_run_in_the_order_in_which_futures_finish(
     servers: FakeServers, client: GroupClient, stuck: Stuck
 ) -> None:
     called: queue.SimpleQueue[int] = queue.SimpleQueue()
@@ -109,7 +112,7 @@ def test_they_are_called_in_the_order_in_which_futures_end(
     assert [called.get(timeout=LONG_S) for _ in range(6)] == list(range(6))
 
 
-def test_one_of_a_future_that_has_ended_is_called_at_once(client: GroupClient) -> None:
+def test_a_callback_added_to_a_finished_future_runs_at_once(client: GroupClient) -> None:
     future = client.submit(b"x", LONG_S)
     future.result(LONG_S)
     called: list[str] = []
@@ -117,7 +120,7 @@ def test_one_of_a_future_that_has_ended_is_called_at_once(client: GroupClient) -
     assert called == [threading.current_thread().name]
 
 
-def test_or_behind_those_that_it_has_already(servers: FakeServers, client: GroupClient) -> None:
+def test_a_late_callback_waits_for_the_futures_earlier_callbacks(servers: FakeServers, client: GroupClient) -> None:
     stuck, called = Stuck(), threading.Event()
     future = attach(servers, client, stuck)
     assert stuck.begun.wait(LONG_S)
@@ -127,7 +130,7 @@ def test_or_behind_those_that_it_has_already(servers: FakeServers, client: Group
     assert called.wait(LONG_S)
 
 
-def test_closing_waits_for_those_that_wait(servers: FakeServers, client: GroupClient) -> None:
+def test_close_waits_for_queued_callbacks(servers: FakeServers, client: GroupClient) -> None:
     called: list[object] = []
     servers.answering = False
     client.submit(b"x", LONG_S).add_done_callback(called.append)
@@ -135,7 +138,7 @@ def test_closing_waits_for_those_that_wait(servers: FakeServers, client: GroupCl
     assert len(called) == 1
 
 
-def test_one_that_takes_long_while_others_wait_is_named(
+def test_a_slow_callback_that_delays_others_is_logged_by_name(
     servers: FakeServers, client: GroupClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(futures, "SLOW_S", 0.0)
@@ -146,7 +149,7 @@ def test_one_that_takes_long_while_others_wait_is_named(
     assert "the callback Stuck took" in caplog.text
 
 
-def test_a_log_that_raises_ends_nothing(
+def test_a_failing_log_handler_does_not_end_the_callback_thread(
     servers: FakeServers, client: GroupClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Raising(logging.Handler):
@@ -162,7 +165,7 @@ def test_a_log_that_raises_ends_nothing(
         logging.getLogger("raft_actors").removeHandler(handler)
 
 
-def test_when_too_many_wait_no_more_are_taken_and_the_one_they_wait_for_is_named() -> None:
+def test_too_many_queued_callbacks_raise_an_error_that_names_the_blocker() -> None:
     given, stuck = Callbacks("callbacks", waiting_max=2), Stuck()
     given.expect_one()
     given.call(stuck, Future())
@@ -177,7 +180,7 @@ def test_when_too_many_wait_no_more_are_taken_and_the_one_they_wait_for_is_named
     given.join(LONG_S)
 
 
-def test_one_that_comes_too_late_for_the_thread_is_called_all_the_same() -> None:
+def test_a_callback_still_runs_after_the_thread_has_ended() -> None:
     given, called = Callbacks("callbacks"), Stuck()
     given.expect_one()
     given.close()

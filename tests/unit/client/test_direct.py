@@ -1,4 +1,8 @@
-"""A blocking caller makes its first attempt itself: real threads and sockets, against a group without a network."""
+"""The client's fast path: a lone blocking caller makes its first attempt itself, bypassing the sender thread.
+
+If that attempt fails, the sender takes over. Most tests run twice against a group in this process: "near" has real
+sockets, as for a server on the same node, and "far" has none.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class SkippingClock(MonotonicClock):
 
 
 class Caller:
-    """A group client whose sender wakes only for a reason, and the commands that it was given."""
+    """A `GroupClient` whose sender never wakes by itself, and the commands submitted to it."""
 
     def __init__(self, servers: FakeServers) -> None:
         self.servers, self.clock = servers, SkippingClock()
@@ -65,8 +69,8 @@ class Caller:
         future.attempt(math.inf)
         assert self.applied[int(future.result(LONG_S)) - 1] == command
 
-    def stand_still(self) -> Future[bytes]:
-        """Like a caller that stops just before it sends."""
+    def stall_before_sending(self) -> Future[bytes]:
+        """Begins a direct attempt, like a caller that then stalls just before sending."""
         future = self.client.begin_direct(RawRequest(b"x"), TIMEOUT_S)
         assert self.client._fast_path is not None
         assert cast(DirectAttempt, self.client._fast_path._state).try_acquire()
@@ -82,12 +86,12 @@ class Caller:
 
         wait_for(is_undisturbed)
 
-    def pass_an_attempt(self) -> None:
+    def expire_attempt(self) -> None:
         self.clock.skipped_ms += ATTEMPT_MS
         self.client._wake()
 
-    def require_each_once(self) -> None:
-        """Also those whose callers were interrupted."""
+    def assert_each_applied_once(self) -> None:
+        """Includes the commands whose callers were interrupted."""
         for command, future in self.futures.items():
             assert self.applied[int(future.result(LONG_S)) - 1] == command
         assert max(Counter(self.applied).values()) == 1
@@ -114,7 +118,7 @@ def threads() -> Iterator[ThreadPoolExecutor]:
 
 class TestALoneCaller:
     @pytest.mark.parametrize("kind", [OperationKind.COMMAND, OperationKind.READ, OperationKind.STALE])
-    def test_needs_no_engine(self, caller: Caller, kind: OperationKind) -> None:
+    def test_a_call_bypasses_the_engine(self, caller: Caller, kind: OperationKind) -> None:
         caller.servers.group.batches.clear()
         with mock.patch.object(caller.client._engine, "begin") as begin:
             for _ in range(30):
@@ -126,12 +130,12 @@ class TestALoneCaller:
         assert asked == ({0: 10, 1: 10, 2: 10} if kind is OperationKind.STALE else {0: 30})
 
     @pytest.mark.parametrize("caller", [NearServers], indirect=True)
-    def test_wakes_no_thread_if_it_has_a_socket(self, caller: Caller) -> None:
+    def test_a_call_over_a_socket_wakes_no_thread(self, caller: Caller) -> None:
         with mock.patch.object(caller.client, "_wake") as wake:
             caller.put()
         assert not wake.called
 
-    def test_of_a_lock_or_a_queue_needs_none_either(self) -> None:
+    def test_locks_and_queues_also_bypass_the_engine(self) -> None:
         client = GroupClient("test", WatchedServers(), limits=LIMITS)
         with kv.Client("test", timeout_s=LONG_S, make_client=lambda: client) as store:
 
@@ -146,24 +150,24 @@ class TestALoneCaller:
 
             wait_for(needs_no_engine)
 
-    def test_is_recorded(self, caller: Caller) -> None:
+    def test_a_direct_call_is_reported_to_its_observer(self, caller: Caller) -> None:
         seen: list[tuple[Result, OperationReport]] = []
         future = caller.client.begin_direct(RawRequest(b"x"), TIMEOUT_S, lambda *ended: seen.append(ended))
         future.attempt(math.inf)
         assert seen == [(future.result(0), OperationReport(attempts=1, server=0, leader=0, term=1))]  # type: ignore[arg-type]
 
-    def test_does_not_overtake_its_own_future(self, caller: Caller) -> None:
+    def test_a_direct_call_does_not_overtake_an_earlier_future(self, caller: Caller) -> None:
         with mock.patch.object(caller.client, "_wake"):  # the sender has not got the processor yet
             caller.client.submit(b"first", TIMEOUT_S)
         caller.put()
         assert caller.applied[-2] == b"first"
 
 
-class TestTheSenderGoesOn:
+class TestTheSenderTakesOver:
     def test_after_a_rejection(self, caller: Caller) -> None:
         caller.servers.group.elect(1)
         caller.put()
-        caller.require_each_once()
+        caller.assert_each_applied_once()
 
     def test_after_a_lost_answer(self, caller: Caller) -> None:
         begin = caller.servers.begin
@@ -174,7 +178,7 @@ class TestTheSenderGoesOn:
 
         caller.servers.begin = lose_the_answer  # type: ignore[method-assign,assignment]
         caller.put()
-        caller.require_each_once()
+        caller.assert_each_applied_once()
 
     def test_when_the_callers_wait_is_over(self, caller: Caller) -> None:
         caller.servers.holding = True
@@ -186,11 +190,11 @@ class TestTheSenderGoesOn:
                 caller.servers._held.get(timeout=0.01)()
         assert caller.applied.count(b"x") == 1
 
-    def test_to_the_deadline_and_fences_the_attempt(self, caller: Caller) -> None:
+    def test_at_the_deadline_the_attempt_is_unknown_and_is_never_applied_later(self, caller: Caller) -> None:
         caller.servers.holding = True
         future = caller.client.begin_direct(RawRequest(b"x"), ATTEMPT_MS / 1000)
         future.attempt(0.01)
-        caller.pass_an_attempt()
+        caller.expire_attempt()
         failure = future.exception(LONG_S)
         assert isinstance(failure, Timeout)
         assert failure.outcome == "unknown"
@@ -199,37 +203,35 @@ class TestTheSenderGoesOn:
         caller.servers.release()
         assert b"x" not in caller.applied
 
-    def test_with_an_attempt_that_was_never_sent(self, caller: Caller) -> None:
+    def test_an_attempt_that_was_never_sent_ends_as_not_done(self, caller: Caller) -> None:
         future = caller.client.begin_direct(RawRequest(b"x"), 2 * ATTEMPT_MS / 1000)
         caller.servers.group.elect(None)
         future.attempt(0)
         wait_for(
             lambda: caller.client._fast_path is None and not caller.client._inbox and not caller.client._engine._calls
         )
-        caller.pass_an_attempt()
-        caller.pass_an_attempt()
+        caller.expire_attempt()
+        caller.expire_attempt()
         assert cast(OperationError, future.exception(LONG_S)).outcome == "not_done"
 
-    def test_when_the_client_closes(self, caller: Caller) -> None:
-        future = caller.stand_still()
+    def test_close_ends_a_stalled_attempt_as_unknown(self, caller: Caller) -> None:
+        future = caller.stall_before_sending()
         caller.client.close()
         failure = future.exception(LONG_S)
         assert isinstance(failure, ClientClosed)
         assert failure.outcome == "unknown"
 
 
-class TestOthers:
-    def test_do_not_wait_for_a_caller_that_stands_still(self, caller: Caller) -> None:
-        future = caller.stand_still()
+class TestConcurrentCallers:
+    def test_a_stalled_caller_does_not_block_other_callers(self, caller: Caller) -> None:
+        future = caller.stall_before_sending()
         caller.client.begin(RawRequest(b"renewal", OperationKind.URGENT), TIMEOUT_S).result(LONG_S)
         caller.put()
-        caller.pass_an_attempt()
+        caller.expire_attempt()
         assert future.result(LONG_S) == b"%d" % len(caller.applied)
         assert not caller.client._engine._calls, "the attempt keeps its slot"
 
-    def test_that_call_at_the_same_time_have_each_command_applied_once(
-        self, caller: Caller, threads: ThreadPoolExecutor
-    ) -> None:
+    def test_each_concurrent_command_is_applied_once(self, caller: Caller, threads: ThreadPoolExecutor) -> None:
         room = threading.Semaphore(LIMITS.commands_max - 1)
 
         def put(_: int) -> None:
@@ -237,28 +239,28 @@ class TestOthers:
                 caller.put()
 
         list(threads.map(put, range(400)))
-        caller.require_each_once()
+        caller.assert_each_applied_once()
 
 
-class TestAtEveryLine:
-    """Schedule 18. Answers are read in fragments, so that some lines find half a frame."""
+class TestInterruptionAtEveryLine:
+    """Interrupts a call at each line in turn. Answers are read in fragments, so that some lines find half a frame."""
 
     @pytest.fixture(autouse=True)
     def small_reads(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(server_link, "DIRECT_READ_BYTES", 12)
 
-    def test_ctrl_c_may_come(self, caller: Caller) -> None:
+    def test_the_client_survives_ctrl_c(self, caller: Caller) -> None:
         def go_on() -> None:
             caller.put()
             caller.wait_for_fast_path()
 
         assert ctrl_c_at_each_line(caller.put, go_on) > 80
-        caller.require_each_once()
+        caller.assert_each_applied_once()
         assert caller.applied == sorted(caller.applied, key=int), "an interrupted put came after the next one"
 
     @pytest.mark.parametrize("caller", [NearServers], indirect=True)
-    def test_of_the_socket_an_alarm_reaches_the_caller(self, caller: Caller) -> None:
-        """`TimeoutError` is an `OSError`. Taken for the socket's, it would deny a call that was sent."""
+    def test_a_timeout_error_from_a_signal_handler_reaches_the_caller(self, caller: Caller) -> None:
+        """`TimeoutError` is an `OSError`. Mistaken for a socket error, it would report a sent call as not sent."""
         alarm = mock.Mock(side_effect=TimeoutError)
         for line in itertools.count(1):
             with contextlib.suppress(TimeoutError):
@@ -273,9 +275,9 @@ class TestAtEveryLine:
                 break
             caller.wait_for_fast_path()
         assert line > 80
-        caller.require_each_once()
+        caller.assert_each_applied_once()
 
-    def test_of_recording_a_signal_handler_may_record(self) -> None:
+    def test_a_signal_handler_may_record_while_a_row_is_being_recorded(self) -> None:
         rows = RowBuffer(1_000)
         line_count = at_each_line(lambda: rows.offer("ops", {}), lambda: rows.offer("ops", {}), within="recording")
         assert len(rows._waiting) == rows._count == line_count + 1
@@ -289,7 +291,7 @@ class TestNoFastPath:
         rig.submit_directly(b"x", 5_000, is_recalled=False)
         assert rig.direct_count == 0
 
-    def test_for_commands_after_the_group_may_have_dropped_it(self) -> None:
+    def test_for_commands_after_the_session_may_have_expired(self) -> None:
         rig = Rig().connected()
         rig.pass_time(rig.limits.session_idle_ms)
         rig.submit_directly(b"x", 5_000, is_recalled=False)

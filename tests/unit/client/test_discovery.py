@@ -1,4 +1,4 @@
-"""Whom a process asks when it connects again. Ray is the test's."""
+"""`discovery.group_options` asks a group's keeper actor for the group's options, and caches them. Ray is a fake."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raft_actors.kv.admin import store_options
 
 
 class Keeper:
-    """A handle, which counts its calls."""
+    """A fake handle of the keeper, which counts its calls."""
 
     def __init__(self, settings: str | None, **others: object) -> None:
         self.calls = 0
@@ -41,7 +41,7 @@ def connect() -> str | None:
     return discovery.group_options("g", 0.0, may_be_old=True)["settings"]
 
 
-def test_clients_ask_a_keeper_once_on_each_connection_and_others_every_time(ray: SimpleNamespace) -> None:
+def test_options_are_cached_per_ray_connection_if_the_caller_allows_it(ray: SimpleNamespace) -> None:
     assert (connect(), connect(), ray.keeper.calls) == ("01", "01", 1)
     discovery.group_options("g", 0.0)
     assert ray.keeper.calls == 2
@@ -49,7 +49,7 @@ def test_clients_ask_a_keeper_once_on_each_connection_and_others_every_time(ray:
     assert (connect(), ray.keeper.calls) == ("01", 3)
 
 
-def test_an_answer_ends_with_its_keeper(ray: SimpleNamespace) -> None:
+def test_cached_options_are_dropped_when_the_keeper_is_gone(ray: SimpleNamespace) -> None:
     connect()
     ray.keeper = None
     with pytest.raises(UnknownGroup):
@@ -59,7 +59,7 @@ def test_an_answer_ends_with_its_keeper(ray: SimpleNamespace) -> None:
 
 
 @pytest.mark.parametrize("keeper", [Keeper(None), Keeper("01", record_dir="runs")], ids=["settings", "recorder"])
-def test_a_keeper_is_asked_again_for_what_was_still_missing(ray: SimpleNamespace, keeper: Keeper) -> None:
+def test_an_incomplete_answer_is_not_cached(ray: SimpleNamespace, keeper: Keeper) -> None:
     ray.keeper = keeper
     connect()
     connect()
@@ -72,7 +72,7 @@ def test_a_process_connects_while_a_restorer_has_the_keepers_name(ray: SimpleNam
     assert connect() == kv.Config().settings().hex()
 
 
-def test_the_answers_are_bounded(ray: SimpleNamespace) -> None:
+def test_the_cache_is_bounded(ray: SimpleNamespace) -> None:
     for _ in range(discovery.KEEPERS_MAX + 1):
         ray.keeper = Keeper("01")
         connect()

@@ -1,4 +1,8 @@
-"""How operations are sent, tried again and ended, under a manual clock against real application hosts."""
+"""The client engine: batching, finding the leader, retries, and the outcome of each operation.
+
+`Rig` connects one engine to a group in this process, with a manual clock. `rig.pump()` runs the engine without
+advancing time. `rig.effect` decides what the network does to each call, for example deliver, hold or lose it.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ from tests.support.client.world import FakeGroup, Rig, applied, attempt_at, subm
 
 
 class TestBatches:
-    def test_what_waits_goes_in_one_call(self) -> None:
+    def test_waiting_commands_share_one_call(self) -> None:
         rig = Rig().connected()
         numbers = [rig.submit(b"%d" % i) for i in range(50)]
         rig.pump()
@@ -50,7 +54,7 @@ class TestBatches:
         assert [count for _, count in rig.group.batches] == [4, 2, 1, 1, 1]
 
     @pytest.mark.parametrize("limits", [ClientLimits(), ClientLimits(calls_in_flight_max=4)], ids=["default", "4"])
-    def test_few_calls_are_open_and_what_arrives_meanwhile_goes_with_the_next(self, limits: ClientLimits) -> None:
+    def test_calls_in_flight_are_bounded_and_later_commands_share_the_next_call(self, limits: ClientLimits) -> None:
         rig = Rig(limits=limits).connected()
         rig.effect = lambda call: "hold"
         for _ in range(10):
@@ -62,7 +66,7 @@ class TestBatches:
         rig.pump()
         assert len(attempt_at(rig.calls[-1])[1].commands) == 10 - limits.calls_in_flight_max
 
-    def test_a_further_call_carries_as_many_as_the_one_before_it_or_waits_for_its_end(self) -> None:
+    def test_a_second_call_waits_until_it_is_as_large_as_the_first_or_that_ends(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         for arriving in (5, 4, 1, 9):
@@ -74,7 +78,7 @@ class TestBatches:
         rig.pump()
         assert [len(attempt_at(call)[1].commands) for call in rig.held] == [5, 9]
 
-    def test_a_burst_of_callers_does_not_wait_for_all_of_it(self) -> None:
+    def test_a_large_batch_is_sent_without_waiting_for_more_commands(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         for arriving in (GATHERED_MAX + 100, GATHERED_MAX - 1, 1):
@@ -83,8 +87,8 @@ class TestBatches:
             rig.pump()
         assert [len(attempt_at(call)[1].commands) for call in rig.held] == [GATHERED_MAX + 100, GATHERED_MAX]
 
-    def test_a_call_whose_answer_is_late_holds_up_no_further_one(self) -> None:
-        """It may be lost, while the group serves everybody else."""
+    def test_a_late_answer_does_not_block_the_next_call(self) -> None:
+        """The answer may be lost, while the group serves all other clients."""
         rig = Rig().connected()
         rig.effect = lambda call: "lose"
         rig.submit()
@@ -95,9 +99,9 @@ class TestBatches:
         rig.pass_time(100)
         assert isinstance(rig.result(number), bytes)
 
-    def test_those_who_were_answered_together_share_the_next_one_if_they_come_back_soon(self) -> None:
+    def test_callers_answered_together_share_the_next_batch_if_they_return_soon(self) -> None:
         rig, answer_ms = Rig(effect=lambda _: "hold"), 40
-        for _ in range(20):  # it learns what an answer takes
+        for _ in range(20):  # the engine learns the response time
             rig.submit()
             rig.pump()
             rig.now_ms += answer_ms
@@ -127,7 +131,7 @@ class TestBatches:
         rig.pass_time(2 * rig.limits.attempt_ms)
         assert isinstance(rig.result(late), bytes)
 
-    def test_reads_without_room_in_an_answer_are_asked_again(self) -> None:
+    def test_reads_that_did_not_fit_in_an_answer_are_sent_again(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         numbers = [rig.read(b"%d" % i) for i in range(5)]
@@ -153,7 +157,7 @@ class TestBatches:
         ],
         ids=["nothing", "cut off", "noise", "too few results", "too many", "no results"],
     )
-    def test_an_answer_that_makes_no_sense_is_no_answer(self, data: bytes) -> None:
+    def test_a_malformed_answer_leaves_the_outcome_unknown(self, data: bytes) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         rig.submit(timeout_ms=300)
@@ -164,9 +168,9 @@ class TestBatches:
 
 
 class TestDeadlinesInABatch:
-    """Schedule 15: what ended as unknown must not happen an hour later, because a neighbour is still wanted."""
+    """A timed-out command must not be applied an hour later because another command of its batch is still retried."""
 
-    def test_lie_within_a_second_or_a_tenth_of_the_shortest_time_out(self) -> None:
+    def test_deadlines_differ_by_at_most_a_second_or_a_tenth_of_the_timeout(self) -> None:
         rig = Rig(limits=ClientLimits(calls_in_flight_max=9)).connected()
         rig.effect = lambda call: "hold"
         for seconds in (1, 3_600, 2, 3_300, 4, 100):
@@ -179,7 +183,7 @@ class TestDeadlinesInABatch:
             [b"100"],
         ]
 
-    def test_a_long_one_that_is_nearly_over_does_not_stretch_a_short_one(self) -> None:
+    def test_a_nearly_expired_long_timeout_does_not_extend_a_short_one(self) -> None:
         rig = Rig().connected()
         rig.group.elect(None)
         rig.submit(b"long", timeout_ms=100_000)
@@ -190,8 +194,8 @@ class TestDeadlinesInABatch:
         rig.pass_time(500)
         assert [attempt_at(call)[1].commands for call in submits(rig)[-3:]] == [[b"long"], [b"short"], [b"long, too"]]
 
-    def test_one_that_passes_inside_a_batch_that_has_left_is_unknown_though_every_attempt_was_rejected(self) -> None:
-        """The batch continues for the others, and with it this command."""
+    def test_a_command_that_expires_before_its_batch_is_unknown_despite_rejections(self) -> None:
+        """The batch is still retried for the other commands, and includes this one."""
         rig = Rig().connected()
         rig.group.rejection = ServerOverloaded()
         first, second = rig.submit(b"a", timeout_ms=1_000), rig.submit(b"b", timeout_ms=1_500)
@@ -204,7 +208,7 @@ class TestDeadlinesInABatch:
         assert rig.result(second) == b"3"
         assert applied(rig) == [b"first", b"a", b"b"]
 
-    def test_only_with_the_last_one_the_batch_is_given_up(self) -> None:
+    def test_a_batch_is_abandoned_only_at_its_last_deadline(self) -> None:
         rig = Rig().connected()
         rig.group.rejection = ServerOverloaded()
         first, second = rig.submit(b"a", timeout_ms=1_000), rig.submit(b"b", timeout_ms=1_500)
@@ -215,15 +219,15 @@ class TestDeadlinesInABatch:
         assert applied(rig) == [b"first"]
 
 
-class TestTheLeader:
-    def test_is_asked_for_among_all_members_at_once(self) -> None:
+class TestFindingTheLeader:
+    def test_after_a_failure_all_members_are_asked_at_once(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "break"
         rig.read()
         rig.pump()
         assert sorted(call.member_id for call in rig.calls if call.kind is OperationKind.CONTACT) == [0, 1, 2]
 
-    def test_is_asked_for_at_one_after_the_other_before_any_has_answered(self) -> None:
+    def test_a_new_client_asks_one_member_at_a_time(self) -> None:
         """It may be a slow group, with many clients that all begin now."""
         rig = Rig(effect=lambda call: "hold")
         rig.read()
@@ -232,14 +236,14 @@ class TestTheLeader:
         rig.pass_time(1)
         assert len({call.member_id for call in rig.calls}) == len(rig.calls) == 2
 
-    def test_is_found_without_a_pause_by_a_new_client(self) -> None:
+    def test_a_new_client_finds_the_leader_without_a_pause(self) -> None:
         for seed in range(6):
             rig = Rig(seed=seed)
             number = rig.submit()
             rig.pump()
             assert rig.result(number) == b"1"
 
-    def test_that_is_a_new_one_is_found_at_once(self) -> None:
+    def test_a_new_leader_is_found_at_once(self) -> None:
         rig = Rig().connected()
         rig.group.elect(2)
         number = rig.submit()
@@ -248,8 +252,8 @@ class TestTheLeader:
         assert [call.member_id for call in submits(rig)] == [0, 2]
         assert rig.report(number).server == 2
 
-    def test_while_there_is_none_no_command_is_sent_and_all_end_as_not_done(self) -> None:
-        """What follows from schedule 14: what has left stays what it is, so during an election nothing leaves."""
+    def test_without_a_leader_commands_are_not_sent_and_end_as_not_done(self) -> None:
+        """A batch cannot be changed once it is sent, so commands stay unsent during an election."""
         rig = Rig().connected()
         rig.group.elect(None)
         rejected = rig.submit()
@@ -264,8 +268,8 @@ class TestTheLeader:
         rig.pass_time(200)
         assert rig.result(rejected) == b"2"
 
-    def test_is_found_soon_after_an_election_when_the_old_one_hangs(self) -> None:
-        """The followers name the dead one until they have elected another: they are not believed."""
+    def test_the_successor_of_a_hung_leader_is_found_soon(self) -> None:
+        """Followers name the dead leader until the election ends, so their hints are not trusted."""
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if call.member_id == 0 else "deliver"
         rig.group.hints = {1: 0, 2: 0}
@@ -278,7 +282,7 @@ class TestTheLeader:
         assert all(isinstance(rig.result(number), bytes) for number in numbers)
         assert len(applied(rig)) == 201
 
-    def test_that_two_deposed_ones_say_of_each_other_gets_no_command(self) -> None:
+    def test_two_former_leaders_that_name_each_other_cause_no_retry_loop(self) -> None:
         rig = Rig().connected()
         rig.group.elect(None)
         rig.group.hints = {0: 1, 1: 0, 2: None}
@@ -287,7 +291,7 @@ class TestTheLeader:
         assert len(submits(rig)) == 1
         assert len(rig.calls) < 60
 
-    def test_that_rejects_for_too_much_work_is_asked_again_after_pauses(self) -> None:
+    def test_an_overloaded_leader_is_retried_with_backoff(self) -> None:
         rig = Rig().connected()
         rig.group.rejection = ServerOverloaded()
         number = rig.submit()
@@ -297,7 +301,7 @@ class TestTheLeader:
         rig.pass_time(200)
         assert rig.result(number) == b"2"
 
-    def test_two_batches_that_a_deposed_one_rejected_keep_their_order(self) -> None:
+    def test_batches_rejected_by_a_former_leader_keep_their_order(self) -> None:
         """Else two writes of one key would take effect the other way round."""
         rig = Rig(limits=ClientLimits(batch_count_max=1)).connected()
         rig.effect = lambda call: "hold"
@@ -312,38 +316,38 @@ class TestTheLeader:
         rig.pass_time(500)
         assert applied(rig) == [b"first", b"a", b"b", b"c"]
 
-    def test_stale_reads_need_none(self) -> None:
+    def test_stale_reads_need_no_leader(self) -> None:
         rig = Rig()
         rig.group.elect(None)
         numbers = [rig.stale() for _ in range(3)]
         rig.pump()
         assert [rig.result(number) for number in numbers] == [b"?:"] * 3
 
-    def test_stale_reads_do_not_wait_for_a_server_whose_turn_it_is_and_that_has_no_slot(self) -> None:
+    def test_stale_reads_skip_a_server_with_too_many_calls_in_flight(self) -> None:
         rig = Rig(limits=ClientLimits(calls_in_flight_max=1))
         rig.stale()
         rig.effect = lambda call: "hold" if call.member_id == rig.calls[0].member_id else "deliver"
         rig.pump()
-        for _ in range(4):  # of three servers one is silent: each turn comes twice
+        for _ in range(4):  # one of three servers is silent; the round robin reaches it again
             number = rig.stale()
             rig.pump()
             assert rig.result(number) == b"?:"
 
 
-class TestPatience:
-    def test_while_answers_are_awaited_nobody_looks_before_patience_ends(self) -> None:
+class TestAttemptTimeouts:
+    def test_the_engine_sleeps_until_the_attempt_timeout(self) -> None:
         rig = Rig(limits=ClientLimits(calls_in_flight_max=1)).connected()
         rig.effect = lambda call: "hold"
         rig.submit()
         rig.pump()
-        number = rig.submit()  # no slot: it waits for the first one's answer
+        number = rig.submit()  # too many calls in flight: this command waits for the first answer
         rig.pump()
         assert rig.engine.next_tick_ms(rig.now_ms) == rig.now_ms + rig.limits.attempt_ms
         rig.effect = lambda call: "deliver"
         rig.deliver_held()
         assert rig.result(number) == b"3"
 
-    def test_after_400_ms_of_silence_all_are_asked_who_leads_and_it_gets_the_same_batch(self) -> None:
+    def test_after_400_ms_of_silence_the_leader_is_looked_up_and_the_batch_resent(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         number = rig.submit()
@@ -367,7 +371,7 @@ class TestPatience:
         assert rig.result(number) == b"2", "it was applied once, and the second call said so"
         assert [call.member_id for call in submits(rig)] == [0, 0]
 
-    def test_a_server_that_is_gone_for_good_is_not_called_in_a_loop(self) -> None:
+    def test_a_dead_server_is_not_called_in_a_tight_loop(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "break"
         rig.submit(timeout_ms=1_000)
@@ -375,7 +379,7 @@ class TestPatience:
         assert len(submits(rig)) == 1
         assert len(rig.calls) < 60
 
-    def test_nor_is_one_that_leads_and_whose_answers_are_lost(self) -> None:
+    def test_a_leader_whose_answers_are_lost_is_not_called_in_a_tight_loop(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "break" if call.kind is OperationKind.COMMAND else "deliver"
         number = rig.submit(timeout_ms=1_000)
@@ -383,7 +387,7 @@ class TestPatience:
         assert rig.result(number).outcome == "unknown"
         assert 3 < len(submits(rig)) < 20
 
-    def test_reads_too(self) -> None:
+    def test_a_lost_read_is_retried(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if len(rig.calls) == 1 else "deliver"
         number = rig.read()
@@ -409,7 +413,7 @@ class TestPatience:
         assert rig.result(number) == b"2"
         assert applied(rig) == [b"first", b"x"]
 
-    def test_doubles_while_nobody_answers(self) -> None:
+    def test_the_timeout_doubles_while_no_server_answers(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose"
         rig.submit(timeout_ms=60_000)
@@ -430,7 +434,7 @@ class TestPatience:
         assert 4 < len(open_there) <= 32
         assert len(rig.engine._calls) == len(rig.held)
 
-    def test_one_that_could_not_be_called_had_no_attempt(self) -> None:
+    def test_a_call_that_could_not_be_sent_is_not_counted_as_an_attempt(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "reject"
         number = rig.submit(timeout_ms=1_000)
@@ -439,7 +443,7 @@ class TestPatience:
         assert rig.report(number).attempts == 0
 
     def test_calls_that_never_end_do_not_slow_down_a_server_that_answers_the_others(self) -> None:
-        """All places are taken by calls whose answers were lost; then one after the other goes, not one a second."""
+        """Calls with lost answers fill the in-flight limit. Later calls must not be throttled to one a second."""
         rig = Rig().connected()
         lost = iter(["mute"] * rig.limits.calls_in_flight_max)
         rig.effect = lambda call: next(lost, "deliver") if call.kind is OperationKind.COMMAND else "deliver"
@@ -452,8 +456,8 @@ class TestPatience:
             rig.pass_time(20)
             assert number in rig.outcomes
 
-    def test_a_group_that_was_slow_and_is_quick_again_is_asked_as_quickly(self) -> None:
-        """Its members are asked in turn who leads; the pause between two is as long as an answer takes now."""
+    def test_leader_lookup_speeds_up_again_when_a_slow_group_recovers(self) -> None:
+        """Members are asked one at a time, at intervals of the current response time."""
         rig = Rig(FakeGroup(5)).connected()
         rig.effect = lambda call: "hold"
         for _ in range(10):
@@ -483,10 +487,12 @@ class TestOutcomes:
             ("reject", 0, NoQuorum, "not_done"),  # none could be sent
             ("lose", 0, Timeout, "unknown"),  # it may sit in a queue
             ("mute", 0, Timeout, "unknown"),  # it was applied, the answer is lost
-            ("break", None, Timeout, "unknown"),  # the call failed after it was rejected: nobody knows
+            ("break", None, Timeout, "unknown"),  # the call was rejected, but the client saw only a failure
         ],
     )
-    def test_at_the_deadline(self, effect: str, leader: int | None, error: type[OperationError], outcome: str) -> None:
+    def test_the_error_at_the_deadline_reflects_the_attempts(
+        self, effect: str, leader: int | None, error: type[OperationError], outcome: str
+    ) -> None:
         rig = Rig().connected()
         rig.group.elect(leader)
         rig.effect = lambda call: effect
@@ -506,7 +512,7 @@ class TestOutcomes:
         assert rig.report(number).attempts > 3
         assert rig.result(number).outcome == "unknown"
 
-    def test_a_server_that_does_not_know_makes_it_unknown(self) -> None:
+    def test_an_unknown_answer_makes_the_outcome_unknown(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         number = rig.submit(timeout_ms=1_000)
@@ -516,7 +522,7 @@ class TestOutcomes:
         rig.pass_time(1_000)
         assert rig.result(number).outcome == "unknown"
 
-    def test_an_overloaded_leader_until_the_end_is_definite(self) -> None:
+    def test_overload_until_the_deadline_is_not_done(self) -> None:
         rig = Rig().connected()
         rig.group.rejection = ServerOverloaded()
         number = rig.submit(timeout_ms=1_000)
@@ -532,7 +538,7 @@ class TestOutcomes:
         assert type(rig.result(number)) is LogFull
         assert rig.result(number).outcome == "not_done"
 
-    def test_a_full_log_says_nothing_about_an_attempt_before(self) -> None:
+    def test_a_full_log_after_a_lost_attempt_is_unknown(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if len(rig.calls) == 1 else "deliver"
         number = rig.submit(timeout_ms=1_000)
@@ -587,7 +593,7 @@ class TestOutcomes:
         assert "ValueError" in str(rig.result(number))
         assert "secret" not in str(rig.result(number))
 
-    def test_closing_says_which_may_have_happened(self) -> None:
+    def test_close_ends_sent_operations_as_unknown_and_unsent_ones_as_not_done(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "mute"
         sent = rig.submit()
@@ -598,7 +604,7 @@ class TestOutcomes:
         assert rig.result(sent).outcome == "unknown"
         assert rig.result(waiting).outcome == "not_done"
 
-    def test_texts_say_how_much_was_tried(self) -> None:
+    def test_the_error_names_the_attempts_and_servers(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if call.kind is OperationKind.COMMAND else "deliver"
         number = rig.submit(timeout_ms=500)
@@ -610,7 +616,7 @@ class TestOutcomes:
 
 class TestOperationsThatBeginTogether:
     @pytest.mark.parametrize("leader", [None, 0], ids=["rejected", "lost"])
-    def test_end_each_at_its_own_deadline(self, leader: int | None) -> None:
+    def test_each_operation_ends_at_its_own_deadline(self, leader: int | None) -> None:
         rig = Rig()
         rig.submit()
         rig.pump()

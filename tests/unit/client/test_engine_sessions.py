@@ -1,4 +1,11 @@
-"""A client's session, from its first contact to its end, under a manual clock against real application hosts."""
+"""The client engine's sessions, which make a retried command apply exactly once.
+
+A client first learns an applied log index from the leader (*first contact*). Its batches carry that index as `opens`
+until the session is open, and `acked_below`, the sequence number below which it will retry nothing.
+
+`Rig` connects one engine to a group in this process, with a manual clock. `rig.effect` decides what the network does to
+each call.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +29,7 @@ def sent(rig: Rig) -> list[tuple[int, int, int, int | None, int]]:
 
 
 class TestFirstContact:
-    def test_learns_an_index_before_the_first_command(self) -> None:
+    def test_the_client_learns_an_index_before_its_first_command(self) -> None:
         rig = Rig()
         number = rig.submit()
         rig.pass_time(500)
@@ -30,14 +37,14 @@ class TestFirstContact:
         assert sent(rig) == [(1, 0, 0, 0, 1)]
         assert rig.result(number) == b"1"
 
-    def test_finds_the_leader_in_passing_so_the_first_command_is_sent_once(self) -> None:
+    def test_first_contact_finds_the_leader_so_the_first_command_is_sent_once(self) -> None:
         for seed in range(6):
             rig = Rig(seed=seed)
             number = rig.submit()
             rig.pass_time(500)
             assert rig.report(number).attempts == 1
 
-    def test_a_machine_that_does_not_take_the_question_is_served_all_the_same(self) -> None:
+    def test_first_contact_works_with_a_state_machine_that_rejects_the_query(self) -> None:
         class Strict(Journal):
             def query(self, request: bytes) -> bytes:
                 raise ValueError("no such query")
@@ -48,9 +55,11 @@ class TestFirstContact:
         assert rig.result(number) == b"1"
 
     @pytest.mark.parametrize("kind", [OperationKind.STALE, OperationKind.READ])
-    def test_is_recreated_however_much_was_read_before(self, kind: OperationKind) -> None:
-        """Meanwhile others come and go, and the group forgets sessions. One opened with an index from before is
-        rejected; and if another server was asked first, nobody can tell that from a lost answer."""
+    def test_earlier_reads_do_not_replace_first_contact(self, kind: OperationKind) -> None:
+        """The group may have evicted sessions since the read, and then rejects a session that opens with the old index.
+
+        After a retry, the client could not tell that rejection from a lost answer.
+        """
         for seed in range(6):
             group = FakeGroup(sessions=SessionLimits(sessions_max=1))
             rig = Rig(group, seed=seed)
@@ -64,7 +73,7 @@ class TestFirstContact:
             rig.pass_time(500)
             assert rig.result(number) == b"3"
 
-    def test_of_a_machine_that_does_not_take_it_finds_the_leader_all_the_same(self) -> None:
+    def test_the_leader_is_found_even_if_the_state_machine_rejects_the_query(self) -> None:
         class Strict(Journal):
             def query(self, request: bytes) -> bytes:
                 raise ValueError("no such query")
@@ -78,7 +87,7 @@ class TestFirstContact:
             rig.pass_time(500)
             assert rig.result(number) == b"3"
 
-    def test_without_a_leader_it_ends_with_the_commands_that_wait(self) -> None:
+    def test_without_a_leader_first_contact_stops_when_the_commands_time_out(self) -> None:
         rig = Rig()
         rig.group.elect(None)
         rig.submit(timeout_ms=1_000)
@@ -88,8 +97,7 @@ class TestFirstContact:
         assert len(rig.calls) == calls
         assert rig.engine.next_tick_ms(rig.now_ms) is None
 
-    def test_no_command_is_sent_under_a_session_without_one_though_a_leader_is_known(self) -> None:
-        """A session that was idle is opened again, whoever leads and however lately it was heard of."""
+    def test_an_idle_session_needs_first_contact_even_if_the_leader_is_known(self) -> None:
         rig = Rig(limits=ClientLimits(session_idle_ms=2_000)).connected()
         rig.pass_time(2_500)
         rig.read()
@@ -140,7 +148,7 @@ class TestSessions:
         rig.pass_time(1_000)
         assert sent(rig)[-1] == (1, 2, 2, None, 1)
 
-    def test_schedule_3_a_held_copy_of_what_was_given_up_is_not_applied_later(self) -> None:
+    def test_a_delayed_call_with_an_abandoned_command_is_not_applied(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold"
         rig.submit(b"given up", timeout_ms=300)
@@ -152,8 +160,8 @@ class TestSessions:
         assert applied(rig) == [b"first", b"later"]
 
     @pytest.mark.parametrize("was_answered", [False, True])
-    def test_schedule_3_nor_is_it_after_an_idle_time(self, was_answered: bool) -> None:
-        """The group may not know the session any more, and so it is opened again; what was given up stays fenced."""
+    def test_an_abandoned_command_is_not_applied_after_an_idle_time_either(self, was_answered: bool) -> None:
+        """The session is reopened in case the group has dropped it. The abandoned command must stay excluded."""
         rig = Rig(limits=ClientLimits(session_idle_ms=10_000))
         before = [b"first"] * was_answered
         if was_answered:
@@ -168,7 +176,7 @@ class TestSessions:
         rig.deliver_held()
         assert applied(rig) == [*before, b"later"]
 
-    def test_schedule_3_a_held_copy_of_what_was_done_and_acknowledged_is_not_applied_again(self) -> None:
+    def test_a_delayed_duplicate_of_an_acknowledged_command_is_not_applied_again(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold" if len(rig.calls) == 1 else "deliver"
         number = rig.submit(b"once")
@@ -179,7 +187,7 @@ class TestSessions:
         rig.deliver_held()
         assert applied(rig) == [b"first", b"once", b"next"]
 
-    def test_schedule_3_unknown_ones_never_fill_the_window(self) -> None:
+    def test_unknown_outcomes_never_fill_the_window(self) -> None:
         rig = Rig(limits=ClientLimits(window_commands_max=4)).connected()
         rig.effect = lambda call: "fail" if call.kind is OperationKind.COMMAND else "deliver"
         for _ in range(12):
@@ -191,10 +199,10 @@ class TestSessions:
         assert rig.result(number) == b"2"
 
 
-class TestAFence:
-    """Schedule 15: an empty batch tells the group what was given up, if nothing else is sent."""
+class TestBarrierWrite:
+    """If the client has nothing else to send, an empty batch tells the group which commands were abandoned."""
 
-    def test_keeps_a_late_copy_from_being_applied(self) -> None:
+    def test_the_barrier_keeps_a_delayed_call_from_being_applied(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold" if call.kind is OperationKind.COMMAND and len(submits(rig)) == 1 else "deliver"
         rig.submit(b"given up", timeout_ms=300)
@@ -203,7 +211,7 @@ class TestAFence:
         rig.deliver_held()
         assert applied(rig) == [b"first"]
 
-    def test_is_sent_once_and_then_all_is_quiet(self) -> None:
+    def test_the_barrier_is_sent_only_once(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if len(rig.calls) == 1 else "deliver"
         rig.submit(timeout_ms=300)
@@ -211,7 +219,7 @@ class TestAFence:
         assert len(submits(rig)) == 2
         assert rig.engine.next_tick_ms(rig.now_ms) is None
 
-    def test_is_not_needed_where_every_attempt_was_rejected(self) -> None:
+    def test_no_barrier_is_needed_if_every_attempt_was_rejected(self) -> None:
         rig = Rig().connected()
         rig.group.rejection = ServerOverloaded()
         rig.submit(timeout_ms=300)
@@ -220,7 +228,7 @@ class TestAFence:
         rig.pass_time(5_000)
         assert len(rig.calls) == calls
 
-    def test_travels_with_the_next_batch_if_there_is_one(self) -> None:
+    def test_the_next_batch_serves_as_the_barrier(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if len(rig.calls) == 1 else "deliver"
         rig.submit(timeout_ms=300)
@@ -234,7 +242,7 @@ class TestAFence:
         rig.pass_time(5_000)
         assert sent(rig) == [(1, 4, 4, None, 1)]
 
-    def test_is_looked_for_a_leader_seldom_and_not_for_ever(self) -> None:
+    def test_without_a_leader_the_barrier_is_retried_slowly_and_then_dropped(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if call.kind is OperationKind.COMMAND else "deliver"
         rig.submit(timeout_ms=300)
@@ -250,9 +258,9 @@ class TestAFence:
 
 
 class TestTheWindow:
-    """Schedule 16: commands count, not batches, and one batch that is stuck does not stop the others at once."""
+    """The window limits a session's unacknowledged commands, whose results the group must keep."""
 
-    def test_is_kept_so_that_the_group_never_rejects_for_it(self) -> None:
+    def test_the_client_never_exceeds_the_window(self) -> None:
         limits = ClientLimits(window_commands_max=8, batch_count_max=3)
         rig = Rig(limits=limits, group=FakeGroup(sessions=SessionLimits(commands_max=8)))
         rig.submit(b"stuck")
@@ -265,7 +273,7 @@ class TestTheWindow:
         assert all(isinstance(rig.result(number), bytes) for number in numbers)
         assert len({sequence for _, sequence, *_ in sent(rig)}) == len(sent(rig)), "no batch went twice"
 
-    def test_of_bytes_is_made_free_by_an_empty_batch_and_the_rejected_one_goes_again_as_it_was(self) -> None:
+    def test_an_empty_batch_frees_result_bytes_and_the_rejected_batch_is_resent(self) -> None:
         group = FakeGroup(sessions=SessionLimits(result_bytes_max=1))
         rig = Rig(limits=ClientLimits(batch_count_max=1), group=group).connected()
         rig.effect = lambda call: "hold"
@@ -286,8 +294,8 @@ class TestTheWindow:
         bytes_sent = {(each.sequence, tuple(each.commands)) for _, each in map(attempt_at, submits(rig))}
         assert len(bytes_sent) == len({sequence for sequence, _ in bytes_sent})
 
-    def test_may_be_smaller_than_what_a_client_sends_at_once(self) -> None:
-        """The genesis of a group says how much it keeps, and its clients do not know."""
+    def test_the_groups_window_may_be_smaller_than_the_clients_batches(self) -> None:
+        """The window is a setting of the group, which its clients do not know."""
         rig = Rig(FakeGroup(sessions=SessionLimits(commands_max=4)))
         numbers = [rig.submit() for _ in range(10)]
         rig.pass_time(500)
@@ -295,7 +303,7 @@ class TestTheWindow:
 
 
 def expire_session(rig: Rig) -> None:
-    """An hour passes in the log, and another client's command notices."""
+    """Advances log time by an hour. Another client's command then expires the session."""
     rig.group.stamp_ms += 3_600_000
     other = Rig(rig.group, first_id=1_000)
     other.submit(b"other")
@@ -303,10 +311,10 @@ def expire_session(rig: Rig) -> None:
     rig.calls.clear()
 
 
-class TestABatchThatHasLeft:
-    """Schedule 14: its bytes and its sequence stay together, whatever the servers say."""
+class TestSentBatch:
+    """Once a batch is sent, its commands and sequence number never change."""
 
-    def test_is_the_same_at_every_attempt(self) -> None:
+    def test_every_attempt_sends_the_same_batch(self) -> None:
         rig = Rig().connected()
         rig.group.rejection = ServerOverloaded()
         for command in (b"a", b"b"):
@@ -324,7 +332,7 @@ class TestABatchThatHasLeft:
         assert [number for number, _ in first] == list(range(1, 1 + len(first)))
         assert applied(rig) == [b"first", b"a", b"b", b"c"]
 
-    def test_is_applied_once_though_the_copy_that_was_rejected_comes_again_to_a_new_leader(self) -> None:
+    def test_a_duplicate_of_a_rejected_attempt_is_not_applied_again(self) -> None:
         rig = Rig().connected()
         rig.group.elect(1)
         rig.submit(b"once")
@@ -338,7 +346,7 @@ class TestABatchThatHasLeft:
         rig.group.submit(0, rejected.data)
         assert applied(rig) == [b"first", b"once", b"next"]
 
-    def test_takes_an_attempt_number_that_did_not_leave_never_again(self) -> None:
+    def test_the_number_of_an_unsent_attempt_is_not_reused(self) -> None:
         rig = Rig().connected()
         effects = iter(["reject"])
         rig.effect = lambda call: next(effects, "deliver") if call.kind is OperationKind.COMMAND else "deliver"
@@ -359,7 +367,7 @@ class TestAnExpiredSession:
         ids = [attempt_at(call)[1].client_id for call in submits(rig)]
         assert len(ids) == len(set(ids)) == 2
 
-    def test_pipelined_fresh_operations_all_are(self) -> None:
+    def test_all_pipelined_fresh_operations_are_issued_again(self) -> None:
         rig = Rig().connected()
         expire_session(rig)
         numbers = [rig.submit(b"%d" % i) for i in range(30)]
@@ -377,8 +385,8 @@ class TestAnExpiredSession:
         assert rig.result(number).outcome == "unknown"
         assert applied(rig) == [b"first", b"other"]
 
-    def test_schedule_14_a_batch_with_two_attempts_is_not_cut_again_though_both_were_rejected(self) -> None:
-        """A copy that the network made of the first may still be proposed."""
+    def test_a_batch_with_two_rejected_attempts_is_not_issued_again(self) -> None:
+        """A duplicate of the first attempt may still be proposed."""
         rig = Rig().connected()
         expire_session(rig)
         rig.group.rejection = ServerOverloaded()
@@ -389,7 +397,7 @@ class TestAnExpiredSession:
         assert error_cases.SESSION_LOST.matches(rig.result(number))
         assert applied(rig) == [b"first", b"other"]
 
-    def test_its_id_is_never_used_again(self) -> None:
+    def test_the_expired_client_id_is_never_reused(self) -> None:
         rig = Rig().connected()
         expire_session(rig)
         for _ in range(3):
@@ -400,8 +408,8 @@ class TestAnExpiredSession:
         assert set(later) == {later[0]}
         assert old != later[0]
 
-    def test_contract_2_a_late_copy_of_the_opening_command_does_not_open_it_again(self) -> None:
-        """The first attempt is held by a stopped server; all are asked; the session is dropped; then it wakes."""
+    def test_a_delayed_opening_command_does_not_reopen_the_session(self) -> None:
+        """A paused server holds the first attempt, a retry succeeds, the session expires, and then the server resumes."""
         rig = Rig()
         rig.effect = lambda call: "hold" if len(submits(rig)) == 1 and call.kind is OperationKind.COMMAND else "deliver"
         number = rig.submit(b"once")
@@ -411,7 +419,7 @@ class TestAnExpiredSession:
         rig.deliver_held()
         assert applied(rig) == [b"once", b"other"]
 
-    def test_contract_2_nor_do_many_short_lived_clients_under_loss_and_delay(self) -> None:
+    def test_commands_of_many_short_lived_clients_apply_once_under_loss_and_delay(self) -> None:
         group = FakeGroup(sessions=SessionLimits(sessions_max=3))
         held: list[tuple[int, bytes]] = []
         done: list[bytes] = []
@@ -449,7 +457,7 @@ class TestAnExpiredSession:
         assert [call.kind for call in rig.calls] == [OperationKind.CONTACT] * 3 + [OperationKind.COMMAND]
 
 
-class TestAGroupThatGoesBackInTime:
+class TestRestoredGroup:
     """Restored from a backup while the client lives on: its log is shorter than the client has seen it (ADR 16)."""
 
     def test_a_session_that_the_backup_knows_continues(self) -> None:
@@ -463,7 +471,7 @@ class TestAGroupThatGoesBackInTime:
         assert rig.result(number) == b"2"
         assert applied(rig) == [b"first", b"later"]
 
-    def test_a_session_that_it_does_not_know_is_replaced(self) -> None:
+    def test_a_session_that_the_backup_lacks_is_replaced(self) -> None:
         group = FakeGroup()
         Rig(group, first_id=100).connected()
         saved = group.save()
@@ -474,7 +482,7 @@ class TestAGroupThatGoesBackInTime:
         assert rig.result(number) == b"2"
         assert applied(rig) == [b"first", b"later"]
 
-    def test_what_was_under_way_happens_once_in_the_history_that_counts(self) -> None:
+    def test_a_command_in_flight_is_applied_once_in_the_restored_history(self) -> None:
         rig = Rig().connected()
         saved = rig.group.save()
         rig.effect = lambda call: "mute"
@@ -487,8 +495,8 @@ class TestAGroupThatGoesBackInTime:
         assert applied(rig) == [b"first", b"retried"]
 
     @pytest.mark.parametrize("was_rejected", [False, True])
-    def test_a_late_copy_opens_no_session_again_though_the_log_was_longer_once(self, was_rejected: bool) -> None:
-        """Schedule 2: the client has learned an index that the log does not reach again for long."""
+    def test_a_delayed_duplicate_does_not_reopen_a_session_after_the_log_shrank(self, was_rejected: bool) -> None:
+        """The client has learned an index far beyond the end of the restored log."""
         group = FakeGroup()
         other = Rig(group, first_id=100).connected()
         saved = group.save()

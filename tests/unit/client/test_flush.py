@@ -1,4 +1,8 @@
-"""How a client waits for the archive, and ends the operations of a superseded group; under a manual clock."""
+"""The client engine and the archive: `flush`, which waits until earlier writes are uploaded, and related rejections.
+
+`Rig` connects one engine to a group in this process, with a manual clock. Most tests hold the engine's calls, and play
+the server with `answer_all`.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ class TestFlush:
         assert [decode_query(call.data).flush_index for call in rig.calls] == [0]
         assert all(isinstance(rig.result(number), bytes) for number in numbers)
 
-    def test_it_asks_the_next_leader_for_the_index_that_the_first_has_named(self) -> None:
+    def test_a_retry_asks_the_new_leader_for_the_same_flush_index(self) -> None:
         rig = held_rig()
         number = flush(rig)
         answer_all(rig, UPLOADING, HOLD_MS)
@@ -70,7 +74,7 @@ class TestFlush:
         rig.pump()
         assert [decode_query(call.data).flush_index for call in rig.held] == [7, 0]
 
-    def test_at_its_deadline_it_names_the_cause_even_if_it_was_never_sent(self) -> None:
+    def test_a_timed_out_flush_names_the_cause_even_if_it_was_never_sent(self) -> None:
         rig = held_rig()
         began_ms = rig.now_ms
         numbers = [flush(rig, timeout_ms) for timeout_ms in (9_000, 6_000, 1_000)]  # too far apart for one batch
@@ -135,10 +139,10 @@ class TestSuperseded:
         assert isinstance(rig.result(number), bytes)
 
 
-class TestAPendingGeneration:
+class TestGroupAwaitingItsFirstSnapshot:
     @staticmethod
     def reject(rig: Rig, for_ms: int) -> None:
-        """Only member 1 knows the cause."""
+        """Rejects all calls for `for_ms`. Only member 1 knows the cause."""
         for _ in range(for_ms // 10):
             held, rig.held = rig.held, []
             for call in held:
@@ -165,7 +169,7 @@ class TestAPendingGeneration:
             assert "because no snapshot (403)" in str(error)
         assert len(rig.calls) < 150
 
-    def test_operations_succeed_once_it_counts_and_the_cause_is_forgotten(self) -> None:
+    def test_operations_succeed_once_the_snapshot_is_archived(self) -> None:
         rig = held_rig()
         numbers = [rig.submit(), rig.read(), rig.stale(), flush(rig)]
         self.reject(rig, 500)
@@ -184,7 +188,7 @@ def test_a_write_during_a_shutdown_ends_at_once_and_definitely() -> None:
 
 
 class TestAFlushAndARestore:
-    def test_one_that_waits_fails_though_its_client_has_written_nothing(self) -> None:
+    def test_a_waiting_flush_fails_even_if_its_client_wrote_nothing(self) -> None:
         group = Rig().connected().group
         rig = Rig(group, first_id=100, effect=lambda call: "hold" if call.kind is OperationKind.FLUSH else "deliver")
         number = flush(rig)
@@ -193,7 +197,7 @@ class TestAFlushAndARestore:
         rig.deliver_held()
         assert isinstance(rig.result(number), GenerationChanged)
 
-    def test_all_that_have_begun_fail(self) -> None:
+    def test_all_pending_flushes_fail(self) -> None:
         rig = held_rig()
         first = flush(rig)
         rig.pump()
@@ -204,7 +208,7 @@ class TestAFlushAndARestore:
         rig.pass_time(1_000)
         assert [type(rig.result(number)) for number in (first, second)] == [GenerationChanged] * 2
 
-    def test_one_that_times_out_leaves_the_report_to_the_next(self) -> None:
+    def test_after_a_timed_out_flush_the_next_flush_reports_the_restore(self) -> None:
         rig = held_rig()
         late = flush(rig, timeout_ms=100)
         rig.pass_time(200)

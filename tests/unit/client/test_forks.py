@@ -1,4 +1,4 @@
-"""What a forked child has of a process that talked to a group: no connection, no threads, and a named error at once."""
+"""Clients in a forked child process. The child lacks the parent's threads, so a call must raise instead of hanging."""
 
 from __future__ import annotations
 
@@ -26,7 +26,8 @@ from raft_actors.recording.recorder import RunClock
 from tests.support import error_cases
 from tests.support.client.world import FakeGroup, FakeServers
 
-pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")  # it is meant
+# these tests fork on purpose
+pytestmark = pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 
 LONG_S = 30.0
 STUCK_S = 10
@@ -34,7 +35,7 @@ STUCK_S = 10
 
 
 def in_a_child(do: Callable[[], object]) -> str:
-    """What it returned in a fork of this process, or the name of what it raised."""
+    """Runs the function in a forked child, and returns its result as text, or the name of its error."""
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
@@ -54,7 +55,7 @@ def in_a_child(do: Callable[[], object]) -> str:
 
 
 def test_a_child_keeps_no_connection_open_that_its_parent_has_ended() -> None:
-    """A worker that a machine or a user has started: the server would not be missed while it lives."""
+    """Otherwise the other end would not notice the parent's death while a forked worker lives."""
     ours, other = socket.socketpair()
     keep_from_forks(ours)
     begun, begin = os.pipe()
@@ -77,7 +78,7 @@ def test_a_child_keeps_no_connection_open_that_its_parent_has_ended() -> None:
 
 @pytest.fixture
 def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """As far as a fork can tell."""
+    """Makes this process appear connected to Ray."""
     driver = SimpleNamespace(mode=None)
     context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", worker=driver)
     ray = SimpleNamespace(is_initialized=lambda: True)
@@ -103,12 +104,12 @@ CALLS: dict[str, Callable[[], object]] = {
 
 @pytest.mark.usefixtures("connected")
 @pytest.mark.parametrize("call", CALLS.values(), ids=CALLS)
-def test_where_the_parent_was_connected_all_calls_are_rejected(call: Callable[[], object]) -> None:
+def test_the_child_of_a_connected_parent_rejects_all_calls(call: Callable[[], object]) -> None:
     assert in_a_child(call) == "FORKED_PROCESS"
 
 
 @pytest.mark.usefixtures("connected")
-def test_a_client_that_records_can_be_unpickled_there() -> None:
+def test_a_recording_client_can_be_unpickled_in_the_child() -> None:
     """`multiprocessing.Pool` never answers when its child cannot read an argument."""
     rows = RemoteRecorder("prod", None, RunClock.start())
     data = pickle.dumps(kv.Client("prod", record=rows))
@@ -116,11 +117,11 @@ def test_a_client_that_records_can_be_unpickled_there() -> None:
     assert in_a_child(lambda: pickle.loads(data)) == repr(CLIENT)
 
 
-def test_where_it_was_not_a_child_may_connect() -> None:
+def test_the_child_of_an_unconnected_parent_is_told_to_call_ray_init() -> None:
     assert in_a_child(lambda: CLIENT.get("a")) == "RAY_NOT_INITIALISED"
 
 
-def test_an_operation_of_the_parent_does_not_end_there() -> None:
+def test_waiting_for_a_parents_pending_operation_raises_in_the_child() -> None:
     servers = FakeServers()
     caller = GroupClient("test", servers)
     ended = caller.submit(b"x", LONG_S)
@@ -132,7 +133,7 @@ def test_an_operation_of_the_parent_does_not_end_there() -> None:
     caller.close()
 
 
-def test_a_coroutine_of_the_parent_continues_there_and_a_child_has_coroutines_of_its_own() -> None:
+def test_coroutines_work_in_both_parent_and_child() -> None:
     def ask(client: kv.Client) -> object:
         return asyncio.run(client.aio.get("a", "nothing"))
 

@@ -1,4 +1,8 @@
-"""Futures of the client beside those of others, and beside signal handlers: whose locks wait for whose."""
+"""`DecodedFuture`, the client's future, must not deadlock or miss a wake-up.
+
+It is tested with `concurrent.futures.wait` and with signal handlers. `at_each_line(action, call)` runs `action` between
+the lines of `call`, as a signal handler or another thread could.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,8 @@ def pending() -> DecodedFuture[bytes]:
     return DecodedFuture(bytes, Callbacks("callbacks"))
 
 
-class Meeting:
-    """The lock of a future: who takes it first continues when another thread comes for it, or after a while."""
+class RendezvousLock:
+    """A lock that provokes deadlocks: its first holder pauses until another thread wants it, or until a timeout."""
 
     def __init__(self) -> None:
         self._lock, self._came = threading.RLock(), [threading.Event(), threading.Event()]
@@ -42,13 +46,13 @@ class Meeting:
         self.release()
 
 
-def test_two_threads_may_wait_for_ours_and_for_the_same_one_of_another_library() -> None:
-    """`concurrent.futures` takes the locks of futures in the order of their ids: no two of ours may have the same."""
+def test_two_threads_can_wait_for_a_mix_of_client_and_standard_futures() -> None:
+    """`concurrent.futures` locks futures in the order of their ids, so no two futures may share a lock."""
     futures: list[Future[bytes]] = sorted([pending() if number % 2 else Future() for number in range(100)], key=id)
     below = next(each for each in futures if isinstance(each, DecodedFuture))
     common = next(each for each in futures[futures.index(below) :] if not isinstance(each, DecodedFuture))
     above = next(each for each in futures[futures.index(common) :] if isinstance(each, DecodedFuture))
-    common._condition = Meeting()  # type: ignore[assignment]
+    common._condition = RendezvousLock()  # type: ignore[assignment]
     threads = [
         threading.Thread(target=wait, args=(those,), kwargs={"timeout": 0}, daemon=True)
         for those in ([common, above], [below, common])
@@ -61,7 +65,7 @@ def test_two_threads_may_wait_for_ours_and_for_the_same_one_of_another_library()
 
 
 def test_while_a_thread_waits_a_signal_handler_may_call_and_wait() -> None:
-    """Its operation ends, though the handler keeps the thread in the midst of any line."""
+    """The handler's operation must finish, whichever line the waiting thread was interrupted at."""
     with client(FakeServers()) as given:
 
         def handler() -> None:
@@ -77,19 +81,19 @@ def test_while_a_thread_waits_a_signal_handler_may_call_and_wait() -> None:
         assert at_each_line(handler, give_up) > 10
 
 
-def test_the_end_may_come_before_any_line_of_a_thread_that_begins_to_wait() -> None:
+def test_a_result_delivered_at_any_line_of_a_wait_is_not_missed() -> None:
     lines: list[None] = []
     with pytest.raises(TimeoutError):
         at_each_line(lambda: lines.append(None), partial(pending().result, 0.01))
     assert len(lines) > 10
-    for line in range(1, len(lines)):  # before the last one the time is over
+    for line in range(1, len(lines)):  # at the last line the timeout has already passed
         future = pending()
         at_each_line(partial(future.deliver, b"done"), partial(future.result, 0.2), only=line)
         assert future.result() == b"done"
 
 
-def test_who_looks_at_any_line_of_its_end_is_not_told_of_it_twice() -> None:
-    """Or `concurrent.futures.wait` would count it for another one, which still runs."""
+def test_a_wait_that_begins_during_delivery_is_notified_once() -> None:
+    """Otherwise `concurrent.futures.wait` would count the second notification for a future that still runs."""
     with ThreadPoolExecutor(1) as pool:
         looks = []
         for line in range(1, 20):
@@ -111,7 +115,7 @@ def test_who_looks_at_any_line_of_its_end_is_not_told_of_it_twice() -> None:
 
 
 @pytest.mark.long
-def test_its_end_is_told_to_who_begins_to_look_at_that_moment() -> None:
+def test_a_delivery_during_the_start_of_a_wait_is_seen() -> None:
     for line in range(1, 30):
         ended, running = pending(), pending()
         end = threading.Thread(target=ended.deliver, args=(b"",))

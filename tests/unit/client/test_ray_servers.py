@@ -1,5 +1,7 @@
-"""How a group's servers are found and called, and what becomes of them when this process joins another Ray. Ray is the
-test's."""
+"""`RayServers` finds a group's server actors and calls them, through Ray or, on the same node, through a socket.
+
+Ray, its actor handles and the sockets (`Link`) are fakes. The lookup thread is real.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +32,14 @@ FIRST, SECOND = MemberId(0), MemberId(1)
 NAME, SECOND_NAME = "raft:g:server:0", "raft:g:server:1"
 
 
-class Method:
-    """Of an actor. The test answers, unless it said before what the answer is."""
+class FakeMethod:
+    """An actor method. A call returns `answer` if that is set, and otherwise waits for the test to answer."""
 
     def __init__(self, answer: object = None) -> None:
         self.calls: list[Future[Any]] = []
         self.answer = answer
 
-    def remote(self, *_: bytes) -> Method:
+    def remote(self, *_: bytes) -> FakeMethod:
         future: Future[Any] = Future()
         self.calls.append(future)
         if isinstance(self.answer, Exception):
@@ -50,24 +52,24 @@ class Method:
         return self.calls[-1]
 
 
-class Handle:
-    """Of an actor that listens there; "": nowhere."""
+class FakeHandle:
+    """A server actor that listens at the given socket address, or nowhere if the address is empty."""
 
     def __init__(self, name: str, address: object = "") -> None:
         self.name = name
-        self.submit = Method()
-        self.client_address = Method(address)
+        self.submit = FakeMethod()
+        self.client_address = FakeMethod(address)
 
 
-class Ray:
-    """What the test has it say. Each connection has its own actors."""
+class FakeRay:
+    """Ray's directory of actors. Each connection has its own actors."""
 
     def __init__(self) -> None:
         self.connection = "first"
         self.look_count = 0
-        self.actors = {NAME: Handle("of the first")}
+        self.actors = {NAME: FakeHandle("of the first")}
 
-    def find(self, name: str) -> Handle | None:
+    def find(self, name: str) -> FakeHandle | None:
         return self.actors.get(name)
 
     def members(self, group: str, part: str) -> set[MemberId]:
@@ -76,8 +78,8 @@ class Ray:
 
 
 @pytest.fixture
-def ray(monkeypatch: pytest.MonkeyPatch) -> Ray:
-    ray = Ray()
+def ray(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
+    ray = FakeRay()
     monkeypatch.setattr(ray_servers, "members_with", ray.members)
     monkeypatch.setattr(ray_servers, "require_ray", lambda: None)
     monkeypatch.setattr(ray_servers, "connection", lambda: ray.connection)
@@ -90,13 +92,13 @@ def ray(monkeypatch: pytest.MonkeyPatch) -> Ray:
 
 
 @pytest.fixture
-def servers(ray: Ray) -> Iterator[RayServers]:
+def servers(ray: FakeRay) -> Iterator[RayServers]:
     with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT)) as servers:
         yield servers
 
 
 def server(servers: RayServers, member: MemberId = FIRST) -> Any:
-    """As soon as it is known."""
+    """Waits until the member's server has been found, and returns it."""
     wait_for(lambda: member in servers._servers)
     return servers._servers[member]
 
@@ -105,23 +107,23 @@ def names(servers: RayServers) -> list[str]:
     return [handle.name for handle in servers.handles(LONG_S)]
 
 
-def ask_now(servers: RayServers, of: Any) -> None:
-    """Where it listens, as is done once a minute."""
+def refresh_address(servers: RayServers, of: Any) -> None:
+    """Asks the server for its socket address, which normally happens once a minute."""
     count = len(of.handle.client_address.calls)
     of.ask_at_s = 0.0
     servers.request_refresh()
     wait_for(lambda: len(of.handle.client_address.calls) > count)
 
 
-class TestAnotherConnection:
-    def test_its_handles_are_given_out_and_no_others(self, ray: Ray, servers: RayServers) -> None:
-        """Ray ends a process that uses one of a connection that is over."""
+class TestReconnectingToRay:
+    def test_only_handles_of_the_current_connection_are_returned(self, ray: FakeRay, servers: RayServers) -> None:
+        """Ray ends a process that uses a handle of an earlier connection."""
         assert names(servers) == ["of the first"]
-        ray.connection, ray.actors = "second", {NAME: Handle("of the second")}
+        ray.connection, ray.actors = "second", {NAME: FakeHandle("of the second")}
         assert names(servers) == ["of the second"]
 
-    def test_what_was_under_way_has_ended_once(self, ray: Ray, servers: RayServers) -> None:
-        """Ray drops it without a word, and its slot would stay taken."""
+    def test_a_call_in_flight_ends_once_without_an_answer(self, ray: FakeRay, servers: RayServers) -> None:
+        """Ray drops the call silently, so it would count as in flight forever."""
         method = server(servers).handle.submit
         answers: list[bytes | None] = []
         assert servers.begin(FIRST, "submit", b"", answers.append)
@@ -131,23 +133,23 @@ class TestAnotherConnection:
         method.calls[0].set_result(b"late")
         assert answers == [None]
 
-    def test_a_call_for_the_one_before_is_not_made(self, ray: Ray, servers: RayServers) -> None:
+    def test_no_call_is_made_with_a_handle_of_the_old_connection(self, ray: FakeRay, servers: RayServers) -> None:
         method = server(servers).handle.submit
         ray.connection, ray.actors = "second", {}
         assert not servers.begin(FIRST, "submit", b"", pytest.fail)
         assert not method.calls
 
 
-class TestWhoIsThere:
-    def test_who_was_replaced_has_another_handle(self, ray: Ray, servers: RayServers) -> None:
-        """Nobody has called the old one, so nobody knows that it is dead."""
+class TestLookup:
+    def test_a_replaced_server_gets_a_new_handle(self, ray: FakeRay, servers: RayServers) -> None:
+        """No call to the old actor has failed, so its death is still unnoticed."""
         server(servers)
-        ray.actors = {NAME: Handle("its successor")}
+        ray.actors = {NAME: FakeHandle("its successor")}
         assert names(servers) == ["its successor"]
 
-    def test_who_ended_is_called_again_once_he_was_recreated(self, ray: Ray, servers: RayServers) -> None:
-        """Meanwhile Ray does not name him, and the others are all there."""
-        ray.actors[SECOND_NAME] = Handle("another")
+    def test_a_dead_server_is_called_again_once_it_is_recreated(self, ray: FakeRay, servers: RayServers) -> None:
+        """Until then Ray lists only the other servers."""
+        ray.actors[SECOND_NAME] = FakeHandle("another")
         servers.request_refresh()
         ended = server(servers)
         server(servers, SECOND)
@@ -157,24 +159,26 @@ class TestWhoIsThere:
         assert not servers.begin(FIRST, "submit", b"", pytest.fail)
         wait_for(lambda: FIRST not in servers._servers)
         assert servers.members() == (FIRST, SECOND)
-        ray.actors[NAME] = Handle("his successor")
+        ray.actors[NAME] = FakeHandle("his successor")
         wait_for(lambda: servers.begin(FIRST, "submit", b"", lambda _: None))
 
-    def test_it_is_told(self, ray: Ray, servers: RayServers) -> None:
-        """Who waits for somebody to ask does not have to look."""
+    def test_on_change_is_called_when_the_members_change(self, ray: FakeRay, servers: RayServers) -> None:
+        """So the sender need not poll for servers."""
         server(servers)
         told: list[tuple[MemberId, ...]] = []
         servers.on_change(lambda: told.append(servers.members()))
-        ray.actors[SECOND_NAME] = Handle("another")
+        ray.actors[SECOND_NAME] = FakeHandle("another")
         servers.request_refresh()
         wait_for(lambda: len(told) == 2)
         assert told == [(FIRST,), (FIRST, SECOND)]
 
-    def test_whatever_ray_raises_they_are_looked_up_again(self, ray: Ray, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_lookup_thread_survives_an_exception_from_ray(
+        self, ray: FakeRay, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """Without that thread every operation would wait for its deadline, and find no leader."""
         raised: list[str] = []
 
-        def find(name: str) -> Handle | None:
+        def find(name: str) -> FakeHandle | None:
             if not raised:
                 raised.append(name)
                 raise KeyError("a fault of Ray's")
@@ -186,8 +190,8 @@ class TestWhoIsThere:
 
 
 class TestCalls:
-    def test_whatever_ray_raises_at_one_is_that_calls(self, ray: Ray, servers: RayServers) -> None:
-        def fail(*_: bytes) -> Method:
+    def test_an_exception_from_ray_fails_only_that_call(self, ray: FakeRay, servers: RayServers) -> None:
+        def fail(*_: bytes) -> FakeMethod:
             raise KeyError("a fault of Ray's")
 
         server(servers).handle.submit.remote = fail
@@ -195,8 +199,8 @@ class TestCalls:
         assert servers.begin(FIRST, "submit", b"", answers.append)
         assert answers == [None]
 
-    def test_none_waits_for_a_lock(self, ray: Ray, servers: RayServers) -> None:
-        """Whoever holds it may be in a user's `__del__`, which waits for the thread that calls."""
+    def test_a_call_never_waits_for_the_lock(self, ray: FakeRay, servers: RayServers) -> None:
+        """The lock's holder may be running a user's `__del__`, which waits for the calling thread."""
         handle, answers = server(servers).handle, list[bytes | None]()
         held, over = threading.Event(), threading.Event()
 
@@ -219,18 +223,18 @@ class TestCalls:
 
 
 class TestSockets:
-    """To a server on this node."""
+    """A server on the same node is called through a Unix socket."""
 
     @pytest.fixture
-    def near(self, ray: Ray, servers: RayServers) -> Any:
+    def near(self, ray: FakeRay, servers: RayServers) -> Any:
         """The second server, connected."""
-        ray.actors[SECOND_NAME] = Handle("near", "near")
+        ray.actors[SECOND_NAME] = FakeHandle("near", "near")
         servers.request_refresh()
         found = server(servers, SECOND)
         wait_for(lambda: found.link)
         return found
 
-    def test_carry_its_calls(self, servers: RayServers, near: Any) -> None:
+    def test_calls_to_a_local_server_use_the_socket(self, servers: RayServers, near: Any) -> None:
         answers: list[bytes | None] = []
         assert servers.begin(SECOND, "submit", b"batch", answers.append)
         ((kind, payload, answer),) = near.link.calls
@@ -240,7 +244,7 @@ class TestSockets:
         assert not near.handle.submit.calls
 
     @pytest.mark.usefixtures("near")
-    def test_carry_direct_attempts_which_are_recorded(self, servers: RayServers) -> None:
+    def test_direct_attempts_use_the_socket_and_are_recorded(self, servers: RayServers) -> None:
         servers._records = CallRecords("me", recorder := mock.Mock(now_ns=lambda: 0))
         assert servers.exchange(SECOND, "query", b"?", LONG_S) == b"QUERY?"
         frame, row = recorder.record.call_args.args
@@ -248,7 +252,9 @@ class TestSockets:
 
     @pytest.mark.usefixtures("near")
     @pytest.mark.parametrize("obstacle", ["no socket", "faults", "another connection"])
-    def test_leave_a_direct_attempt_to_the_sender(self, ray: Ray, servers: RayServers, obstacle: str) -> None:
+    def test_a_direct_attempt_without_a_usable_socket_raises_not_sent(
+        self, ray: FakeRay, servers: RayServers, obstacle: str
+    ) -> None:
         if obstacle == "faults":
             servers._wire = mock.Mock()
         elif obstacle == "another connection":
@@ -256,31 +262,33 @@ class TestSockets:
         with pytest.raises(NotSent):
             servers.exchange(FIRST if obstacle == "no socket" else SECOND, "query", b"?", LONG_S)
 
-    def test_are_not_there_for_servers_of_other_nodes(self, ray: Ray, servers: RayServers) -> None:
-        ray.actors[SECOND_NAME] = handle = Handle("far", "far")
+    def test_calls_to_a_remote_server_go_through_ray(self, ray: FakeRay, servers: RayServers) -> None:
+        ray.actors[SECOND_NAME] = handle = FakeHandle("far", "far")
         servers.request_refresh()
         found = server(servers, SECOND)
         wait_for(lambda: handle.client_address.calls)
         assert servers.begin(SECOND, "submit", b"batch", lambda _: None)
         assert (found.link, len(handle.submit.calls)) == (None, 1)
 
-    def test_carry_no_call_that_is_larger_than_a_frame(
+    def test_a_call_larger_than_a_frame_goes_through_ray(
         self, servers: RayServers, near: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(ray_servers, "PAYLOAD_BYTES_MAX", 3)
         assert servers.begin(SECOND, "submit", b"1234", lambda _: None)
         assert (len(near.link.calls), len(near.handle.submit.calls)) == (0, 1)
 
-    def test_end_with_the_calls_on_them_and_the_next_ones_go_through_ray(self, servers: RayServers, near: Any) -> None:
+    def test_a_closed_socket_ends_its_calls_and_later_calls_go_through_ray(
+        self, servers: RayServers, near: Any
+    ) -> None:
         answers: list[bytes | None] = []
         assert servers.begin(SECOND, "submit", b"", answers.append)
-        near.handle.client_address.answer = None  # it is just being started again
+        near.handle.client_address.answer = None  # the server is restarting
         near.link.close()
         assert answers == [None]
         assert servers.begin(SECOND, "submit", b"", lambda _: None)
         assert len(near.handle.submit.calls) == 1
 
-    def test_are_made_again_when_the_server_is_back(self, servers: RayServers, near: Any) -> None:
+    def test_the_socket_is_reconnected_when_the_server_is_back(self, servers: RayServers, near: Any) -> None:
         before, near.handle.client_address.answer = near.link, ActorUnavailableError("it restarts", None)
         before.close()
         wait_for(lambda: len(near.handle.client_address.calls) > 4)
@@ -288,34 +296,34 @@ class TestSockets:
         wait_for(lambda: near.link is not before)
         assert [made.address for made in Link.made] == ["near", "near again"]
 
-    def test_are_left_for_another_where_the_server_listens_now(self, servers: RayServers, near: Any) -> None:
+    def test_the_socket_is_replaced_when_the_servers_address_changes(self, servers: RayServers, near: Any) -> None:
         """Its process was replaced, and the old one, or a child of it, has kept the socket open."""
         before = near.link
         for address, is_linked in [("elsewhere", True), ("far", False)]:
             near.handle.client_address.answer = address
-            ask_now(servers, near)
+            refresh_address(servers, near)
             wait_for(before.ended.done)
             wait_for(lambda: near.link.ended.done() is not is_linked)  # noqa: B023
             before = near.link
 
-    def test_are_kept_where_nothing_has_changed(self, servers: RayServers, near: Any) -> None:
-        ask_now(servers, near)
+    def test_the_socket_is_kept_while_the_address_is_the_same(self, servers: RayServers, near: Any) -> None:
+        refresh_address(servers, near)
         assert len(Link.made) == 1
         assert not near.link.ended.done()
 
     def test_a_server_that_does_not_answer_is_not_asked_again_and_again(self, servers: RayServers, near: Any) -> None:
         near.handle.client_address.answer = None
-        ask_now(servers, near)
+        refresh_address(servers, near)
         count = len(near.handle.client_address.calls)
         for _ in range(3):
             servers.request_refresh()
             wait_for(lambda: not servers._lookups._is_requested)
         assert len(near.handle.client_address.calls) == count
 
-    def test_one_that_restarts_for_long_has_nobody_else_looked_up(
-        self, ray: Ray, servers: RayServers, near: Any
+    def test_a_slowly_restarting_server_causes_no_repeated_lookups(
+        self, ray: FakeRay, servers: RayServers, near: Any
     ) -> None:
-        """Nor does it keep the successor of another one waiting."""
+        """Nor may it delay finding the replacement of another server."""
         near.handle.client_address.answer = ActorUnavailableError("it restarts", None)
         near.link.close()
         wait_for(lambda: len(near.handle.client_address.calls) > 4)
@@ -323,22 +331,22 @@ class TestSockets:
         wait_for(lambda: len(near.handle.client_address.calls) > 6)
         assert ray.look_count == count
 
-    def test_of_one_that_cannot_be_asked_are_missed_by_nobody(self, ray: Ray, servers: RayServers) -> None:
-        ray.actors[SECOND_NAME] = older = Handle("older")
+    def test_a_server_without_client_address_can_still_be_called(self, ray: FakeRay, servers: RayServers) -> None:
+        ray.actors[SECOND_NAME] = older = FakeHandle("older")
         del older.client_address
         servers.request_refresh()
         server(servers, SECOND)
         assert servers.begin(SECOND, "submit", b"", lambda _: None)
 
-    def test_end_with_the_connection_to_ray(self, ray: Ray, servers: RayServers, near: Any) -> None:
+    def test_sockets_close_with_the_ray_connection(self, ray: FakeRay, servers: RayServers, near: Any) -> None:
         ray.connection = "second"
         servers.handles(LONG_S)
         assert Link.made[0].ended.done()
         wait_for(lambda: len(Link.made) == 2)
 
-    def test_end_with_the_client_whenever_they_were_made(self, ray: Ray, servers: RayServers, near: Any) -> None:
+    def test_close_also_closes_a_socket_that_connects_late(self, ray: FakeRay, servers: RayServers, near: Any) -> None:
         near.handle.client_address.answer = None
-        ask_now(servers, near)
+        refresh_address(servers, near)
         servers.close()
         assert near.link.ended.done()
         near.handle.client_address.calls[-1].set_result("late")
@@ -347,14 +355,16 @@ class TestSockets:
 
 class TestALikelyLeader:
     @pytest.fixture
-    def listed(self, ray: Ray, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
+    def listed(self, ray: FakeRay, monkeypatch: pytest.MonkeyPatch) -> threading.Event:
         """Ray lists its two actors once this is set."""
         listed = threading.Event()
-        ray.actors[SECOND_NAME] = Handle("second")
+        ray.actors[SECOND_NAME] = FakeHandle("second")
         monkeypatch.setattr(ray_servers, "members_with", lambda *asked: listed.wait(LONG_S) and ray.members(*asked))
         return listed
 
-    def test_is_called_after_one_look_up(self, ray: Ray, listed: threading.Event) -> None:
+    def test_the_likely_leader_is_called_before_all_actors_are_listed(
+        self, ray: FakeRay, listed: threading.Event
+    ) -> None:
         with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT, SECOND)) as servers:
             first = server(servers, SECOND)
             assert servers.members() == (SECOND,)
@@ -364,7 +374,7 @@ class TestALikelyLeader:
             assert names(servers) == ["of the first", "second"]
             assert server(servers, SECOND) is first
 
-    def test_that_is_gone_does_not_count_as_a_member(self, listed: threading.Event) -> None:
+    def test_a_likely_leader_that_is_gone_is_not_a_member(self, listed: threading.Event) -> None:
         listed.set()
         with closing(RayServers("g", CallRecords("me", NullRecorder()), DIRECT, 7)) as servers:
             assert names(servers) == ["of the first", "second"]

@@ -1,4 +1,4 @@
-"""The record of one operation: whose time it is."""
+"""The row that a client records for an operation, under a manual clock."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ class Rows:
         self.rows.append(row)
 
 
-def test_what_the_record_itself_takes_is_no_latency() -> None:
+def test_the_time_spent_recording_is_not_counted_as_latency() -> None:
     recorder = Rows()
 
     def measure(result: bytes) -> Row:
-        recorder.time_ns += 14_000_000  # the fingerprint of 1 MiB
+        recorder.time_ns += 14_000_000  # the time to fingerprint 1 MiB
         return {"value_size": len(result)}
 
     recorded = Records(recorder, "c").begin("get", dict, measure)

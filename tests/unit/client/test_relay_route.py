@@ -1,4 +1,8 @@
-"""When a client's calls go through its node's relay. The seats are real; the test plays the clock and the relay."""
+"""When a client process sends its calls through its node's relay, and when directly through Ray.
+
+The relay is used while at least `BUSY_PROCESSES_MIN` processes on the node are busy. They count each other by holding
+*seats*, which are real here. The clock and the relay are fakes.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +35,7 @@ CALL_S = 0.01
 
 
 class Node:
-    """Processes with a route each, to one server."""
+    """Simulated client processes on one node, each with a route to the same server."""
 
     def __init__(self, stack: ExitStack) -> None:
         self.now_s = 0.0
@@ -88,7 +92,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
 
 
 @pytest.fixture
-def callers_at_once(node: Node) -> list[RelayRoute]:
+def busy_routes(node: Node) -> list[RelayRoute]:
     """Busy processes that use the relay."""
     routes = node.processes(BUSY_PROCESSES_MIN)
     node.run(2.0, routes)
@@ -97,40 +101,40 @@ def callers_at_once(node: Node) -> list[RelayRoute]:
     return routes
 
 
-class TestWhoUsesIt:
-    def test_not_a_few_busy_processes(self, node: Node) -> None:
+class TestWhenTheRelayIsUsed:
+    def test_a_few_busy_processes_do_not_use_the_relay(self, node: Node) -> None:
         node.run(10.0, node.processes(BUSY_PROCESSES_MIN - 1))
         assert (node.links, node.requests) == ([], [])
 
-    def test_not_many_that_call_now_and_then_and_they_never_poll(self, node: Node) -> None:
+    def test_occasional_callers_never_poll_for_the_relay(self, node: Node) -> None:
         node.run(10.0, node.processes(2 * BUSY_PROCESSES_MIN), every=10)
         assert not node.due_s
 
-    def test_not_those_whose_call_waited_for_a_leader(self, node: Node) -> None:
+    def test_one_long_call_does_not_make_a_process_busy(self, node: Node) -> None:
         (route,) = node.processes(1)
         answer = route.call(IpcKind.SUBMIT, b"", Future)
         node.now_s += 10.0
         answer.set_result(b"")
         assert not node.due_s
 
-    def test_not_a_process_that_has_switched_it_off(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_environment_variable_disables_the_relay(self, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv(RELAY_VARIABLE, "0")
         node.run(3.0, node.processes(BUSY_PROCESSES_MIN))
         assert not node.due_s
 
-    def test_not_watches_nor_large_calls(self, callers_at_once: list[RelayRoute]) -> None:
-        assert not is_relayed(callers_at_once[0], IpcKind.WATCH)
-        assert not is_relayed(callers_at_once[0], data=bytes(CALL_BYTES_MAX + 1))
+    def test_watches_and_large_calls_bypass_the_relay(self, busy_routes: list[RelayRoute]) -> None:
+        assert not is_relayed(busy_routes[0], IpcKind.WATCH)
+        assert not is_relayed(busy_routes[0], data=bytes(CALL_BYTES_MAX + 1))
 
-    def test_not_the_last_of_a_burst_of_callers(self, node: Node, callers_at_once: list[RelayRoute]) -> None:
-        node.run(BUSY_S_MAX + 3 * POLL_S, callers_at_once[:1])
-        assert not is_relayed(callers_at_once[0])
-        assert [node.due_s[route] for route in callers_at_once[1:]] == [math.inf] * (BUSY_PROCESSES_MIN - 1)
+    def test_the_last_busy_process_leaves_the_relay(self, node: Node, busy_routes: list[RelayRoute]) -> None:
+        node.run(BUSY_S_MAX + 3 * POLL_S, busy_routes[:1])
+        assert not is_relayed(busy_routes[0])
+        assert [node.due_s[route] for route in busy_routes[1:]] == [math.inf] * (BUSY_PROCESSES_MIN - 1)
 
-    def test_a_burst_of_callers_whose_seats_change_hands(self, node: Node, callers_at_once: list[RelayRoute]) -> None:
+    def test_other_busy_processes_take_over_freed_seats(self, node: Node, busy_routes: list[RelayRoute]) -> None:
         later = node.processes(BUSY_PROCESSES_MIN)
-        node.run(2.0, callers_at_once + later)
-        for route in callers_at_once:
+        node.run(2.0, busy_routes + later)
+        for route in busy_routes:
             route.close()
         node.run(3 * POLL_S, later)
         assert all(map(is_relayed, later))
@@ -143,18 +147,18 @@ class TestWhoUsesIt:
 
 
 class TestARelayThatFails:
-    def test_the_retry_of_a_silent_call_goes_through_ray(self, node: Node, callers_at_once: list[RelayRoute]) -> None:
+    def test_the_retry_of_a_silent_call_goes_through_ray(self, node: Node, busy_routes: list[RelayRoute]) -> None:
         node.relay_is_stopped = True
-        assert is_relayed(callers_at_once[0])
+        assert is_relayed(busy_routes[0])
         node.run(ClientLimits().attempt_ms / 1000, [])
-        assert not is_relayed(callers_at_once[0])
+        assert not is_relayed(busy_routes[0])
 
-    def test_the_retry_of_a_failed_call_goes_through_ray(self, callers_at_once: list[RelayRoute]) -> None:
-        callers_at_once[0].call(IpcKind.SUBMIT, b"", Future).set_exception(NoAnswer())
-        assert not is_relayed(callers_at_once[0])
+    def test_the_retry_of_a_failed_call_goes_through_ray(self, busy_routes: list[RelayRoute]) -> None:
+        busy_routes[0].call(IpcKind.SUBMIT, b"", Future).set_exception(NoAnswer())
+        assert not is_relayed(busy_routes[0])
 
     def test_a_blocking_caller_stays_while_it_is_answered_and_leaves_after_a_timeout(
-        self, node: Node, callers_at_once: list[RelayRoute], monkeypatch: pytest.MonkeyPatch
+        self, node: Node, busy_routes: list[RelayRoute], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         answers = iter([b"yes"] * 100 + [None])
 
@@ -163,26 +167,26 @@ class TestARelayThatFails:
             return next(answers)
 
         monkeypatch.setattr(Link, "exchange", exchange)
-        assert [callers_at_once[0].exchange(IpcKind.SUBMIT, b"", 1.0) for _ in range(101)] == [b"yes"] * 100 + [None]
+        assert [busy_routes[0].exchange(IpcKind.SUBMIT, b"", 1.0) for _ in range(101)] == [b"yes"] * 100 + [None]
         with pytest.raises(NotSent):
-            callers_at_once[0].exchange(IpcKind.SUBMIT, b"", 1.0)
+            busy_routes[0].exchange(IpcKind.SUBMIT, b"", 1.0)
 
-    def test_the_calls_that_it_holds_end_and_it_gets_no_more_until_it_answers(
-        self, node: Node, callers_at_once: list[RelayRoute]
+    def test_a_stopped_relay_loses_its_calls_and_gets_none_until_it_answers(
+        self, node: Node, busy_routes: list[RelayRoute]
     ) -> None:
         node.relay_is_stopped = True
-        held = callers_at_once[0].call(IpcKind.SUBMIT, b"", Future)
-        node.run(PING_S_MAX + 3 * POLL_S, callers_at_once)
+        held = busy_routes[0].call(IpcKind.SUBMIT, b"", Future)
+        node.run(PING_S_MAX + 3 * POLL_S, busy_routes)
         assert held.done()
         node.links.clear()
-        node.run(3.0, callers_at_once)
+        node.run(3.0, busy_routes)
         assert {kind for link in node.links for kind, _, _ in link.calls} == {IpcKind.PING}
         node.relay_is_stopped = False
-        node.run(3 * POLL_S, callers_at_once)
-        assert all(map(is_relayed, callers_at_once))
+        node.run(3 * POLL_S, busy_routes)
+        assert all(map(is_relayed, busy_routes))
 
-    def test_a_slow_server_is_no_reason_to_leave_it(self, node: Node, callers_at_once: list[RelayRoute]) -> None:
-        slow = callers_at_once[0].call(IpcKind.SUBMIT, b"", Future)
+    def test_a_slow_server_is_no_reason_to_leave_the_relay(self, node: Node, busy_routes: list[RelayRoute]) -> None:
+        slow = busy_routes[0].call(IpcKind.SUBMIT, b"", Future)
         for link in node.links:
             link.calls.clear()
         node.run(ClientLimits().call_ms / 1000, [])

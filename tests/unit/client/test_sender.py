@@ -1,4 +1,8 @@
-"""The sender thread and its futures: real threads against a group without a network."""
+"""`GroupClient`, its sender thread and the futures that it returns.
+
+The threads are real. `FakeServers` is a group in this process, without a network, whose state machine answers each
+command with the number of commands so far.
+"""
 
 from __future__ import annotations
 
@@ -31,14 +35,14 @@ def failure(future: Future[bytes]) -> OperationError:
 
 
 class TestFutures:
-    def test_have_the_machines_result(self) -> None:
+    def test_a_future_holds_the_state_machines_result(self) -> None:
         with client(FakeServers()) as given:
             assert given.submit(b"a", LONG_S).result(LONG_S) == b"1"
             assert given.query(b"?", LONG_S).result(LONG_S) == b"?:a"
             assert given.query(b"?", LONG_S, linearizable=False).result(LONG_S) == b"?:a"
 
     @pytest.mark.long
-    def test_wait_without_threads(self) -> None:
+    def test_pending_futures_need_no_threads(self) -> None:
         servers = FakeServers()
         servers.answering = False
         with client(servers) as given:
@@ -48,7 +52,7 @@ class TestFutures:
             assert not any(future.done() for future in futures)
         assert len(wait(futures, LONG_S).done) == 1_000
 
-    def test_a_leader_that_is_named_and_not_known_is_looked_for(self) -> None:
+    def test_a_hint_at_an_unknown_leader_triggers_a_lookup(self) -> None:
         servers = FakeServers()
         servers.group.elect(9)
         with client(servers) as given:
@@ -57,33 +61,33 @@ class TestFutures:
             servers.group.elect(0)
             assert future.result(LONG_S) == b"1"
 
-    def test_can_be_awaited(self) -> None:
+    def test_a_future_can_be_awaited(self) -> None:
         async def main() -> bytes:
             with client(FakeServers()) as given:
                 return await asyncio.wrap_future(given.submit(b"a", LONG_S))
 
         assert asyncio.run(main()) == b"1"
 
-    def test_cannot_be_cancelled_for_what_was_sent_may_happen(self) -> None:
+    def test_a_future_cannot_be_cancelled(self) -> None:
         with client(FakeServers()) as given:
             future = given.submit(b"a", LONG_S)
             assert not future.cancel()
             assert future.result(LONG_S) == b"1"
 
-    def test_end_at_their_deadline(self) -> None:
+    def test_a_future_fails_at_its_deadline(self) -> None:
         servers = FakeServers()
         servers.answering = False
         with client(servers) as given:
             error = failure(given.submit(b"a", 0.02))
         assert isinstance(error, OperationError)
 
-    def test_end_at_their_deadline_though_the_servers_are_not_found(self) -> None:
+    def test_a_future_fails_at_its_deadline_if_no_server_is_found(self) -> None:
         servers = FakeServers(FakeGroup(size=0))
         with client(servers) as given:
             error = failure(given.submit(b"a", 0.02))
         assert error.outcome == "not_done"
 
-    def test_of_operations_that_came_before_the_servers_were_found_end_as_soon_as_they_are(self) -> None:
+    def test_a_waiting_operation_proceeds_as_soon_as_servers_are_found(self) -> None:
         servers = FakeServers()
         members, servers.group.members = servers.group.members, ()
         with client(servers) as given:
@@ -91,9 +95,9 @@ class TestFutures:
             wait_for(lambda: not given._inbox)
             servers.group.members = members
             servers.changed()
-            assert future.result(LONG_S / 2) == b"1"  # not with the next look at the clock, when its time is over
+            assert future.result(LONG_S / 2) == b"1"  # well before its deadline would wake the sender
 
-    def test_of_a_read_that_was_sent_end_unknown_at_their_deadline(self) -> None:
+    def test_an_unanswered_read_raises_timeout(self) -> None:
         servers = FakeServers()
         with client(servers) as given:
             given.query(b"?", LONG_S).result(LONG_S)
@@ -101,14 +105,14 @@ class TestFutures:
             assert isinstance(failure(given.query(b"?", 0.5)), Timeout)
 
     @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), -float("inf"), 86_401, "5", None, True])
-    def test_take_no_time_that_makes_no_sense(self, timeout_s: float) -> None:
+    def test_an_invalid_timeout_is_rejected(self, timeout_s: float) -> None:
         with client(FakeServers()) as given, pytest.raises(ConfigError, match="timeout_s"):
             given.submit(b"a", timeout_s)
 
 
 class TestManyThreads:
     @pytest.mark.slow
-    def test_50_threads_with_100_appends_each_have_all_there_once(self) -> None:
+    def test_commands_from_50_threads_are_each_applied_once(self) -> None:
         group = FakeGroup()
         with client(FakeServers(group)) as given:
 
@@ -125,7 +129,7 @@ class TestManyThreads:
         assert isinstance(journal, Journal)
         assert sorted(journal.commands) == sorted(b"%d.%d" % (w, s) for w in range(50) for s in range(100))
 
-    def test_share_batches(self) -> None:
+    def test_concurrent_commands_share_batches(self) -> None:
         group = FakeGroup()
         with client(FakeServers(group)) as given:
             for future in [given.submit(b"%d" % i, LONG_S) for i in range(500)]:
@@ -134,9 +138,9 @@ class TestManyThreads:
         assert sum(size for _, size in group.batches) >= 500
 
 
-class TestInTheMidst:
-    def test_of_a_call_what_python_collects_may_make_another_one(self) -> None:
-        """As a signal handler may. A lock that is not reentrant would never be let go."""
+class TestReentrancy:
+    def test_a_finalizer_may_call_the_client_during_another_call(self) -> None:
+        """A lock that is not reentrant would deadlock here."""
 
         class CollectingClock(MonotonicClock):
             def now_ms(self) -> int:
@@ -160,7 +164,7 @@ class TestInTheMidst:
         assert {last_words.get(timeout=LONG_S).result(LONG_S) for _ in range(2)} == {b"1", b"2"}
         given.close()
 
-    def test_of_every_line_a_signal_handler_may_call_and_wait(self) -> None:
+    def test_a_signal_handler_may_call_and_wait_at_any_line(self) -> None:
         with client(FakeServers()) as given:
             numbers = iter(range(2, 1_000))
 
@@ -171,8 +175,7 @@ class TestInTheMidst:
             lines = at_each_line(handler, lambda: given.query(b"?", LONG_S).result(LONG_S))
             assert lines > 20
 
-    def test_of_every_line_ctrl_c_may_come_and_the_next_call_works(self) -> None:
-        """Schedule 18."""
+    def test_the_next_call_works_after_ctrl_c_at_any_line(self) -> None:
 
         def ask() -> bytes:
             return given.query(b"?", LONG_S).result(LONG_S)
@@ -181,7 +184,7 @@ class TestInTheMidst:
             assert ctrl_c_at_each_line(ask, ask) >= 20
 
     @pytest.mark.long
-    def test_the_same_in_a_coroutine_whose_event_loop_continues(self) -> None:
+    def test_the_next_await_works_after_ctrl_c_at_any_line(self) -> None:
         async def ask() -> bytes:
             return await given.perform(RawRequest(b"?", OperationKind.READ), LONG_S)
 
@@ -193,10 +196,10 @@ class TestInTheMidst:
             assert interruptions >= 20
 
 
-class TestCallsOfOthers:
-    """Of who asks servers in his own way, as watches do."""
+class TestRawCalls:
+    """`GroupClient.call` serves code that chooses its own server, such as watches."""
 
-    def test_are_made_by_the_sender_and_answered_once(self) -> None:
+    def test_a_raw_call_is_made_by_the_sender_and_answered_once(self) -> None:
         servers, answers = FakeServers(), queue.SimpleQueue[bytes | None]()
         callers: list[threading.Thread] = []
 
@@ -237,21 +240,21 @@ class TestBounds:
             assert isinstance(failure(second), Overloaded)
             assert not first.done()
 
-    def test_so_have_bytes(self) -> None:
+    def test_waiting_bytes_are_limited(self) -> None:
         servers = FakeServers()
         servers.answering = False
         with client(servers, ClientLimits(waiting_bytes_max=10)) as given:
             given.submit(b"12345678", LONG_S)
             assert isinstance(failure(given.submit(b"123", LONG_S)), Overloaded)
 
-    def test_room_comes_back_with_the_outcomes(self) -> None:
+    def test_finished_operations_free_their_capacity(self) -> None:
         with client(FakeServers(), ClientLimits(commands_max=1, waiting_bytes_max=5)) as given:
             for _ in range(5):
                 given.submit(b"12345", LONG_S).result(LONG_S)
 
 
 class TestClose:
-    def test_ends_what_is_under_way_and_closes_the_servers(self) -> None:
+    def test_close_fails_pending_operations_and_closes_the_servers(self) -> None:
         servers = FakeServers()
         servers.answering = False
         with client(servers) as given:
@@ -259,7 +262,7 @@ class TestClose:
         assert [type(failure(future)) for future in futures] == [ClientClosed] * 2
         assert servers.closed
 
-    def test_afterwards_every_operation_is_rejected(self) -> None:
+    def test_operations_after_close_are_rejected(self) -> None:
         with client(FakeServers()) as given:
             pass
         error = failure(given.submit(b"a", LONG_S))
@@ -267,9 +270,9 @@ class TestClose:
         assert error.outcome == "not_done"
 
     @pytest.mark.long
-    def test_leaves_no_operation_without_an_outcome_that_comes_at_the_same_moment(self) -> None:
+    def test_operations_that_race_with_close_all_finish(self) -> None:
         def submit_until_closed(given: GroupClient, futures: list[Future[bytes]]) -> None:
-            while not given.closed and len(futures) < 4_000:  # a busy machine may be long about closing
+            while not given.closed and len(futures) < 4_000:  # closing may be slow on a busy machine
                 futures.append(given.submit(b"a", LONG_S))
 
         for _ in range(20):
@@ -282,18 +285,18 @@ class TestClose:
                 thread.join(LONG_S)
             assert len(wait(futures, LONG_S).done) == len(futures)
 
-    def test_twice_is_once(self) -> None:
+    def test_close_is_idempotent(self) -> None:
         with client(FakeServers()) as given:
             given.close()
 
-    def test_in_a_callback_does_not_wait_for_itself(self) -> None:
+    def test_close_in_a_callback_does_not_deadlock(self) -> None:
         with client(FakeServers()) as given:
             future = given.submit(b"a", LONG_S)
             future.add_done_callback(lambda _: given.close())
             future.result(LONG_S)
 
     @pytest.mark.parametrize("kind", [AssertionError, SystemExit])
-    def test_a_sender_that_failed_leaves_nobody_waiting(
+    def test_a_crash_of_the_sender_fails_pending_operations(
         self, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
     ) -> None:
         class Broken(FakeServers):
@@ -309,13 +312,13 @@ class TestClose:
 
 
 class TestObserve:
-    def test_is_told_the_result_and_how_it_came_about_before_the_future_ends(self) -> None:
+    def test_the_observer_gets_result_and_report_before_the_future_finishes(self) -> None:
         seen: list[tuple[Result, OperationReport]] = []
         with client(FakeServers()) as given:
             given.submit(b"a", LONG_S, observe=lambda *told: seen.append(told)).result(LONG_S)
         assert seen == [(b"1", OperationReport(attempts=1, server=0, leader=0, term=1))]  # type: ignore[arg-type]
 
-    def test_is_told_of_failures_and_of_rejections(self) -> None:
+    def test_the_observer_gets_failures_and_rejections(self) -> None:
         seen: list[Result] = []
         servers = FakeServers()
         servers.answering = False
@@ -325,7 +328,7 @@ class TestObserve:
         assert [type(result) for result in seen] == [Overloaded, ClientClosed]
 
     @pytest.mark.parametrize("kind", [ValueError, SystemExit])
-    def test_its_mistakes_cost_nobody_an_answer(
+    def test_an_exception_in_the_observer_is_only_logged(
         self, caplog: pytest.LogCaptureFixture, kind: type[BaseException]
     ) -> None:
         def broken(result: Result, report: OperationReport) -> None:

@@ -1,4 +1,8 @@
-"""The socket between a client and a server of one node: both real ends, and ends that a test plays."""
+"""The Unix socket between a client (`ServerLink`) and the listener of a server on the same node.
+
+The sockets are real. The test `Server` answers SUBMIT with the payload reversed, holds QUERY until `open_gate()`, and
+fails WATCH. With `raw_server_end`, the test itself reads and writes the server's end.
+"""
 
 from __future__ import annotations
 
@@ -45,32 +49,32 @@ def failure(answer: Future[bytes]) -> type[BaseException]:
 
 
 class TestCalls:
-    def test_each_has_its_own_answer_whenever_that_comes(self, server: Server, link: ServerLink) -> None:
+    def test_answers_are_matched_to_calls_in_any_order(self, server: Server, link: ServerLink) -> None:
         slow, quick = link.call(IpcKind.QUERY, b"slow"), link.call(IpcKind.SUBMIT, b"abc")
         assert quick.result(LONG_S) == b"cba"
         assert not slow.done()
         server.open_gate()
         assert slow.result(LONG_S) == b"slow"
 
-    def test_they_begin_in_the_order_in_which_they_were_made(self, server: Server, link: ServerLink) -> None:
+    def test_calls_begin_in_the_order_sent(self, server: Server, link: ServerLink) -> None:
         calls = [link.call(IpcKind.SUBMIT, b"%d" % number) for number in range(500)]
         assert calls[-1].result(LONG_S) == b"994"
         assert server.begun == [b"%d" % number for number in range(500)]
 
-    def test_a_method_that_fails_costs_its_caller_the_answer_and_nobody_else(self, link: ServerLink) -> None:
+    def test_a_failing_method_fails_only_its_own_call(self, link: ServerLink) -> None:
         assert failure(link.call(IpcKind.WATCH, b"")) is NoAnswer
         assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
-    def test_none_waits_for_another_thread_that_sends(self, link: ServerLink) -> None:
+    def test_a_call_does_not_wait_for_another_sending_thread(self, link: ServerLink) -> None:
         """That thread may be in a user's `__del__`, and wait for this call."""
         with link._sending, pytest.raises(LinkEnded):
             link.call(IpcKind.SUBMIT, b"")
         assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
-    def test_none_waits_for_a_server_that_reads_nothing(self) -> None:
-        """It is stopped, or takes a snapshot; the thread that calls it serves all other servers too."""
+    def test_a_call_does_not_block_on_a_server_that_is_not_reading(self) -> None:
+        """The server may be paused or taking a snapshot, and the calling thread also serves all other servers."""
         payload = bytes(3_000_000)
-        with played() as (link, other):
+        with raw_server_end() as (link, other):
             calls = [link.call(IpcKind.SUBMIT, payload) for _ in range(3)]
             reader, found = FrameReader(), []
             while len(found) < 3:
@@ -86,7 +90,7 @@ class TestCalls:
             assert not any(call.done() for call in calls)
             assert link._rests_written == link._rests_begun == 3
 
-    def test_the_threads_that_bring_answers_are_known(self, server: Server, link: ServerLink) -> None:
+    def test_is_link_thread_recognises_the_reader_thread(self, server: Server, link: ServerLink) -> None:
         """A user's `__del__` that runs there must not wait for an answer."""
         told: list[bool] = []
         link.call(IpcKind.QUERY, b"").add_done_callback(lambda _: told.append(is_link_thread()))
@@ -95,9 +99,9 @@ class TestCalls:
         assert (told, is_link_thread()) == ([True], False)
 
 
-class TestTheEnd:
-    def test_of_the_server_is_told_to_all_who_wait_and_then_to_who_calls(self) -> None:
-        with played() as (link, other):
+class TestDisconnection:
+    def test_a_disconnect_fails_pending_and_later_calls(self) -> None:
+        with raw_server_end() as (link, other):
             calls = [link.call(IpcKind.SUBMIT, bytes(size)) for size in (1, 3_000_000, 1)]
             other.close()
             assert {failure(call) for call in calls} == {LinkEnded}
@@ -105,16 +109,16 @@ class TestTheEnd:
             with pytest.raises(LinkEnded, match="nothing was sent"):
                 link.call(IpcKind.SUBMIT, b"")
 
-    def test_leaves_a_program_alone_that_would_end_by_sigpipe(self) -> None:
-        """As many command-line tools ask for."""
+    def test_a_disconnect_raises_no_sigpipe(self) -> None:
+        """Many command-line tools restore the default action of SIGPIPE, which ends the process."""
         before = signal.signal(signal.SIGPIPE, signal.SIG_DFL)
         try:
-            with played() as (link, other):
+            with raw_server_end() as (link, other):
                 other.shutdown(socket.SHUT_RD)  # the reader thread hears nothing, and writing fails
                 with pytest.raises(LinkEnded, match="nothing was sent"):
                     link.call(IpcKind.SUBMIT, b"")
                 assert not link._calls
-                link._rests_begun += 1  # as behind a frame that had no room
+                link._rests_begun += 1  # as if an earlier frame had not fitted in the socket's buffer
                 call = link.call(IpcKind.SUBMIT, b"")
                 assert failure(call) is LinkEnded
         finally:
@@ -125,13 +129,13 @@ class TestTheEnd:
         [encode_frame(IpcKind.ANSWER, 9, b""), encode_frame(IpcKind.APPLY, 1, b""), bytes(100)],
         ids=["an answer to nobody", "no answer", "no frame"],
     )
-    def test_comes_with_what_no_server_says(self, answer: bytes) -> None:
-        with played() as (link, other):
+    def test_an_invalid_frame_from_the_server_ends_the_link(self, answer: bytes) -> None:
+        with raw_server_end() as (link, other):
             call = link.call(IpcKind.SUBMIT, b"")
             other.sendall(answer)
             assert failure(call) is LinkEnded
 
-    def test_of_the_client_leaves_no_thread(self, server: Server) -> None:
+    def test_closing_the_link_leaves_no_thread(self, server: Server) -> None:
         link = ServerLink(server.address)
         call = link.call(IpcKind.QUERY, b"")
         link.close()
@@ -142,11 +146,11 @@ class TestTheEnd:
 
 
 class TestConnecting:
-    def test_to_another_node_fails_at_once(self) -> None:
+    def test_connecting_to_another_node_fails_at_once(self) -> None:
         with pytest.raises(OSError, match="refused"):
             ServerLink("\0raft-actors-of-another-node")
 
-    def test_to_another_user_fails(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_connecting_to_another_users_server_fails(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
         address = server.address
         with monkeypatch.context() as patch:
             patch.setattr(server_link, "same_user", lambda _: False)
@@ -155,7 +159,7 @@ class TestConnecting:
 
 
 class TestListener:
-    def test_it_ends_the_connection_of_another_user(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_another_user_is_disconnected(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
         address = server.address
         with monkeypatch.context() as patch:
             patch.setattr(client_listener, "same_user", lambda _: False)
@@ -163,14 +167,14 @@ class TestListener:
                 link.ended.result(LONG_S)
 
     @pytest.mark.parametrize("frame", [encode_frame(IpcKind.ATTACH, 1, b""), bytes(100)], ids=["no call", "no frame"])
-    def test_it_ends_a_connection_on_which_comes_what_no_client_says(self, server: Server, frame: bytes) -> None:
+    def test_an_invalid_frame_ends_the_connection(self, server: Server, frame: bytes) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
             other.settimeout(LONG_S)
             other.connect(server.address)
             other.sendall(frame)
             assert other.recv(1) == b""
 
-    def test_it_has_no_more_connections_than_it_may(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_connections_beyond_the_limit_are_closed(self, server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
         address = server.address
         with monkeypatch.context() as patch, closing(ServerLink(address)) as link:
             patch.setattr(client_listener, "CONNECTIONS_MAX", 1)
@@ -179,13 +183,15 @@ class TestListener:
                 second.ended.result(LONG_S)
             assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
-    def test_a_call_costs_no_task(self, server: Server, link: ServerLink, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_call_creates_no_asyncio_task(
+        self, server: Server, link: ServerLink, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         link.call(IpcKind.SUBMIT, b"").result(LONG_S)  # the connection is accepted
         with monkeypatch.context() as patch:
             patch.setattr(server.loop, "create_task", None)
             assert link.call(IpcKind.SUBMIT, b"ab").result(LONG_S) == b"ba"
 
-    def test_calls_beyond_a_number_wait_in_the_socket(self, server: Server, link: ServerLink) -> None:
+    def test_calls_beyond_the_limit_wait_in_the_socket(self, server: Server, link: ServerLink) -> None:
         calls = [link.call(IpcKind.QUERY, bytes(300_000)) for _ in range(CALLS_MAX + 20)]  # more than one read holds
         wait_for(lambda: len(server.begun) >= CALLS_MAX)
         time.sleep(0.05)
@@ -193,8 +199,8 @@ class TestListener:
         server.open_gate()
         assert all(len(call.result(LONG_S)) == 300_000 for call in calls)
 
-    def test_who_takes_no_answers_is_not_read_from(self, server: Server) -> None:
-        """Or his answers would fill the server's memory."""
+    def test_a_client_that_reads_no_answers_is_not_read_from(self, server: Server) -> None:
+        """Otherwise its answers would fill the server's memory."""
         calls = b"".join(encode_frame(IpcKind.SUBMIT, number, bytes(1_000_000)) for number in range(20))
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as other:
             other.connect(server.address)
@@ -203,8 +209,8 @@ class TestListener:
                 other.sendall(calls)
             assert len(server.begun) < 5
 
-    def test_where_it_cannot_listen_it_says_so_and_tries_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        names = iter(["too long" * 100, "fits"])  # as where no descriptor is left: an `OSError` too
+    def test_a_failure_to_listen_is_reported_and_retried(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        names = iter(["too long" * 100, "fits"])  # an `OSError`, as when no file descriptor is left
         monkeypatch.setattr(client_listener, "RETRY_S", 0.1)
         monkeypatch.setattr(client_listener.secrets, "token_hex", lambda _: next(names))
 
@@ -220,8 +226,8 @@ class TestListener:
         asyncio.run(story())
 
 
-class TestExchanges:
-    def test_share_one_connection(self, server: Server, link: ServerLink) -> None:
+class TestBlockingExchanges:
+    def test_exchanges_share_one_connection(self, server: Server, link: ServerLink) -> None:
         large = os.urandom(REQUEST_BYTES_MAX)
         assert link.exchange(IpcKind.SUBMIT, b"abc", LONG_S) == b"cba"
         assert link.exchange(IpcKind.SUBMIT, large, LONG_S) == large[::-1]
@@ -241,7 +247,7 @@ class TestExchanges:
         assert link.call(IpcKind.SUBMIT, b"abc").result(LONG_S) == b"cba"
         assert server.begun == [b"abc"]
 
-    def test_a_server_without_room_for_them_is_not_tried_again(self, link: ServerLink) -> None:
+    def test_exchanges_stop_after_the_server_rejects_their_connection(self, link: ServerLink) -> None:
         link.call(IpcKind.SUBMIT, b"").result(LONG_S)
         with mock.patch.object(client_listener, "CONNECTIONS_MAX", 1), contextlib.suppress(NotSent):
             assert link.exchange(IpcKind.SUBMIT, b"abc", LONG_S) is None
@@ -250,8 +256,8 @@ class TestExchanges:
         assert link.call(IpcKind.SUBMIT, b"abc").result(LONG_S) == b"cba"
 
 
-class played:
-    """A link, and the server's end of it in the test's hand."""
+class raw_server_end:
+    """Yields a link, and the server's end of its socket."""
 
     def __enter__(self) -> tuple[ServerLink, socket.socket]:
         address = f"\0raft-actors-test-{os.urandom(8).hex()}"

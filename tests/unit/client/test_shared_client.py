@@ -1,4 +1,4 @@
-"""One caller per process and group."""
+"""`SharedClient` lets all clients of a group in one process share one `GroupClient`, with its thread and session."""
 
 from __future__ import annotations
 
@@ -25,37 +25,37 @@ def make() -> GroupClient:
 
 
 @pytest.fixture(autouse=True)
-def nothing_left() -> Iterator[None]:
+def close_clients_afterwards() -> Iterator[None]:
     yield
     shared_client.close_all()
 
 
 class TestSharing:
-    def test_clients_of_one_group_share_a_caller_and_those_of_others_do_not(self) -> None:
+    def test_only_clients_of_the_same_group_share_a_group_client(self) -> None:
         first, second, other = SharedClient("a", make), SharedClient("a", make), SharedClient("b", make)
         assert first.get() is second.get()
         assert first.get() is not other.get()
 
-    def test_the_last_to_close_ends_it(self) -> None:
+    def test_the_last_close_closes_the_group_client(self) -> None:
         first, second = SharedClient("a", make), SharedClient("a", make)
-        caller = first.get()
+        group_client = first.get()
         second.get()
         first.close()
         first.close()
-        assert not caller.closed
+        assert not group_client.closed
         second.close()
-        assert caller.closed
+        assert group_client.closed
 
-    def test_a_group_that_is_over_ends_its_callers_and_the_next_of_its_name_has_new_ones(self) -> None:
+    def test_end_clients_closes_a_groups_clients_and_later_use_makes_new_ones(self) -> None:
         shared, labelled, other = SharedClient("a", make), SharedClient("a", make, "c1"), SharedClient("b", make)
         before = [each.get() for each in (shared, labelled, other)]
         shared_client.end_clients("a")
-        assert [caller.closed for caller in before] == [True, True, False]
+        assert [group_client.closed for group_client in before] == [True, True, False]
         assert shared.get() is not before[0]
         assert not shared.get().closed
 
-    def test_threads_that_come_at_once_are_one_client(self) -> None:
-        """Else its end would not end the caller."""
+    def test_concurrent_first_uses_take_one_reference(self) -> None:
+        """Otherwise `close` would leave the `GroupClient` open."""
         threads = 4
         begun = threading.Barrier(threads)
 
@@ -70,31 +70,31 @@ class TestSharing:
             return shared.get()
 
         with ThreadPoolExecutor(threads) as pool:
-            (caller,) = set(pool.map(first_use, range(threads)))
+            (group_client,) = set(pool.map(first_use, range(threads)))
         shared.close()
-        assert caller.closed
+        assert group_client.closed
 
-    def test_a_closed_one_gives_no_caller(self) -> None:
+    def test_get_after_close_raises(self) -> None:
         shared = SharedClient("a", make)
         shared.close()
         with pytest.raises(ClientClosed):
             shared.get()
 
-    def test_a_caller_that_failed_is_replaced(self) -> None:
+    def test_a_failed_group_client_is_replaced(self) -> None:
         shared = SharedClient("a", make)
         failed = shared.get()
         failed.close()
         assert shared.get() is not failed
 
-    def test_at_exit_all_end(self) -> None:
-        caller = SharedClient("a", make).get()
+    def test_close_all_closes_the_group_clients(self) -> None:
+        group_client = SharedClient("a", make).get()
         shared_client.close_all()
-        assert caller.closed
+        assert group_client.closed
 
 
 class TestFork:
     @pytest.mark.slow
-    def test_a_child_has_a_caller_and_a_session_of_its_own(self) -> None:
+    def test_a_child_has_its_own_group_client_and_session(self) -> None:
         class Watched(FakeGroup):
             client_ids: set[bytes]
 

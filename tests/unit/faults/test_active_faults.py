@@ -1,4 +1,8 @@
-"""Faults that last end once, by whoever comes first, and never by the time of another one."""
+"""`ActiveFaults` tracks faults that have a duration, such as a paused process.
+
+Each fault must be undone exactly once, either by `end()` or by its own timer. The fake faults here only put their name
+in the queue `undone` when they are undone.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +17,14 @@ from raft_actors.faults.node_agent import ActiveFaults
 DEADLINE_S = 20.0
 
 
-def done(undone: Queue[str], name: str) -> Callable[[], Callable[[], None]]:
-    """Something that is done, and says when it is undone."""
+def fake_fault(undone: Queue[str], name: str) -> Callable[[], Callable[[], None]]:
+    """Returns a fault that changes nothing, and puts `name` in the queue when it is undone."""
     return lambda: lambda: undone.put(name)
 
 
-def test_one_that_is_ended_is_undone_once() -> None:
+def test_ending_a_fault_twice_undoes_it_once() -> None:
     active, undone = ActiveFaults(), Queue[str]()
-    active.begin("stop 1", done(undone, "stop 1"), 60.0)
+    active.begin("stop 1", fake_fault(undone, "stop 1"), 60.0)
     assert active.lasts("stop 1")
     assert active.end("stop 1") == 0
     assert not active.lasts("stop 1")
@@ -29,13 +33,13 @@ def test_one_that_is_ended_is_undone_once() -> None:
 
 
 @pytest.mark.slow
-def test_one_whose_time_is_over_ends_by_itself_and_says_once_when_that_was() -> None:
+def test_an_expired_fault_is_undone_and_end_reports_how_long_ago() -> None:
     active, undone = ActiveFaults(), Queue[str]()
     began_ns = time.monotonic_ns()
-    active.begin("stop 1", done(undone, "stop 1"), 0.02)
+    active.begin("stop 1", fake_fault(undone, "stop 1"), 0.02)
     assert undone.get(timeout=DEADLINE_S) == "stop 1"
-    active.begin("a clock", done(undone, "later"), 0.05)
-    undone_ns = time.monotonic_ns()  # `begin` has waited for the lock, under which the first one got its time
+    active.begin("a clock", fake_fault(undone, "later"), 0.05)
+    undone_ns = time.monotonic_ns()  # `begin` waited for the lock, so the first fault's end time is recorded
     assert undone.get(timeout=DEADLINE_S) == "later"
     asked_ns = time.monotonic_ns()
     ago_ns = active.end("stop 1")
@@ -45,8 +49,8 @@ def test_one_whose_time_is_over_ends_by_itself_and_says_once_when_that_was() -> 
     assert active.end("stop 1") is None
 
 
-def test_another_one_about_the_same_finds_things_as_they_were_before_the_first() -> None:
-    """Its limit would be taken for the one to go back to, or its end would undo the second."""
+def test_a_second_fault_on_the_same_target_first_undoes_the_earlier_fault() -> None:
+    """Otherwise the second fault would save the first fault's limit as the value to restore."""
     active, limit = ActiveFaults(), [7]
 
     def reject() -> Callable[[], None]:
@@ -65,11 +69,11 @@ def test_another_one_about_the_same_finds_things_as_they_were_before_the_first()
     assert limit == [7]
 
 
-def test_each_ends_by_itself() -> None:
+def test_different_faults_end_independently() -> None:
     active, undone = ActiveFaults(), Queue[str]()
-    active.begin("slow 1", done(undone, "first"), 60.0)
-    active.begin("slow 1", done(undone, "second"), 60.0)
-    active.begin("slow 2", done(undone, "of another"), None)
+    active.begin("slow 1", fake_fault(undone, "first"), 60.0)
+    active.begin("slow 1", fake_fault(undone, "second"), 60.0)
+    active.begin("slow 2", fake_fault(undone, "of another"), None)
     assert undone.get_nowait() == "first"
     active.end_all()
     assert {undone.get_nowait(), undone.get_nowait()} == {"second", "of another"}
@@ -77,23 +81,23 @@ def test_each_ends_by_itself() -> None:
 
 
 @pytest.mark.slow
-def test_the_time_of_one_that_was_ended_does_not_end_the_next() -> None:
+def test_the_timer_of_an_ended_fault_does_not_end_the_next_fault() -> None:
     """A pause of a minute, ended after a second, must not end another pause a minute after the first one began."""
     active, undone = ActiveFaults(), Queue[str]()
-    active.begin("stop 1", done(undone, "first"), 0.05)
+    active.begin("stop 1", fake_fault(undone, "first"), 0.05)
     active.end("stop 1")
-    active.begin("stop 1", done(undone, "second"), 60.0)
+    active.begin("stop 1", fake_fault(undone, "second"), 60.0)
     assert undone.get_nowait() == "first"
-    active.begin("a clock", done(undone, "later than the first one's time"), 0.1)
+    active.begin("a clock", fake_fault(undone, "later than the first one's time"), 0.1)
     assert undone.get(timeout=DEADLINE_S) == "later than the first one's time"
     assert active.end("stop 1") == 0
 
 
 @pytest.mark.slow
-def test_who_ends_it_while_its_time_ends_it_too_does_it_once() -> None:
+def test_a_race_between_end_and_the_timer_undoes_the_fault_once() -> None:
     for _ in range(50):
         active, undone = ActiveFaults(), Queue[str]()
-        active.begin("stop 1", done(undone, "undone"), 0.001)
+        active.begin("stop 1", fake_fault(undone, "undone"), 0.001)
         active.end("stop 1")
         assert undone.get(timeout=DEADLINE_S) == "undone"
         assert undone.empty()

@@ -1,4 +1,4 @@
-"""`faults.connect` while everything is still starting: the injector's own process is not the members' time."""
+"""`faults.connect` while the fault injector and the members are still starting. The clock and injector are fakes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from raft_actors.faults import control
 from raft_actors.network import actors
 
 
-class World:
-    """A clock, and an injector whose process comes up after `starts_s` and is followed `follows_s` later."""
+class FakeInjector:
+    """An injector with a clock. It starts after `starts_s`, and the members subscribe `follows_s` later."""
 
     def __init__(self, starts_s: float, follows_s: float) -> None:
         self.now_s = 0.0
@@ -34,7 +34,7 @@ class World:
 
 @pytest.fixture
 def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
-    def connected(world: World, injector: Any) -> control.Faults:
+    def connected(world: FakeInjector, injector: Any) -> control.Faults:
         context = SimpleNamespace(get_node_id=lambda: "here")
         fake_ray = SimpleNamespace(get_runtime_context=lambda: context)
         monkeypatch.setattr(control, "get", lambda ref, timeout_s: ref())
@@ -52,28 +52,30 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Any:
     return connected
 
 
-def test_a_process_that_starts_slowly_takes_none_of_the_members_time(connect: Any) -> None:
-    world = World(starts_s=14.0, follows_s=0.3)
+def test_the_injectors_startup_time_does_not_count_against_the_timeout(connect: Any) -> None:
+    world = FakeInjector(starts_s=14.0, follows_s=0.3)
     assert connect(world, SimpleNamespace(remote=lambda *_: world)).followers() == [0, 1, 2]
 
 
-def test_members_that_do_not_follow_are_named_in_time(connect: Any) -> None:
-    world = World(starts_s=1.0, follows_s=60.0)
+def test_members_that_do_not_subscribe_are_named_at_the_timeout(connect: Any) -> None:
+    world = FakeInjector(starts_s=1.0, follows_s=60.0)
     with pytest.raises(FaultFailed, match=r"\[0, 1, 2\] of group .* did not connect to the fault injector"):
         connect(world, SimpleNamespace(remote=lambda *_: world))
     assert world.now_s < 12.0
 
 
-def test_an_injector_that_has_just_ended_is_a_sentence(connect: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_error_for_an_injector_that_just_ended_says_to_connect_again(
+    connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def taken(*_: Any) -> None:
         raise ValueError("the name is taken")
 
     monkeypatch.setattr(actors, "find_actor", lambda _: None)
     with pytest.raises(FaultFailed, match="connect again"):
-        connect(World(0.0, 0.0), SimpleNamespace(remote=taken))
+        connect(FakeInjector(0.0, 0.0), SimpleNamespace(remote=taken))
 
 
-def test_a_misspelt_link_of_held_messages_is_rejected_though_none_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_held_rejects_a_misspelt_keyword(monkeypatch: pytest.MonkeyPatch) -> None:
     faults = control.Faults("g", None)
     monkeypatch.setattr(faults, "_ask", lambda _: [])
     with pytest.raises(TypeError, match="dest"):

@@ -1,4 +1,8 @@
-"""What became of the messages of all processes, and whether the faults of a run took effect."""
+"""The fault log: message counts summed over all processes, and whether each injected fault took effect.
+
+For example, a cut link took effect if at least one message was lost on it. The tests pass messages through a real fault
+`Plan` (`Process.send`), and then update the log from the plan's counts (`Run.update_log`).
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def request(src: Node, dst: Node, method: str = "append_entries") -> Message:
 
 
 class Process:
-    """One process that obeys a plan, and reports what became of its messages."""
+    """A process that applies a fault plan to its messages and reports the counts."""
 
     def __init__(self, name: str, node: Node = 0) -> None:
         self.name = name
@@ -54,7 +58,7 @@ class Process:
 
 
 class Run:
-    """A ledger, and one process that obeys what is in force."""
+    """A fault log, and one process that applies the active rules."""
 
     def __init__(self) -> None:
         self.fault_log = FaultLog()
@@ -67,14 +71,14 @@ class Run:
         return self._totals.counts()
 
     def begin(self, *rules: Rule, beside: tuple[Rule, ...] = ()) -> Fault:
-        """A fault of these rules, `beside` those that stay in force."""
+        """Begins a fault with `rules`. The rules in `beside` are active too, but not part of the fault."""
         self.now_ns += 1
         counts = self.counts()
         fault = self.fault_log.begin("word", "0->1", {"ms": "5"}, self.now_ns, rules=rules, counts=counts)
         self.process.plan.set_rules((*beside, *rules))
         return fault
 
-    def look(self) -> list[Fault]:
+    def update_log(self) -> list[Fault]:
         self.now_ns += 1
         open_before = [fault for fault in self.fault_log.faults if fault.ended_ns is None]
         self.fault_log.update(self.process.plan.rules, self.counts(), self.now_ns)
@@ -82,16 +86,16 @@ class Run:
 
 
 class TestTotals:
-    """Counts of all processes, added up; a process that is gone did what it did."""
+    """`Totals` sums the counts of all processes, including those that have exited."""
 
-    def test_the_newest_report_of_a_process_takes_the_place_of_the_one_before(self) -> None:
+    def test_a_new_report_replaces_the_earlier_report_of_its_process(self) -> None:
         totals, process = Totals(), Process("p")
         for sent in (1, 2, 3):
             process.send(request(0, 1))
             totals.take(process.report())
             assert totals.counts()[request(0, 1)]["offered"] == sent
 
-    def test_processes_of_one_node_and_of_others_are_added_up_link_by_link(self) -> None:
+    def test_counts_of_all_processes_are_summed_per_link(self) -> None:
         totals = Totals()
         for name, node, message in (
             ("first life", 0, request(0, 1)),
@@ -111,7 +115,7 @@ class TestTotals:
         }
         assert counts[request(0, 1)]["size_bytes"] == 60
 
-    def test_beyond_the_bound_those_that_were_silent_longest_are_added_together_and_still_count(self) -> None:
+    def test_beyond_the_process_limit_the_least_recent_reports_are_merged(self) -> None:
         totals, talker, silent = Totals(), Process("talker"), Process("silent")
         for process in (silent, talker):
             process.send(request(0, 1), 5)
@@ -125,7 +129,7 @@ class TestTotals:
         totals.take(talker.report())
         assert totals.counts()[request(0, 1)]["offered"] == 5 + 7
 
-    def test_what_the_lives_of_many_processes_did_adds_up_beyond_the_bound(self) -> None:
+    def test_counts_of_more_processes_than_the_limit_add_up(self) -> None:
         totals = Totals()
         process = Process("p")
         process.plan.cut(0, 1)
@@ -136,7 +140,7 @@ class TestTotals:
         columns = totals.counts()[request(0, 1)]
         assert (columns["offered"], columns["cut"]) == (2 * (PROCESSES_MAX + 500),) * 2
 
-    def test_who_asks_twice_gets_the_same(self) -> None:
+    def test_reading_the_totals_does_not_change_them(self) -> None:
         totals = Totals()
         for name in ("a", "b"):
             process = Process(name)
@@ -153,7 +157,7 @@ class TestTotals:
         assert process.plan.counts()[-1]["src"] == "*"
         assert set(totals.counts()) == {request(f"c{number}", 0) for number in range(LINKS_MAX)}
 
-    def test_rows_are_those_of_a_plan(self) -> None:
+    def test_totals_have_the_row_format_of_a_plan(self) -> None:
         totals, process = Totals(), Process("p")
         process.plan.delay((5, 5), dst=1)
         process.send(request(0, 1), 2)
@@ -162,44 +166,44 @@ class TestTotals:
         assert totals.rows() == process.plan.counts()
 
 
-class TestBite:
-    """A fault took effect when something happened to a message that its rules say."""
+class TestTookEffect:
+    """`took_effect` is True if the fault's rules affected a message, False if many passed unaffected, else None."""
 
-    def test_it_bit_when_one_message_was_touched(self) -> None:
+    def test_one_affected_message_is_enough(self) -> None:
         run = Run()
         fault = run.begin(CUT_1)
         run.process.send(request(0, 2), MANY)
         run.process.send(request(0, 1))
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched, fault.took_effect) == (1, 1, True)
 
     @pytest.mark.parametrize(("count", "took_effect"), [(MANY - 1, None), (MANY, False)])
-    def test_it_did_not_when_so_many_passed_untouched_and_of_fewer_nobody_knows(
+    def test_a_fault_is_ineffective_only_after_many_unaffected_messages(
         self, count: int, took_effect: bool | None
     ) -> None:
         run = Run()
         fault = run.begin(Drop(dst=1, probability=0.0))
         run.process.send(request(0, 1), count)
         run.process.send(request(0, 2), MANY)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched, fault.took_effect) == (count, 0, took_effect)
 
-    def test_before_anybody_looked_nobody_knows(self) -> None:
+    def test_the_effect_is_unknown_until_the_log_is_updated(self) -> None:
         run = Run()
         fault = run.begin(CUT_1)
         run.process.send(request(0, 1), MANY)
         assert fault.took_effect is None
 
-    def test_who_seemed_toothless_may_bite_later(self) -> None:
+    def test_an_ineffective_fault_can_take_effect_later(self) -> None:
         run = Run()
         fault = run.begin(Delay(ms=(5, 5)), CUT_1)
         run.process.plan.set_rules(fault.rules[:1])
         run.process.send(request(0, 1), MANY)
-        run.look()
+        run.update_log()
         assert fault.took_effect is False
         run.process.plan.set_rules(fault.rules)
         run.process.send(request(0, 1))
-        run.look()
+        run.update_log()
         assert fault.took_effect is True
 
     @pytest.mark.parametrize(
@@ -217,52 +221,52 @@ class TestBite:
         ],
         ids=lambda rule: f"{rule.row()['kind']}{' held' * getattr(rule, 'held', False)}",
     )
-    def test_each_kind_of_rule_is_known_by_what_it_does(self, rule: Rule) -> None:
+    def test_only_the_effect_of_a_rules_own_kind_counts(self, rule: Rule) -> None:
         run = Run()
         fault = run.begin(rule)
         run.process.send(request(0, 1))
-        run.look()
+        run.update_log()
         assert fault.took_effect is True
         others = Run()
         fault = others.begin(rule)
         others.process.plan.set_rules([_of_another_kind(rule)])
         others.process.send(request(0, 1), MANY)
-        others.look()
+        others.update_log()
         assert (fault.took_effect, fault.offered) == (False, MANY), "what another kind does is no bite of this one"
 
-    def test_a_message_that_two_rules_of_a_fault_are_for_counts_once(self) -> None:
+    def test_a_message_that_matches_two_rules_counts_once(self) -> None:
         run = Run()
         fault = run.begin(CUT_1, Isolate(node=1))
         run.process.send(request(0, 1), 3)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched) == (3, 3)
 
-    def test_only_what_happened_after_it_began_counts(self) -> None:
+    def test_messages_from_before_the_fault_are_not_counted(self) -> None:
         run = Run()
         run.process.plan.set_rules([CUT_1])
         run.process.send(request(0, 1), MANY)
         fault = run.begin(CUT_1)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched, fault.took_effect) == (0, 0, None)
         run.process.send(request(0, 1), 2)
         run.process.send(request("c1", "s1", "submit"), 2)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched, fault.took_effect) == (2, 2, True)
 
-    def test_when_callers_learn_of_a_cut_touches_no_message_and_is_never_toothless(self) -> None:
+    def test_an_unavailable_rule_is_never_reported_as_ineffective(self) -> None:
         run = Run()
         fault = run.begin(Unavailable(told_ms=(0, 6999)))
         run.process.send(request(0, 1), MANY)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.took_effect) == (0, None)
         assert run.fault_log.ineffective() == []
 
-    def test_a_cut_where_nobody_calls_is_not_judged_by_what_passes_elsewhere(self) -> None:
-        """The rules of a whole network are one fault, and some of them are for all messages."""
+    def test_a_cut_of_an_idle_link_is_not_judged_by_traffic_on_other_links(self) -> None:
+        """One fault may combine a rule for one link with a rule that matches all messages."""
         run = Run()
         fault = run.begin(CUT_1, Unavailable(told_ms=(0, 6999)))
         run.process.send(request(3, 2), MANY)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.took_effect) == (0, None)
 
     @pytest.mark.parametrize(("count", "took_effect"), [(MANY - 1, None), (MANY, False)])
@@ -270,78 +274,78 @@ class TestBite:
         run = Run()
         fault = run.begin(Delay(ms=(5, 5)), Duplicate(dst=1, probability=0.0, late_ms=(0, 0)))
         run.process.send(request(0, 1), count)
-        run.look()
+        run.update_log()
         assert (fault.touched, fault.took_effect) == (count, took_effect)
 
-    def test_what_another_rule_lost_never_reached_this_one(self) -> None:
-        """On an unreliable network where everybody is cut off nothing is dropped: no flaw of the network."""
+    def test_a_message_lost_to_another_rule_does_not_make_a_rule_ineffective(self) -> None:
+        """For example, a drop rule has nothing to drop while all links are cut."""
         run = Run()
         fault = run.begin(Delay(ms=(5, 5)), Drop(probability=1.0))
         run.process.plan.set_rules((*fault.rules, Cut()))
         run.process.send(request(0, 1), MANY)
-        run.look()
+        run.update_log()
         assert fault.took_effect is None
         run.process.plan.set_rules(fault.rules)
         run.process.send(request(0, 1), MANY)
-        run.look()
+        run.update_log()
         assert fault.took_effect is None, "dropped before it could be late"
         run.process.plan.set_rules(fault.rules[:1])
         run.process.send(request(0, 1))
-        run.look()
+        run.update_log()
         assert fault.took_effect is True
 
-    def test_the_profiles_of_labrpc_bite_or_are_not_known(self) -> None:
+    def test_the_labrpc_profiles_are_never_reported_as_ineffective(self) -> None:
         for word, took_effect in (("unreliable", True), ("long_reordering", True), ("long_delays", None)):
             rules = getattr(Plan(), word)()
             run = Run()
             fault = run.begin(*rules)
             for part in Part:
                 run.process.send(Message(0, 1, "append_entries", part), MANY)
-            run.look()
+            run.update_log()
             assert fault.took_effect is took_effect, word
 
 
 class TestEnd:
-    """A fault of rules ends when none of them is in force any more."""
+    """A network fault ends when none of its rules is active any more."""
 
-    def test_it_ends_when_its_rules_are_gone(self) -> None:
+    def test_a_fault_ends_when_its_rules_are_removed(self) -> None:
         run = Run()
         run.process.send(request(0, 1))
         fault = run.begin(CUT_1)
-        assert run.look() == []
+        assert run.update_log() == []
         assert fault.before != {}
         run.process.plan.heal()
-        assert run.look() == [fault]
+        assert run.update_log() == [fault]
         assert fault.ended_ns == run.now_ns
         assert fault.before == {}, "nobody needs them any more"
-        assert run.look() == [], "once"
+        assert run.update_log() == [], "once"
         assert fault.ended_ns == run.now_ns - 1
 
-    def test_it_lasts_while_one_of_its_rules_does(self) -> None:
+    def test_a_fault_lasts_while_one_of_its_rules_is_active(self) -> None:
         run = Run()
         fault = run.begin(CUT_1, Delay(ms=(5, 5)))
         run.process.plan.remove(CUT_1)
-        assert run.look() == []
+        assert run.update_log() == []
         run.process.plan.heal()
-        assert run.look() == [fault]
+        assert run.update_log() == [fault]
 
-    def test_a_rule_that_took_its_place_ends_it(self) -> None:
+    def test_replacing_a_rule_ends_its_fault(self) -> None:
         run = Run()
         first = run.begin(*run.process.plan.delay((5, 5), dst=1))
         second = run.fault_log.begin("delay", "*->1", {}, 5, rules=run.process.plan.delay((9, 9), dst=1), counts={})
-        assert run.look() == [first]
+        assert run.update_log() == [first]
         assert second.ended_ns is None
 
-    def test_what_happened_until_then_is_counted_and_nothing_afterwards(self) -> None:
+    def test_messages_after_the_end_are_not_counted(self) -> None:
         run = Run()
         fault = run.begin(CUT_1)
         run.process.send(request(0, 1), 4)
         run.process.plan.heal()
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched, fault.took_effect) == (4, 4, True)
         run.begin(CUT_1)
         run.process.send(request(0, 1), 4)
-        run.look()
+        run.update_log()
         assert (fault.offered, fault.touched) == (4, 4)
 
     def test_faults_that_overlap_are_measured_each_in_its_own_scope_and_time(self) -> None:
@@ -352,30 +356,30 @@ class TestEnd:
         run.process.send(request(0, 1), 4)
         run.process.send(request(0, 2), 5)
         run.process.plan.remove(*isolated.rules)
-        assert run.look() == [isolated]
+        assert run.update_log() == [isolated]
         run.process.send(request(0, 1), 7)
         run.process.send(request(0, 2), 6)
-        run.look()
+        run.update_log()
         assert (isolated.offered, isolated.touched, isolated.took_effect) == (7, 7, True)
         assert (late.offered, late.touched, late.took_effect) == (11, 11, True)
 
-    def test_a_fault_without_rules_is_ended_by_who_did_it(self) -> None:
+    def test_a_fault_without_rules_is_not_ended_by_an_update(self) -> None:
         run = Run()
         kill = run.fault_log.begin("kill", "2", {"only": "peer"}, 7)
         run.process.send(request(0, 2), MANY)
-        assert run.look() == []
+        assert run.update_log() == []
         assert (kill.ended_ns, kill.took_effect, kill.offered) == (None, None, 0)
 
 
 class TestRows:
-    """Faults as rows of a run's frame."""
+    """Faults as rows of a recorded run."""
 
     def test_rows_fit_the_frame_of_a_run(self) -> None:
         run = Run()
         run.begin(CUT_1)
         run.process.send(request(0, 1), 3)
         run.process.plan.heal()
-        run.look()
+        run.update_log()
         kill = run.fault_log.begin("kill", "2", {"only": "peer"}, 7)
         kill.took_effect = False
         run.begin(Delay(ms=(5, 5)))
@@ -396,14 +400,14 @@ class TestRows:
         assert rows[1]["params"] == {"only": "peer", "took_effect": False}, "of messages it says nothing"
         assert [row["t_end"] for row in rows[1:]] == [None, None]
 
-    def test_what_was_said_stays_as_it_was(self) -> None:
+    def test_the_log_keeps_its_own_copy_of_the_parameters(self) -> None:
         fault_log, params = FaultLog(), {"ms": "5"}
         fault_log.begin("delay", "*", params, 1)
         params["ms"] = "9"
         fault_log.rows()[0]["params"] = None
         assert fault_log.rows()[0]["params"] == {"ms": "5", "took_effect": None}
 
-    def test_toothless_are_those_that_certainly_did_nothing(self) -> None:
+    def test_ineffective_lists_only_faults_that_certainly_had_no_effect(self) -> None:
         run = Run()
         never = Drop(dst=1, probability=0.0)
         ineffective, unknown, took_effect = run.begin(never), run.begin(Delay(ms=(5, 5), dst=3)), run.begin(CUT_1)
@@ -415,7 +419,7 @@ class TestRows:
         run.process.send(request(0, 1), MANY)
         run.process.plan.set_rules([*ineffective.rules, *unknown.rules, *took_effect.rules])
         run.process.send(request(0, 1))
-        run.look()
+        run.update_log()
         assert (ineffective.took_effect, unknown.took_effect, took_effect.took_effect) == (False, None, True)
         assert run.fault_log.ineffective() == [ineffective, unseen]
 
@@ -429,5 +433,5 @@ class TestRows:
 
 
 def _of_another_kind(rule: Rule) -> Rule:
-    """One that does something else to the same message."""
+    """Returns a rule that has a different effect on the same message."""
     return Delay(ms=(5, 5)) if not isinstance(rule, Delay) else Duplicate(probability=1.0, late_ms=(5, 5))

@@ -1,4 +1,4 @@
-"""Words of several drivers at once, each with its own end."""
+"""`FaultInjector` adds and removes faults for several drivers at once. It runs here as a plain object, without Ray."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ def injector(monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
     return FaultInjector("g", None, 0, "n")
 
 
-def test_a_word_that_is_rejected_leaves_alone_what_others_said_meanwhile(
+def test_a_rejected_fault_does_not_disturb_a_fault_added_concurrently(
     injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether there is a member 7 has to be looked up; another driver does not wait for that."""
+    """The injector has to look up member 7. Another driver must not wait for that lookup."""
     asked, answer = threading.Event(), threading.Event()
 
     def find_actor(name: str) -> object:
@@ -54,15 +54,20 @@ def test_a_word_that_is_rejected_leaves_alone_what_others_said_meanwhile(
 
 
 @pytest.mark.parametrize(("src", "dst"), [(0, "s0"), ("s0", 0), (1, 1), ("c1", "c1")])
-def test_what_passes_no_network_cannot_be_cut(injector: FaultInjector, src: Node, dst: Node) -> None:
+def test_the_link_between_a_member_and_its_own_server_cannot_be_cut(
+    injector: FaultInjector, src: Node, dst: Node
+) -> None:
     with pytest.raises(FaultFailed, match="the same member"):
         asyncio.run(injector.add("cut", (Cut(src=src, dst=dst),)))
 
 
-def test_a_word_that_was_said_again_ends_with_the_second_one(
+def test_a_fault_added_twice_ends_when_the_second_is_removed(
     injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Two drivers isolate the same member; the first one takes his word back, and the other relies on his."""
+    """Two drivers isolate the same member.
+
+    The first removes its fault, while the second still relies on the isolation.
+    """
     monkeypatch.setattr(raft_actors.faults.injector, "find_actor", lambda name: object())
 
     async def play() -> None:
@@ -78,10 +83,10 @@ def test_a_word_that_was_said_again_ends_with_the_second_one(
     asyncio.run(play())
 
 
-def test_everybody_has_said_what_passed_before_somebody_stands_still(
+def test_message_counts_are_collected_before_a_process_is_paused(
     injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who stands still says nothing: what it did before would be an effect of the next word."""
+    """A paused process cannot report, so its earlier messages would be attributed to the next fault."""
     said: list[str] = []
 
     async def tell() -> None:
@@ -97,10 +102,8 @@ def test_everybody_has_said_what_passed_before_somebody_stands_still(
     assert said == ["counted", "last"]
 
 
-def test_what_has_ended_is_in_the_run_though_the_injector_dies(
-    injector: FaultInjector, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Nobody closes it here. What lasts still is written once it has ended."""
+def test_a_fault_is_recorded_as_soon_as_it_ends(injector: FaultInjector, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The injector may die before `close()` is called."""
     written: list[Any] = []
     recorder = SimpleNamespace(
         now_ns=time.monotonic_ns, record=lambda frame, row: written.append(row["fault_id"]), flush=lambda: None
@@ -132,7 +135,7 @@ def test_what_has_ended_is_in_the_run_though_the_injector_dies(
     asyncio.run(play())
 
 
-def test_a_kill_of_several_is_over_when_all_were_seen_to(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killing_several_members_tries_all_of_them_before_it_raises(monkeypatch: pytest.MonkeyPatch) -> None:
     answers: dict[int, Exception | None] = {0: TargetGone("it ended by itself"), 1: None, 2: FaultFailed("rejected")}
     asked: list[int] = []
 
@@ -148,6 +151,6 @@ def test_a_kill_of_several_is_over_when_all_were_seen_to(monkeypatch: pytest.Mon
     assert asked == [0, 1, 2]
 
 
-def test_an_invalid_rule_raises_an_error_of_the_tree(injector: FaultInjector) -> None:
+def test_an_invalid_rule_raises_config_error(injector: FaultInjector) -> None:
     with pytest.raises(ConfigError, match="probability"):
         asyncio.run(injector.add("drop", (Drop(probability=2.0),)))

@@ -1,4 +1,7 @@
-"""What is done to processes and disks, on real ones: a fault holds while it lasts, for whom it is, and no longer."""
+"""`NodeAgent` pauses and kills processes and breaks their disks. It is tested on real child processes.
+
+For each timed fault the agent starts a guard: a process that sleeps, and undoes the fault even if the agent has died.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +30,8 @@ from raft_actors.storage.inspection import member_path
 from tests.support.peer.running import wait_for
 
 LONG_S = 61 + os.getpid() % 1000 / 1000
-"""By which the guards of this process are told from those of others."""
-"""So long nothing lasts here; a `sleep` of this length is a guard's."""
+"""A duration unique to this test process, which distinguishes its guards from those of parallel test runs."""
+"""No test lasts this long, so a `sleep` of this length belongs to a guard."""
 
 
 @pytest.fixture
@@ -40,7 +43,7 @@ def agent(tmp_path: Path) -> Iterator[NodeAgent]:
 
 @pytest.fixture
 def start() -> Iterator[Callable[[], psutil.Process]]:
-    """Processes that look like actors of Ray."""
+    """Yields a function that starts a process named like a Ray actor."""
     started: list[subprocess.Popen[bytes]] = []
 
     def run() -> psutil.Process:
@@ -63,7 +66,9 @@ Start = Callable[[], psutil.Process]
 
 
 class TestPauses:
-    def test_who_is_paused_twice_stands_still_until_the_second_ends(self, agent: NodeAgent, start: Start) -> None:
+    def test_a_process_paused_twice_stays_paused_until_the_second_pause_ends(
+        self, agent: NodeAgent, start: Start
+    ) -> None:
         process = start()
         for _ in range(2):
             assert agent.stop(LONG_S, process.pid)
@@ -71,14 +76,14 @@ class TestPauses:
         assert agent.end("run", process.pid) == 0
         assert process.status() != psutil.STATUS_STOPPED
 
-    def test_a_member_whose_server_is_killed_stands_still(self, agent: NodeAgent, start: Start) -> None:
+    def test_a_peer_stays_paused_when_its_server_is_killed(self, agent: NodeAgent, start: Start) -> None:
         peer, server = start(), start()
         assert agent.stop(LONG_S, peer.pid, server.pid)
         assert agent.kill(server.pid)
         assert peer.status() == psutil.STATUS_STOPPED
         assert agent.end("run", peer.pid) == 0
 
-    def test_a_slow_one_that_is_paused_stands_still_permanently(self, agent: NodeAgent, start: Start) -> None:
+    def test_pausing_a_slowed_process_stops_it_completely(self, agent: NodeAgent, start: Start) -> None:
         process = start()
         assert agent.slow(LONG_S, 10, 5, process.pid)
         assert agent.stop(LONG_S, process.pid)
@@ -95,9 +100,9 @@ class TestPauses:
         assert alive == []
 
 
-class TestWhoeverIsFaster:
-    def test_a_process_that_is_ending_is_nobody_to_hit(self, agent: NodeAgent, start: Start) -> None:
-        """It is there still, and has no name any more."""
+class TestRaceWithProcessExit:
+    def test_a_fault_on_a_zombie_process_raises_target_gone(self, agent: NodeAgent, start: Start) -> None:
+        """A zombie still has its pid, but no command line."""
         process = start()
         process.kill()
         wait_for(lambda: process.status() == psutil.STATUS_ZOMBIE)
@@ -106,7 +111,7 @@ class TestWhoeverIsFaster:
                 hit(process.pid)
         assert not guards()
 
-    def test_a_process_that_ended_of_its_disk_at_once_was_hit(
+    def test_a_disk_fault_succeeds_even_if_the_process_dies_of_it_at_once(
         self, agent: NodeAgent, start: Start, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         process, limit = start(), psutil.Process.rlimit
@@ -123,7 +128,7 @@ class TestWhoeverIsFaster:
 
 
 def guards() -> list[psutil.Process]:
-    """Processes that sleep until the time of a pause is over."""
+    """Returns the sleeping guard processes of this test run."""
     return [each for each in psutil.process_iter(["cmdline"]) if each.info["cmdline"] == ["sleep", f"{LONG_S:.3f}"]]
 
 
@@ -148,7 +153,7 @@ class TestDisks:
         agent.fail_disk(0.1, process.pid)
         wait_for(lambda: process.rlimit(psutil.RLIMIT_FSIZE) == before)
 
-    def test_who_is_kept_down_and_killed_again_is_killed_and_kept_down(
+    def test_kill_and_lock_can_be_repeated_while_the_directory_is_locked(
         self, agent: NodeAgent, start: Start, tmp_path: Path
     ) -> None:
         for _ in range(2):
@@ -164,7 +169,7 @@ class TestDisks:
         open_member_0(tmp_path)()
 
     def test_the_snapshot_that_is_damaged_is_the_newest(self, agent: NodeAgent, start: Start, tmp_path: Path) -> None:
-        """A start reads no other one behind it."""
+        """A starting member reads only its newest snapshot."""
         open_member_0(tmp_path)()
         path = Path(member_path(str(tmp_path), "g", MemberId(0)))
         names = [f"snap-{index:020d}-00000000.snap" for index in (3, 20, 100)]
@@ -173,7 +178,7 @@ class TestDisks:
         agent.kill_and_lock(0, start().pid)
         assert {agent.damage(0, "snapshot", seed, start().pid).split()[0] for seed in range(8)} == {names[-1]}
 
-    def test_nobody_is_killed_where_there_is_nothing_to_damage(
+    def test_the_process_is_not_killed_if_there_is_no_file_to_damage(
         self, agent: NodeAgent, start: Start, tmp_path: Path
     ) -> None:
         open_member_0(tmp_path)()
@@ -185,12 +190,12 @@ class TestDisks:
 
 
 def open_member_0(data_dir: Path) -> Callable[[], None]:
-    """Open its directory; how it is closed."""
+    """Opens member 0's data directory, and returns the function that closes it."""
     path = member_path(str(data_dir), "g", MemberId(0))
     return open_data_directory(path, group="g", member_id=MemberId(0), allow_unsafe_data_dir=True, files=Files()).close
 
 
-def test_an_object_store_that_is_let_go_while_it_fills_is_free(
+def test_ending_the_fault_while_the_object_store_fills_frees_all_objects(
     agent: NodeAgent, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     held: list[weakref.ref[object]] = []

@@ -1,4 +1,7 @@
-"""What is known of a fault whose hand rejects, falls silent, or dies; hands are the test's."""
+"""What the fault log records about a kill, pause or disk fault when the node's agent rejects it, times out or dies.
+
+The agent is the actor that carries out faults on a node. Here it is a fake with scripted answers.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,8 @@ from raft_actors.faults.process_faults import ProcessFaults
 REJECTED = FaultFailed("that is no process of Ray")
 
 
-class Agent:
-    """It answers what it is told to, to each deed; an exception is raised."""
+class FakeAgent:
+    """Returns the scripted answer for each action, or raises it if it is an exception."""
 
     def __init__(self, **answers: Any) -> None:
         self.answers = answers
@@ -40,9 +43,9 @@ class Agent:
 
 
 class World:
-    """One member on one node, whose hand is given."""
+    """One member on one node, with the given agent."""
 
-    def __init__(self, agent: Agent, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, agent: FakeAgent, monkeypatch: pytest.MonkeyPatch) -> None:
         async def status() -> dict[str, Any]:
             return {"pid": 7, "node_id": "n1"}
 
@@ -56,7 +59,7 @@ class World:
 
 
 @pytest.fixture(name="world")
-def fixture_world(monkeypatch: pytest.MonkeyPatch) -> Callable[[Agent], World]:
+def fixture_world(monkeypatch: pytest.MonkeyPatch) -> Callable[[FakeAgent], World]:
     return partial(World, monkeypatch=monkeypatch)
 
 
@@ -73,15 +76,15 @@ def fixture_world(monkeypatch: pytest.MonkeyPatch) -> Callable[[Agent], World]:
     ids=["done", "nothing came of it", "rejected", "nobody there", "the hand died", "it does not answer"],
 )
 @pytest.mark.parametrize("action", ["kill", "pause", "fail_disk"])
-def test_a_fault_certainly_did_nothing_only_where_somebody_says_so(
-    world: Callable[[Agent], World],
+def test_a_fault_is_logged_as_ineffective_only_on_a_definite_answer(
+    world: Callable[[FakeAgent], World],
     action: str,
     answer: object,
     took_effect: bool | None,
     raised: type[FaultFailed] | None,
 ) -> None:
-    """Else a run would be void for a fault that happened."""
-    w = world(Agent(kill=answer, stop=answer, fail_disk=answer, end=0, is_gone=isinstance(answer, TargetGone)))
+    """Otherwise a run could be declared invalid because of a fault that did happen."""
+    w = world(FakeAgent(kill=answer, stop=answer, fail_disk=answer, end=0, is_gone=isinstance(answer, TargetGone)))
     arguments: tuple[Any, ...] = (None, False) if action == "kill" else (action, 60.0, None)
 
     async def play() -> None:
@@ -94,16 +97,16 @@ def test_a_fault_certainly_did_nothing_only_where_somebody_says_so(
             asyncio.run(play())
         assert type(failure.value) is raised
     if action == "fail_disk" and took_effect:
-        took_effect = None  # nobody has written yet
+        took_effect = None  # the process has not written to its disk yet
     assert [fault.took_effect for fault in w.fault_log.faults] == [took_effect]
 
 
 @pytest.mark.parametrize(("is_gone", "took_effect"), [(True, True), (False, None)], ids=["it wrote", "it lives on"])
 @pytest.mark.parametrize("by_name", [True, False], ids=["mended", "all ended"])
-def test_a_disk_that_fails_hits_whoever_writes(
-    world: Callable[[Agent], World], is_gone: bool, took_effect: bool | None, by_name: bool
+def test_a_disk_fault_took_effect_if_the_process_died(
+    world: Callable[[FakeAgent], World], is_gone: bool, took_effect: bool | None, by_name: bool
 ) -> None:
-    w = world(Agent(is_gone=is_gone, end=0))
+    w = world(FakeAgent(is_gone=is_gone, end=0))
 
     async def play() -> None:
         await w.faults.do("last", 0, "fail_disk", 60.0, None)
@@ -115,10 +118,10 @@ def test_a_disk_that_fails_hits_whoever_writes(
 
 
 @pytest.mark.parametrize("fault", [("wipe", "s0"), ("damage", "s0", "log")])
-def test_a_disk_named_by_its_server_takes_the_peer_along(
-    world: Callable[[Agent], World], fault: tuple[str, ...]
+def test_a_disk_fault_addressed_to_a_server_also_ends_the_peers_pause(
+    world: Callable[[FakeAgent], World], fault: tuple[str, ...]
 ) -> None:
-    w = world(Agent(end=0))
+    w = world(FakeAgent(end=0))
 
     async def play() -> None:
         await w.faults.do("last", 0, "pause", 60.0, None)
@@ -128,21 +131,21 @@ def test_a_disk_named_by_its_server_takes_the_peer_along(
     assert not w.faults.stands_still(0, 7)
 
 
-def test_a_rejection_to_kill_a_node_is_told_at_once(
-    world: Callable[[Agent], World], monkeypatch: pytest.MonkeyPatch
+def test_a_rejected_node_kill_raises_at_once(
+    world: Callable[[FakeAgent], World], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whether the node is gone is looked at only where nobody answered."""
+    """Ray is asked whether the node is gone only if the agent did not answer."""
 
     async def look(node_id: str) -> bool:
         raise AssertionError("nobody asked for that")
 
     monkeypatch.setattr(raft_actors.faults.process_faults, "_is_lost", look)
     with pytest.raises(FaultFailed, match="no process of Ray"):
-        asyncio.run(world(Agent(kill_raylet=REJECTED)).faults.do("kill_node", 0))
+        asyncio.run(world(FakeAgent(kill_raylet=REJECTED)).faults.do("kill_node", 0))
 
 
-def test_a_member_is_up_when_whoever_holds_it_says_so_or_is_gone(world: Callable[[Agent], World]) -> None:
-    agent = Agent(unlock=TimeoutError())
+def test_a_restart_ends_the_fault_only_when_the_agent_confirms_or_dies(world: Callable[[FakeAgent], World]) -> None:
+    agent = FakeAgent(unlock=TimeoutError())
     w = world(agent)
 
     async def play() -> None:
@@ -151,7 +154,7 @@ def test_a_member_is_up_when_whoever_holds_it_says_so_or_is_gone(world: Callable
         with pytest.raises(FaultUnanswered, match="member 0 may run again"):
             await w.faults.do("restart", 0)
         assert fault.ended_ns is None, "it is kept down still, for all that is known"
-        agent.answers["unlock"] = ActorDiedError()  # and its lock with it
+        agent.answers["unlock"] = ActorDiedError()  # the directory lock dies with the agent
         await w.faults.do("restart", 0)
         assert fault.ended_ns is not None
 
@@ -159,10 +162,10 @@ def test_a_member_is_up_when_whoever_holds_it_says_so_or_is_gone(world: Callable
 
 
 @pytest.mark.parametrize("kind", ["pause", "slow"])
-def test_a_pause_begins_when_the_process_stands_still(world: Callable[[Agent], World], kind: str) -> None:
+def test_a_pause_is_logged_from_the_moment_the_process_stopped(world: Callable[[FakeAgent], World], kind: str) -> None:
     """The agent has to start a process first that ends the pause if the agent dies."""
     for ago_ns in (100 * 10**9, 500 * 10**9):
-        w = world(Agent(stop=ago_ns, slow=ago_ns))
+        w = world(FakeAgent(stop=ago_ns, slow=ago_ns))
         asked_ns = time.monotonic_ns()
         asyncio.run(w.faults.last(0, kind, 60.0, None))
         (fault,) = w.fault_log.faults

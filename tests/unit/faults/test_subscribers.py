@@ -1,4 +1,8 @@
-"""Who is waited for, who is not, and whose held messages are still there."""
+"""`Subscribers` is the fault injector's list of the processes that poll it for network rules.
+
+After a rule change the injector waits only for the *awake* subscribers: those that polled within `AWAKE_TICKS` and are
+not paused. `take(report(...))` is one poll, and `tick()` advances time.
+"""
 
 from __future__ import annotations
 
@@ -13,64 +17,64 @@ def report(node: Node = 0, process: str = "a", pid: int = 1, *, held: tuple[Held
     return Report(node=node, process=process, pid=pid, node_id="n", version=1, held=held)
 
 
-def nodes(subscribers: Subscribers) -> list[Node]:
+def awake_nodes(subscribers: Subscribers) -> list[Node]:
     return [each.report.node for each in subscribers.awake()]
 
 
-def standing(*stopped: tuple[Node, int]) -> Subscribers:
-    """`stopped`: nodes with the pids of their processes that stand still."""
+def make_subscribers(*stopped: tuple[Node, int]) -> Subscribers:
+    """`stopped` lists the paused processes as (node, pid)."""
     return Subscribers(lambda node, pid: (node, pid) in stopped)
 
 
-def test_who_asks_is_waited_for_and_who_stopped_asking_is_not() -> None:
-    subscribers = standing()
+def test_a_subscriber_is_awake_until_it_stops_polling() -> None:
+    subscribers = make_subscribers()
     subscribers.take(report(0, "a"))
     for _ in range(AWAKE_TICKS - 1):
         subscribers.tick()
     subscribers.take(report("c1", "b"))
-    assert nodes(subscribers) == [0, "c1"]
+    assert awake_nodes(subscribers) == [0, "c1"]
     subscribers.tick()
-    assert nodes(subscribers) == ["c1"]
+    assert awake_nodes(subscribers) == ["c1"]
 
 
-def test_who_asked_and_had_to_wait_for_the_answer_did_not_stop_asking() -> None:
-    subscribers = standing()
+def test_waiting_for_the_injectors_answer_does_not_count_as_silence() -> None:
+    subscribers = make_subscribers()
     subscriber = subscribers.take(report(0))
     for _ in range(AWAKE_TICKS - 1):
         subscribers.tick()
     subscribers.answered(subscriber)
     subscribers.tick()
-    assert nodes(subscribers) == [0]
+    assert awake_nodes(subscribers) == [0]
 
 
-def test_time_that_the_injector_itself_stood_still_does_not_count() -> None:
-    """However long it was: without a tick nobody has fallen asleep, and a word would wait for nobody otherwise."""
-    subscribers = standing()
+def test_a_pause_of_the_injector_itself_does_not_count_as_silence() -> None:
+    """Silence is measured in ticks. With wall time, the injector would wait for no subscriber after its own pause."""
+    subscribers = make_subscribers()
     subscribers.take(report(0))
-    assert nodes(subscribers) == [0]
+    assert awake_nodes(subscribers) == [0]
 
 
-def test_who_was_stopped_by_our_hand_is_not_waited_for_is_still_there_and_is_waited_for_when_it_continues() -> None:
+def test_a_paused_subscriber_keeps_its_held_messages_and_is_awake_when_resumed() -> None:
     stopped = {(0, 1)}
     subscribers = Subscribers(lambda node, pid: (node, pid) in stopped)
     subscribers.take(report(0, pid=1, held=(HELD,)))
     for _ in range(2 * KNOWN_TICKS):
         subscribers.tick()
-    assert nodes(subscribers) == []
+    assert awake_nodes(subscribers) == []
     assert [each.report.held for each in subscribers.there()] == [(HELD,)]
     stopped.clear()
-    assert nodes(subscribers) == [0]
+    assert awake_nodes(subscribers) == [0]
 
 
-def test_the_next_process_of_a_node_does_not_stand_still_because_the_one_before_did() -> None:
-    subscribers = standing((0, 1))
+def test_a_new_process_does_not_inherit_the_pause_of_its_predecessor() -> None:
+    subscribers = make_subscribers((0, 1))
     subscribers.take(report(0, "a", 1))
     subscribers.take(report(0, "b", 2))
     assert [each.report.process for each in subscribers.awake()] == ["b"]
 
 
-def test_what_is_held_by_a_process_that_is_gone_is_not_there_any_more() -> None:
-    subscribers = standing()
+def test_the_held_messages_of_a_killed_process_are_forgotten() -> None:
+    subscribers = make_subscribers()
     subscribers.take(report(0, "a", 11, held=(HELD,)))
     subscribers.forget_pid("n", 11)
     assert subscribers.there() == []
@@ -78,16 +82,16 @@ def test_what_is_held_by_a_process_that_is_gone_is_not_there_any_more() -> None:
     assert subscribers.members == {0}
 
 
-def test_a_killed_server_or_one_of_that_pid_elsewhere_does_not_make_a_peer_forgotten() -> None:
-    subscribers = standing()
+def test_forget_pid_matches_both_machine_and_pid() -> None:
+    subscribers = make_subscribers()
     subscribers.take(report(0, "a", 11))
     subscribers.forget_pid("n", 12)
     subscribers.forget_pid("another machine", 11)
-    assert nodes(subscribers) == [0]
+    assert awake_nodes(subscribers) == [0]
 
 
-def test_clients_that_died_without_a_word_are_not_kept_for_ever() -> None:
-    subscribers = standing()
+def test_a_silent_client_is_eventually_forgotten() -> None:
+    subscribers = make_subscribers()
     subscribers.take(report("c1", "a"))
     for _ in range(KNOWN_TICKS - 1):
         subscribers.tick()
@@ -97,28 +101,28 @@ def test_clients_that_died_without_a_word_are_not_kept_for_ever() -> None:
     assert subscribers.members == set()
 
 
-def test_the_next_process_of_a_node_takes_the_place_of_one_that_does_not_ask_any_more() -> None:
-    subscribers = standing()
+def test_a_new_process_replaces_the_silent_process_of_its_node() -> None:
+    subscribers = make_subscribers()
     subscribers.take(report(0, "a", 11))
     for _ in range(AWAKE_TICKS):
         subscribers.tick()
     subscribers.take(report(0, "b", 12))
     assert subscribers.of("a") is None
-    assert nodes(subscribers) == [0]
+    assert awake_nodes(subscribers) == [0]
 
 
 def test_orders_about_a_held_message_are_repeated_until_it_is_gone() -> None:
-    """An answer with orders may be lost: what is let go twice went once."""
-    subscribers = standing()
+    """An answer with orders may be lost, and releasing a message twice is harmless."""
+    subscribers = make_subscribers()
     subscriber = subscribers.take(report(held=(HELD,)))
     subscriber.ended[7] = True
     assert subscribers.take(report(held=(HELD,))).ended == {7: True}
     assert subscribers.take(report()).ended == {}
 
 
-def test_who_leaves_is_forgotten() -> None:
-    subscribers = standing()
+def test_a_subscriber_that_leaves_is_forgotten() -> None:
+    subscribers = make_subscribers()
     subscribers.take(report("c1", "b"))
     subscribers.forget("b")
     subscribers.forget("b")
-    assert nodes(subscribers) == []
+    assert awake_nodes(subscribers) == []

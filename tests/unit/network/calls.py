@@ -1,10 +1,7 @@
-"""Calls that a test makes over a faulty wire, seen from both ends.
+"""Helpers for the tests of `FaultyWire`: `Call`, common fault rules, and `settle`.
 
-Here:   `Call`, nodes and rules, `settle`.
-Never:  tests (test_wire.py, test_wire_exactly_once.py).
-
-Who is called is the test: it hands out futures, and ends them when it likes, as Ray's thread would. What is late is
-done by the wire's own thread; `settle` waits for it.
+The test plays the callee: it completes each call's future when it chooses, as Ray's thread would. Delayed messages are
+delivered by the wire's own thread, and `settle` waits for them.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ HERE = 0
 THERE = 1
 MARKER: Node = "marker"
 MARKER_MS = 20
-"""Later than what any rule here makes of a leg that was sent before."""
+"""Longer than any delay that the rules here add to an earlier message."""
 
 HOLD_REQUESTS = Cut(src=HERE, dst=THERE, held=True)
 HOLD_REPLIES = Cut(src=THERE, dst=HERE, held=True)
@@ -35,10 +32,13 @@ TWICE = Duplicate(dst=THERE, probability=1.0, late_ms=(0, 0))
 
 
 class Call:
-    """One call, seen from both ends."""
+    """One call.
+
+    `begun` gets a future for each request that the callee receives, and `told` gets the caller's outcome.
+    """
 
     def __init__(self, *answers: object) -> None:
-        """`answers`: of the copies as they are begun; an exception is raised. Without any the test answers."""
+        """`answers` has one answer for each request received; an exception is raised. If empty, the test answers."""
         self.begun: Queue[Future[object]] = Queue()
         self.told: Queue[Future[object]] = Queue()
         self._answers = list(answers)
@@ -65,11 +65,11 @@ class Call:
 
     @property
     def is_silent(self) -> bool:
-        """Nothing was begun or told beyond what the test has taken."""
+        """Whether no request or outcome has arrived beyond those that the test has taken."""
         return self.begun.empty() and self.told.empty()
 
 
 def settle(wire: FaultyWire, *rules: Rule) -> None:
-    """Obey these rules, and wait until both legs of all that is under way, and not held, have arrived."""
+    """Sets the rules, and waits until all requests and replies in flight have arrived, except the held ones."""
     wire.set_rules([*rules, Delay(src=MARKER, ms=(MARKER_MS, MARKER_MS)), Delay(dst=MARKER, ms=(MARKER_MS, MARKER_MS))])
     Call(b"").send(wire, MARKER).next_told()

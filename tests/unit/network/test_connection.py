@@ -1,4 +1,4 @@
-"""What a process without a connection of its own is told, before anything is asked of Ray."""
+"""The checks of a process's connection to Ray, and the lookup of members by actor name. Ray's functions are patched."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from raft_actors.network.actors import members_with
 
 
 @pytest.mark.parametrize("call", [kv.start, kv.connect, kv.status, kv.shutdown], ids=lambda call: call.__name__)
-def test_without_ray_and_behind_ray_client_it_is_one_sentence(call: object, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_without_ray_init_or_through_ray_client_raise_a_clear_error(
+    call: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert callable(call)
     with pytest.raises(UnsupportedEnvironment, match=r"call ray.init\(\)"):
         call("jobs")
@@ -23,7 +25,7 @@ def test_without_ray_and_behind_ray_client_it_is_one_sentence(call: object, monk
 
 
 def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does what the rejection says. Behind Ray Client, Ray returns another context, which must not be kept."""
+    """Follows the error's advice. The runtime context that Ray returns under Ray Client must not be cached."""
     own = SimpleNamespace(
         get_session_name=lambda: "session", get_worker_id=lambda: "id", worker=SimpleNamespace(mode=0)
     )
@@ -37,8 +39,8 @@ def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.
     assert actors.connection() == "session id"
 
 
-def test_an_actor_of_a_users_namespace_is_no_member(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its name may be one of ours; a client that took it for a member would look for it without end."""
+def test_an_actor_in_a_users_namespace_is_not_taken_for_a_member(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its name may equal a member's, and a client would then look for that member forever."""
     names = {"raft:g:server:0": "raft_actors", "raft:g:peer:1": "raft_actors", "raft:g:server:2": "a user's"}
     listed = [{"name": name, "namespace": namespace} for name, namespace in names.items()]
     monkeypatch.setattr(ray.util, "list_named_actors", lambda all_namespaces: listed)

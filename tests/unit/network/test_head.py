@@ -1,4 +1,4 @@
-"""Waiting for Ray's head: the deadline, a slow head, a burst, requests that were given up. The head is the test's."""
+"""`ask_head` puts a timeout on requests to Ray's head node, which block while the head is down. The head is a fake."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ LONG_S = 30.0
 SHORT_S = 0.05
 
 
-class World:
+class FakeHead:
     """A head that answers while `is_up` is set."""
 
     def __init__(self) -> None:
@@ -43,10 +43,10 @@ class World:
 
 
 @pytest.fixture
-def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
+def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeHead]:
     for name, seconds in {"SILENCE_S_MIN": SHORT_S, "POLL_S": 0.005, "PROBE_INTERVAL_S": 0.005}.items():
         monkeypatch.setattr(head, name, seconds)
-    world = World()
+    world = FakeHead()
     yield world
     world.is_up.set()
 
@@ -55,7 +55,7 @@ def test_outside_a_public_call_a_request_runs_in_the_calling_thread() -> None:
     assert ask_head(threading.current_thread) is threading.current_thread()
 
 
-def test_the_answer_and_the_error_of_a_request_reach_the_caller(world: World) -> None:
+def test_the_answer_and_the_error_of_a_request_reach_the_caller(world: FakeHead) -> None:
     world.is_up.set()
     with scope(world.head, LONG_S, None):
         assert ask_head(world.request("read")) == "read"
@@ -63,12 +63,12 @@ def test_the_answer_and_the_error_of_a_request_reach_the_caller(world: World) ->
             ask_head(lambda: (_ for _ in ()).throw(TimeoutError("its own")))
 
 
-def test_a_change_that_was_given_up_has_an_unknown_outcome_and_a_read_has_none(world: World) -> None:
+def test_an_abandoned_change_is_unknown_and_an_abandoned_read_is_not_done(world: FakeHead) -> None:
     assert world.failure().outcome == "not_done"
     assert world.failure("create", once=True).outcome == "unknown"
 
 
-def test_a_change_in_an_inner_call_counts_for_the_outer_one(world: World) -> None:
+def test_a_change_in_an_inner_call_counts_for_the_outer_one(world: FakeHead) -> None:
     with scope(world.head, SHORT_S, None):
         with scope(world.head, LONG_S, None):
             note_change()
@@ -77,7 +77,7 @@ def test_a_change_in_an_inner_call_counts_for_the_outer_one(world: World) -> Non
     assert raised.value.outcome == "unknown"
 
 
-def test_a_head_that_returns_within_the_timeout_is_waited_for(world: World) -> None:
+def test_a_head_that_returns_within_the_timeout_is_waited_for(world: FakeHead) -> None:
     def call() -> str:
         with scope(world.head, LONG_S, None):
             return ask_head(world.request("create"), once=True)
@@ -90,7 +90,9 @@ def test_a_head_that_returns_within_the_timeout_is_waited_for(world: World) -> N
     assert world.requests.count("create") == 1
 
 
-def test_a_slow_request_to_a_head_that_answers_is_no_alarm(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_request_succeeds_while_the_head_answers_probes(
+    world: FakeHead, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(head, "SILENCE_S_MIN", 5.0)
     world.is_up.set()
 
@@ -102,7 +104,7 @@ def test_a_slow_request_to_a_head_that_answers_is_no_alarm(world: World, monkeyp
         assert ask_head(slow, once=True) == "done"
 
 
-def test_a_burst_of_callers_has_few_threads_and_what_was_not_sent_never_runs(world: World) -> None:
+def test_concurrent_callers_share_few_threads_and_unsent_requests_never_run(world: FakeHead) -> None:
     with ThreadPoolExecutor(3 * head.REQUESTS_MAX) as pool:
         failures = list(pool.map(lambda number: world.failure(f"{number}", once=True), range(3 * head.REQUESTS_MAX)))
     world.is_up.set()
@@ -113,7 +115,7 @@ def test_a_burst_of_callers_has_few_threads_and_what_was_not_sent_never_runs(wor
     assert len(unknown) == head.REQUESTS_MAX
 
 
-def test_a_caller_that_holds_rays_lock_makes_the_request_itself(world: World) -> None:
+def test_a_caller_that_holds_rays_lock_makes_the_request_itself(world: FakeHead) -> None:
     """Ray holds it while it unpickles a task's arguments."""
     world.is_up.set()
     lock = threading.RLock()
@@ -128,14 +130,14 @@ def test_a_caller_that_holds_rays_lock_makes_the_request_itself(world: World) ->
 
 
 def test_a_long_wait_for_an_actor_ends_before_ray_ends_the_process(
-    world: World, monkeypatch: pytest.MonkeyPatch
+    world: FakeHead, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head, "SILENCE_S_MAX", SHORT_S)
     with pytest.raises(HeadUnreachable), scope(world.head, LONG_S, None):
         list(map(time.sleep, slices(LONG_S / 2)))
 
 
-def test_nothing_is_asked_once_the_process_has_left_ray(world: World) -> None:
+def test_no_request_is_made_after_the_process_disconnects_from_ray(world: FakeHead) -> None:
     """Ray would start a cluster to answer it."""
     world.is_connected = False
     with error_cases.RAY_NOT_INITIALISED.raises(), scope(world.head, LONG_S, None):

@@ -1,4 +1,8 @@
-"""The plan's words: which messages a rule is for, which rule holds where several match, what a heal leaves, counts."""
+"""`Plan` holds the network fault rules (cut, drop, delay and so on) and decides what happens to each message.
+
+The tests add rules, and check a message's outcome: `INTACT`, `LOST`, `HELD` until the link heals, or delayed. Nodes 0,
+1, 2 are members, "s0" is member 0's server, and "c1" is a client.
+"""
 
 from __future__ import annotations
 
@@ -26,20 +30,20 @@ def reply(src: Node, dst: Node, method: str = "append_entries") -> Message:
 
 
 def outcome(plan: Plan, message: Message) -> FaultEffect:
-    """Of rules that leave nothing to the random generator."""
+    """Returns the message's outcome under rules that involve no randomness."""
     return plan.outcome(message, Random(0))
 
 
 class TestScope:
-    """A rule is for a direction of a link, for a method, for a leg of the call."""
+    """A rule can be limited to one direction of a link, to one method, and to requests or replies."""
 
-    def test_without_a_rule_everything_arrives_at_once_and_no_dice_are_thrown(self) -> None:
+    def test_without_rules_a_message_is_intact_and_no_random_number_is_drawn(self) -> None:
         rng = Random(1)
         before = rng.getstate()
         assert Plan().outcome(request(0, 1), rng) == INTACT
         assert rng.getstate() == before
 
-    def test_a_cut_is_for_one_direction_and_for_both_legs_that_travel_in_it(self) -> None:
+    def test_a_cut_loses_requests_and_replies_in_one_direction(self) -> None:
         plan = Plan()
         plan.cut(0, 1)
         assert outcome(plan, request(0, 1)) == LOST
@@ -47,14 +51,14 @@ class TestScope:
         assert outcome(plan, request(1, 0)) == INTACT
         assert outcome(plan, request(0, 2)) == INTACT
 
-    def test_a_cut_may_be_for_a_method_and_for_a_leg(self) -> None:
+    def test_a_cut_can_be_limited_to_the_replies_of_one_method(self) -> None:
         plan = Plan()
         plan.cut(0, None, method="request_vote", part=Part.REPLY)
         assert outcome(plan, reply(0, 2, "request_vote")) == LOST
         assert outcome(plan, request(0, 2, "request_vote")) == INTACT
         assert outcome(plan, reply(0, 2)) == INTACT
 
-    def test_an_isolated_node_hears_nobody_and_is_heard_by_nobody(self) -> None:
+    def test_an_isolated_node_neither_sends_nor_receives(self) -> None:
         plan = Plan()
         plan.isolate(1)
         assert [outcome(plan, request(*link)) for link in ((0, 1), (1, 0), (0, 2))] == [LOST, LOST, INTACT]
@@ -70,7 +74,7 @@ class TestScope:
             INTACT,
         ]
 
-    def test_a_partition_cuts_between_its_sides_alone_and_takes_the_place_of_the_one_before(self) -> None:
+    def test_a_partition_cuts_only_between_its_sides_and_replaces_the_previous_one(self) -> None:
         plan = Plan()
         plan.partition([0, 1], [2])
         plan.partition([0, "c1"], [1, 2, "c2"])
@@ -79,17 +83,17 @@ class TestScope:
         assert outcome(plan, request("c1", "s2", "submit")) == LOST
         assert len(plan.rules) == 1
 
-    def test_who_is_on_no_side_of_a_partition_reaches_all(self) -> None:
+    def test_a_node_outside_a_partition_reaches_both_sides(self) -> None:
         plan = Plan()
         plan.partition([0], [1])
         assert [outcome(plan, request(*link)) for link in ((0, 2), (2, 1), (1, 0))] == [INTACT, INTACT, LOST]
 
     @pytest.mark.parametrize("sides", [([0, 1], [1, 2]), ([0, 0], [1])], ids=str)
-    def test_nobody_is_on_two_sides(self, sides: tuple[list[Node], ...]) -> None:
+    def test_a_node_on_two_sides_is_rejected(self, sides: tuple[list[Node], ...]) -> None:
         with pytest.raises(ValueError, match="a node is on two sides"):
             Plan().partition(*sides)
 
-    def test_a_server_is_where_its_member_is(self) -> None:
+    def test_a_members_rules_also_apply_to_its_server(self) -> None:
         plan = Plan()
         plan.isolate(0)
         assert outcome(plan, request("c1", "s0", "submit")) == LOST
@@ -107,7 +111,7 @@ class TestScope:
             lambda plan: plan.cut("s0", 1),
         ],
     )
-    def test_between_a_member_and_its_server_there_is_no_network(self, rule: Callable[[Plan], object]) -> None:
+    def test_rules_do_not_apply_between_a_member_and_its_own_server(self, rule: Callable[[Plan], object]) -> None:
         plan = Plan()
         rule(plan)
         assert outcome(plan, request("s0", 0, "propose")) == INTACT
@@ -121,14 +125,14 @@ class TestScope:
             lambda plan: plan.cut("s0", None),
         ],
     )
-    def test_but_a_rule_that_names_the_server_parts_them(self, rule: Callable[[Plan], object]) -> None:
+    def test_a_rule_that_names_the_server_separates_it_from_its_member(self, rule: Callable[[Plan], object]) -> None:
         plan = Plan()
         rule(plan)
         assert outcome(plan, request("s0", 0, "propose")) == LOST
 
 
 class TestPrecedence:
-    """A cut comes before a drop, a drop before the rest; the newest rule of a kind has the last word."""
+    """A cut overrides a drop, and a drop overrides the rest. Among rules of one kind, the newest wins."""
 
     def test_a_cut_that_loses_comes_before_one_that_holds(self) -> None:
         for words in (("cut", "hold"), ("hold", "cut")):
@@ -150,7 +154,7 @@ class TestPrecedence:
             assert outcome(plan, request(0, dst)) == LOST
         assert [(row["cut"], row["dropped"], row["held"]) for row in plan.counts()] == [(1, 0, 0), (0, 1, 0)]
 
-    def test_the_newest_rule_of_a_kind_has_the_last_word(self) -> None:
+    def test_the_newest_rule_of_a_kind_wins(self) -> None:
         plan = Plan()
         plan.delay((5, 5))
         plan.delay((9, 9), dst=1)
@@ -168,7 +172,7 @@ class TestPrecedence:
             INTACT,
         ]
 
-    def test_the_kinds_add_up(self) -> None:
+    def test_rules_of_different_kinds_combine(self) -> None:
         plan = Plan()
         plan.delay((5, 5))
         plan.reorder(1.0, late_ms=(100, 100))
@@ -189,7 +193,7 @@ class TestPrecedence:
 class TestHeal:
     """After a heal no rule is left."""
 
-    def test_heal_clears_every_word(self) -> None:
+    def test_heal_removes_every_kind_of_rule(self) -> None:
         plan = full_plan()
         assert len(plan.rules) == 12
         plan.heal()
@@ -201,7 +205,7 @@ class TestHeal:
             assert not plan.holds(message)
         assert rng.getstate() == Random(3).getstate()
 
-    def test_what_is_held_goes_when_its_own_cut_does(self) -> None:
+    def test_a_held_message_is_released_when_its_own_cut_is_removed(self) -> None:
         plan = Plan()
         plan.cut(0, 1, held=True)
         isolated = plan.isolate(2, held=True)
@@ -215,7 +219,7 @@ class TestHeal:
         plan.cut(0, 1)
         assert not plan.holds(request(0, 1))
 
-    def test_a_rule_can_be_taken_back_alone_and_twice(self) -> None:
+    def test_removing_a_rule_is_idempotent_and_keeps_other_rules(self) -> None:
         plan = Plan()
         first, second = plan.isolate(0), plan.isolate(1)
         plan.remove(*first)
@@ -264,7 +268,7 @@ class TestCounts:
         assert 0 < 200 - int(late["untouched"]) <= int(late["delayed"]) + int(late["reordered"])
         assert rows[1, 0, "append_entries", "request"]["untouched"] == 200
 
-    def test_a_draw_of_nothing_is_no_touch(self) -> None:
+    def test_a_delay_of_zero_counts_as_untouched(self) -> None:
         plan = Plan()
         plan.delay((0, 0))
         plan.reorder(1.0, late_ms=(0, 0))
@@ -296,22 +300,22 @@ class TestCounts:
 
 
 class TestValues:
-    """Rules are values: they travel, they print, they are rejected when they cannot be meant."""
+    """Rules can be pickled and listed, and invalid rules are rejected."""
 
-    def test_rules_travel_and_decide_the_same_elsewhere(self) -> None:
+    def test_pickled_rules_give_the_same_outcomes(self) -> None:
         here, there = full_plan(), Plan()
         there.set_rules(pickle.loads(pickle.dumps(here.rules)))
         assert there.rules == here.rules
         assert draw_effects(here, 5) == draw_effects(there, 5)
 
-    def test_a_plan_travels_with_its_counts(self) -> None:
+    def test_a_pickled_plan_keeps_its_counts(self) -> None:
         plan = full_plan()
         draw_effects(plan, 1)
         copy = pickle.loads(pickle.dumps(plan))
         assert copy.counts() == plan.counts()
         assert draw_effects(copy, 2) == draw_effects(plan, 2)
 
-    def test_rows_say_what_was_said(self) -> None:
+    def test_rows_describe_the_rules(self) -> None:
         plan = Plan()
         plan.isolate(0, held=True)
         plan.drop(reply=0.0, src=0, method="request_vote")
@@ -358,7 +362,7 @@ class TestValues:
         with pytest.raises(ValueError, match="at most 256"):
             plan.cut(0, "one more")
 
-    def test_the_package_shows_the_words_a_user_needs(self) -> None:
+    def test_the_faults_package_exports_its_public_names(self) -> None:
         for name in raft_actors.faults.__all__:
             assert getattr(raft_actors.faults, name) is not None
         assert dir(raft_actors.faults) == raft_actors.faults.__all__
@@ -367,7 +371,7 @@ class TestValues:
 
 
 def full_plan() -> Plan:
-    """Every word once."""
+    """Returns a plan with every kind of rule."""
     plan = Plan()
     plan.unreliable()
     plan.long_reordering()
@@ -393,7 +397,7 @@ def draw_effects(plan: Plan, seed: int) -> list[FaultEffect]:
     return outcomes
 
 
-def test_the_dice_decide_and_nothing_else() -> None:
+def test_outcomes_depend_only_on_the_seed() -> None:
     """The same rules, messages and seeds give the same outcomes; other seeds others."""
     assert draw_effects(full_plan(), 5) == draw_effects(full_plan(), 5)
     assert draw_effects(full_plan(), 5) != draw_effects(full_plan(), 6)

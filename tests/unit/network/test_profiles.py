@@ -1,8 +1,7 @@
-"""labrpc's network in figures: how often and how late, over many draws of fixed random numbers.
+"""The fault profiles that imitate labrpc, the test network of MIT's course 6.824, have its loss rates and delays.
 
-A frequency may differ from the stated one by five standard deviations of a draw of that size, a mean by as many of its
-own: were the seed drawn again, a true profile would fail once in a million runs, and one that is off by 2 % of all
-messages would hardly ever pass.
+Each test draws many outcomes from a `Plan` with a fixed seed, and allows five standard deviations of error. With
+another seed a correct profile would fail once in a million runs, and a rate that is off by 2 % would hardly ever pass.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class TestUnreliable:
         assert_share(len(lost), DRAWS, 0.1)
         assert {outcome.fails_after_ms for outcome in lost} == {27}
 
-    def test_the_others_are_late_by_0_to_26_ms_evenly(self) -> None:
+    def test_surviving_requests_are_delayed_uniformly_by_0_to_26_ms(self) -> None:
         late = [outcome.delays_ms[0] for outcome in outcomes(self.plan(), REQUEST) if outcome.delays_ms]
         assert (min(late), max(late)) == (0, 26)
         assert_mean(late, 13)
@@ -81,7 +80,7 @@ class TestLongReordering:
         assert 200 <= min(late) <= 201
         assert 2150 <= max(late) <= 2199
         assert_mean(late, 200 + 1999 / 4)
-        # r <= x means b <= x, or b above and r below it; a half is below 373, not below 999 as of an even draw.
+        # Drawing b and then r favours small values: the median of r is 373, and not 999.
         assert_share(sum(delay < 200 + 373 for delay in late), len(late), 0.5)
 
     def test_requests_are_left_alone(self) -> None:
@@ -89,7 +88,7 @@ class TestLongReordering:
         plan.long_reordering()
         assert set(outcomes(plan, REQUEST, 1000)) == {FaultEffect((0,))}
 
-    def test_it_is_independent_of_unreliable(self) -> None:
+    def test_long_reordering_is_independent_of_unreliable(self) -> None:
         plan = Plan()
         plan.long_reordering()
         plan.unreliable()
@@ -113,21 +112,21 @@ class TestLongDelays:
         assert most * 0.999 <= max(numbers) <= most
         assert_mean(numbers, most / 2)
 
-    def test_without_the_profile_nobody_is_told(self) -> None:
+    def test_without_the_profile_a_cut_reports_no_failure(self) -> None:
         plan = Plan()
         plan.isolate(1)
         assert set(outcomes(plan, REQUEST, 100)) == {FaultEffect(())}
 
-    def test_it_delays_nothing_by_itself(self) -> None:
+    def test_the_profile_alone_delays_nothing(self) -> None:
         plan = Plan()
         plan.long_delays()
         assert set(outcomes(plan, REQUEST, 1000)) == {FaultEffect((0,))}
 
 
-class TestOwnNumbers:
-    """The plain words with figures of their own."""
+class TestCustomRates:
+    """Drop, duplicate and reorder rules with rates chosen by the caller."""
 
-    def test_shares(self) -> None:
+    def test_each_rule_applies_at_its_given_rate(self) -> None:
         plan = Plan()
         plan.drop(request=0.03)
         plan.duplicate(0.25, late_ms=(10, 20))

@@ -1,4 +1,8 @@
-"""A process and the injector that it follows; Ray and the injector are the test."""
+"""`subscribe` returns a `FaultyWire` whose thread polls the fault injector for `Orders`: the current network rules.
+
+`FakeRay` stands in for Ray and the injector. A test puts the injector's answers in `ray.answers`, and reads the
+subscriber's polls with `ray.next_report()`.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +33,8 @@ LOOK_S = 0.02
 HOLD = Cut(src=0, dst=1, held=True)
 
 
-class Ray:
-    """What the follower asks of Ray. `answers` are taken one by one, each by one question."""
+class FakeRay:
+    """The Ray calls that a subscriber makes. Each poll takes one item from `answers`."""
 
     def __init__(self) -> None:
         self.connected = True
@@ -38,15 +42,16 @@ class Ray:
         self.has_injector = True
         self.is_broken = False
         self.looks: Queue[float] = Queue()
-        """When it was asked whether there is a connection."""
+        """The times at which the subscriber checked for a Ray connection."""
         self.asked: Queue[Report] = Queue()
         self.answers: Queue[Orders | RayError] = Queue()
         self.left: Queue[str] = Queue()
-        """Processes that said that they follow no more."""
+        """The processes that have unsubscribed."""
         self._pool = ThreadPoolExecutor()
 
     def is_initialized(self) -> bool:
-        if threading.current_thread().name.startswith("faults for"):  # recorders of earlier tests ask, too
+        # recorder threads left by earlier tests also call this
+        if threading.current_thread().name.startswith("faults for"):
             self.looks.put(time.monotonic())
         return self.connected
 
@@ -82,9 +87,9 @@ class Ray:
 
 
 @pytest.fixture(name="ray")
-def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ray]:
-    """Until all who follow have ended: they would ask the next test's."""
-    ray = Ray()
+def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRay]:
+    """Joins all subscriber threads at teardown, so that none polls the next test's fake."""
+    ray = FakeRay()
     monkeypatch.setattr(raft_actors.network.faulty_wire, "ray", ray)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
     monkeypatch.setattr(raft_actors.network.faulty_wire, "INJECTOR_POLL_S", LOOK_S)
@@ -96,11 +101,11 @@ def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ray]:
 
 
 @pytest.fixture(name="wire")
-def fixture_wire(ray: Ray) -> Iterator[FaultyWire]:
-    """Of member 0, which has obeyed its first orders: to hold what goes to member 1."""
+def fixture_wire(ray: FakeRay) -> Iterator[FaultyWire]:
+    """Member 0's wire, after its first orders: hold all messages to member 1."""
     ray.answers.put(Orders(version=3, seed="7/0", rules=(HOLD,)))
     wire = subscribe("g", 0)
-    wait_for(lambda: ray.asked.qsize() == 2)  # the second time it has obeyed
+    wait_for(lambda: ray.asked.qsize() == 2)  # the second poll shows that the orders were applied
     yield wire
     wire.close()
     ray.answers.put(GetTimeoutError())
@@ -111,13 +116,13 @@ def held_back() -> Future[object]:
 
 
 def hold_one(wire: FaultyWire) -> int:
-    """The number of a message that waits now."""
+    """Sends a message that is held, and returns its number."""
     wire.send(1, "append_entries", 0, held_back, lambda future: None)
     return wire.held()[-1].number
 
 
-def test_what_is_sent_before_the_first_orders_is_lost_if_they_say_so(ray: Ray) -> None:
-    """It was not sent before the partition, but in it."""
+def test_the_first_orders_apply_to_messages_sent_before_they_arrive(ray: FakeRay) -> None:
+    """The partition already existed when the message was sent."""
     wire = subscribe("g", 0)
     begun, told = Queue[str](), Queue[Future[object]]()
     wire.send(1, "hello", 0, partial(answered, begun), told.put)
@@ -129,7 +134,7 @@ def test_what_is_sent_before_the_first_orders_is_lost_if_they_say_so(ray: Ray) -
     ray.answers.put(GetTimeoutError())
 
 
-def test_what_is_sent_before_the_first_orders_waits_for_them(ray: Ray) -> None:
+def test_messages_wait_for_the_first_orders(ray: FakeRay) -> None:
     """A process that comes up in the middle of a partition does not begin by talking across it."""
     wire = subscribe("g", 0)
     begun: Queue[str] = Queue()
@@ -148,7 +153,7 @@ def test_what_is_sent_before_the_first_orders_waits_for_them(ray: Ray) -> None:
 
 
 @pytest.mark.parametrize("problem", ["no injector", "no connection", "no answer", "a fault of Ray's"])
-def test_it_begins_without_orders_where_none_come(ray: Ray, problem: str) -> None:
+def test_messages_are_sent_if_no_orders_can_be_fetched(ray: FakeRay, problem: str) -> None:
     ray.has_injector, ray.is_broken = problem != "no injector", problem == "a fault of Ray's"
     wire = subscribe("g", 0)
     ray.connected = problem != "no connection"
@@ -160,14 +165,14 @@ def test_it_begins_without_orders_where_none_come(ray: Ray, problem: str) -> Non
     ray.answers.put(GetTimeoutError())
 
 
-def test_nobody_is_followed_without_ray(ray: Ray) -> None:
+def test_subscribe_requires_a_ray_connection(ray: FakeRay) -> None:
     ray.connected = False
     with error_cases.RAY_NOT_INITIALISED.raises():
         subscribe("g", 0)
 
 
-def test_another_connection_to_ray_has_another_injector(ray: Ray, wire: FaultyWire) -> None:
-    """What the one before ordered has ended: a client would be cut off for ever, and never be again."""
+def test_a_new_ray_connection_drops_the_old_injectors_rules(ray: FakeRay, wire: FaultyWire) -> None:
+    """Otherwise a client could stay cut off forever, and would ignore the new injector."""
     for _ in range(2):
         ray.next_report()
     number = hold_one(wire)
@@ -179,7 +184,7 @@ def test_another_connection_to_ray_has_another_injector(ray: Ray, wire: FaultyWi
     assert number not in [held.number for held in wire.held()]
 
 
-def test_it_reports_what_waits_and_loses_what_it_is_told_to(ray: Ray, wire: FaultyWire) -> None:
+def test_the_subscriber_reports_held_messages_and_drops_them_on_order(ray: FakeRay, wire: FaultyWire) -> None:
     first, second = hold_one(wire), hold_one(wire)
     for _ in range(2):
         ray.next_report()
@@ -190,9 +195,7 @@ def test_it_reports_what_waits_and_loses_what_it_is_told_to(ray: Ray, wire: Faul
     assert report.counts[0]["held"] == 2
 
 
-def test_when_the_injector_dies_its_faults_end_and_the_next_one_is_followed_from_the_beginning(
-    ray: Ray, wire: FaultyWire
-) -> None:
+def test_when_the_injector_dies_its_faults_end_and_the_version_resets(ray: FakeRay, wire: FaultyWire) -> None:
     for _ in range(2):
         ray.next_report()
     ray.answers.put(ActorDiedError())
@@ -202,7 +205,7 @@ def test_when_the_injector_dies_its_faults_end_and_the_next_one_is_followed_from
     assert begun.get_nowait() == "begun"
 
 
-def test_one_that_does_not_answer_is_obeyed_still(ray: Ray, wire: FaultyWire) -> None:
+def test_the_rules_stay_active_when_a_poll_times_out(ray: FakeRay, wire: FaultyWire) -> None:
     for _ in range(2):
         ray.next_report()
     ray.answers.put(GetTimeoutError())
@@ -210,8 +213,8 @@ def test_one_that_does_not_answer_is_obeyed_still(ray: Ray, wire: FaultyWire) ->
     hold_one(wire)
 
 
-def test_who_closes_its_wire_says_that_it_follows_no_more(ray: Ray, wire: FaultyWire) -> None:
-    """Or the injector would wait for it with each word, for as long as it takes it for awake."""
+def test_closing_the_wire_unsubscribes(ray: FakeRay, wire: FaultyWire) -> None:
+    """Otherwise each rule change would wait for this process, until the injector noticed its silence."""
     for _ in range(2):
         report = ray.next_report()
     wire.close()
@@ -219,8 +222,8 @@ def test_who_closes_its_wire_says_that_it_follows_no_more(ray: Ray, wire: Faulty
     assert ray.left.get(timeout=DEADLINE_S) == report.process
 
 
-def test_who_closes_its_wire_under_another_connection_tells_nobody(ray: Ray, wire: FaultyWire) -> None:
-    """The injector that it followed was that of the connection before. A thread that fails fails this test."""
+def test_closing_the_wire_after_a_reconnect_does_not_call_the_old_injector(ray: FakeRay, wire: FaultyWire) -> None:
+    """An exception in the subscriber's thread also fails this test."""
     for _ in range(2):
         ray.next_report()
     ray.worker = "another"
@@ -238,8 +241,8 @@ def test_who_closes_its_wire_under_another_connection_tells_nobody(ray: Ray, wir
         ("no answer", ActorUnavailableError("away", bytes(16))),
     ],
 )
-def test_where_nobody_answers_it_looks_now_and_then_and_not_all_the_time(
-    ray: Ray, wire: FaultyWire, problem: str, answer: Orders | RayError
+def test_the_subscriber_pauses_between_attempts_to_reach_an_injector(
+    ray: FakeRay, wire: FaultyWire, problem: str, answer: Orders | RayError
 ) -> None:
     for _ in range(2):
         ray.next_report()

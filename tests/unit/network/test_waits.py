@@ -1,4 +1,4 @@
-"""`Waits`: each who waits is told once."""
+"""`Waits` matches numbered answers to waiting callbacks. Each callback runs once: with its answer, or with None."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import threading
 from raft_actors.network.pending import Waits
 
 
-def test_each_gets_the_answer_to_its_number_once() -> None:
+def test_each_callback_gets_its_own_answer_once() -> None:
     waits: Waits[str] = Waits()
     told: list[tuple[int, str | None]] = []
     first = waits.begin(lambda answer: told.append((1, answer)))
@@ -18,7 +18,7 @@ def test_each_gets_the_answer_to_its_number_once() -> None:
     assert told == [(2, "b"), (1, "a")]
 
 
-def test_who_was_forgotten_is_not_told() -> None:
+def test_a_forgotten_callback_is_not_called() -> None:
     waits: Waits[str] = Waits()
     told: list[str | None] = []
     waits.forget(waits.begin(told.append))
@@ -26,7 +26,7 @@ def test_who_was_forgotten_is_not_told() -> None:
     assert told == []
 
 
-def test_the_end_is_told_in_order_also_to_those_who_come_later() -> None:
+def test_end_all_answers_current_and_later_callbacks_with_none() -> None:
     waits: Waits[str] = Waits()
     told: list[tuple[int, str | None]] = []
     for number in (1, 2):
@@ -36,7 +36,7 @@ def test_the_end_is_told_in_order_also_to_those_who_come_later() -> None:
     assert told == [(1, None), (2, None), (3, None)]
 
 
-def test_none_is_missed_who_comes_while_all_end() -> None:
+def test_no_callback_is_missed_when_begin_races_with_end_all() -> None:
     for _ in range(50):
         waits: Waits[str] = Waits()
         told: list[str | None] = []

@@ -1,4 +1,8 @@
-"""The wire of a group with faults: a call ends once for its caller, whatever becomes of its legs."""
+"""`FaultyWire` applies fault rules to calls between nodes. The caller gets exactly one outcome for each call.
+
+The test plays both ends through `Call` (calls.py): `call.begun` holds the requests that reached the callee, and
+`call.told` the outcome that reached the caller. `settle` waits for delayed messages.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from tests.unit.network.calls import (
 
 @pytest.fixture(name="wire")
 def fixture_wire(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyWire]:
-    """Of this node. Its thread sleeps until it is woken, so that who forgets to wake it is found."""
+    """A wire whose thread never wakes by itself, so that a missing wake-up fails the test."""
     monkeypatch.setattr(raft_actors.network.faulty_wire, "IDLE_S", 10 * DEADLINE_S)
     wire = FaultyWire(HERE, Random(1))
     yield wire
@@ -45,16 +49,18 @@ def threads_of(wire: FaultyWire) -> list[threading.Thread]:
 
 
 class TestBegin:
-    """How a call is made, and who learns that it was not."""
+    """Which thread runs `begin`, the function that makes the real call, and where its exceptions go."""
 
-    def test_without_a_rule_it_is_made_here_and_now_and_its_end_told_by_who_ends_it(self, wire: FaultyWire) -> None:
+    def test_without_rules_request_and_reply_pass_synchronously(self, wire: FaultyWire) -> None:
         call = Call().send(wire)
         call.begun.get_nowait().set_result(b"yes")
         assert call.told.get_nowait().result() == b"yes"
         assert call.is_silent
 
     @pytest.mark.parametrize("rules", [(), (LATE_REPLIES,), (HOLD_REPLIES,)], ids=["no rule", "late", "held"])
-    def test_a_begin_that_raises_at_once_raises_at_the_caller(self, wire: FaultyWire, rules: tuple[Rule, ...]) -> None:
+    def test_an_exception_from_an_undelayed_begin_is_raised_by_send(
+        self, wire: FaultyWire, rules: tuple[Rule, ...]
+    ) -> None:
         wire.set_rules(rules)
         call = Call(OSError("no more calls"))
         with pytest.raises(OSError, match="no more calls"):
@@ -63,7 +69,7 @@ class TestBegin:
         assert call.told.empty()
 
     @pytest.mark.parametrize("rule", [LATE_REQUESTS, HOLD_REQUESTS], ids=["late", "held"])
-    def test_one_that_raises_late_ends_the_call_with_that_exception(self, wire: FaultyWire, rule: Rule) -> None:
+    def test_an_exception_from_a_delayed_begin_becomes_the_outcome(self, wire: FaultyWire, rule: Rule) -> None:
         wire.set_rules([rule])
         rejection = OSError("no more calls")
         call = Call(rejection).send(wire)
@@ -72,7 +78,7 @@ class TestBegin:
         call.next_begun()
         assert call.is_silent
 
-    def test_a_late_one_is_not_made_by_its_caller(self, wire: FaultyWire) -> None:
+    def test_a_delayed_request_is_sent_by_the_wires_thread(self, wire: FaultyWire) -> None:
         wire.set_rules([LATE_REQUESTS])
         made_by: Queue[threading.Thread] = Queue()
 
@@ -83,7 +89,7 @@ class TestBegin:
         wire.send(THERE, "append_entries", 0, begin, lambda future: None)
         assert made_by.get(timeout=DEADLINE_S) in threads_of(wire)
 
-    def test_direct_is_ray_as_it_is(self) -> None:
+    def test_the_direct_wire_passes_calls_through_unchanged(self) -> None:
         call = Call().send(DIRECT)
         DIRECT.close()
         call.begun.get_nowait().set_result(b"yes")
@@ -93,16 +99,16 @@ class TestBegin:
 
 
 class TestLost:
-    """Who lost a leg learns that nobody knows."""
+    """A lost request or reply raises `CallLost`."""
 
-    def test_a_lost_request_was_never_begun(self, wire: FaultyWire) -> None:
+    def test_a_lost_request_never_reaches_the_callee(self, wire: FaultyWire) -> None:
         wire.set_rules([LOST_REQUESTS])
         call = Call(b"yes").send(wire)
         assert isinstance(call.next_told().exception(), CallLost)
         settle(wire)
         assert call.is_silent
 
-    def test_a_lost_reply_is_told_as_lost_though_the_call_ran(self, wire: FaultyWire) -> None:
+    def test_a_lost_reply_raises_call_lost_although_the_call_ran(self, wire: FaultyWire) -> None:
         wire.set_rules([LOST_REPLIES])
         call = Call(b"yes").send(wire)
         assert call.next_begun().result() == b"yes"
@@ -113,9 +119,7 @@ class TestLost:
     @pytest.mark.parametrize(
         "rule", [HOLD_REPLIES, LOST_REPLIES, Cut(src=THERE, dst=HERE), LATE_REPLIES], ids=lambda rule: str(rule.row())
     )
-    def test_a_future_that_fails_is_told_at_once_although_its_reply_would_not_pass(
-        self, wire: FaultyWire, rule: Rule
-    ) -> None:
+    def test_a_failure_of_the_callee_bypasses_the_rules_for_replies(self, wire: FaultyWire, rule: Rule) -> None:
         wire.set_rules([rule])
         call = Call().send(wire)
         failure = OSError("the actor died")
@@ -123,9 +127,10 @@ class TestLost:
         assert call.told.get_nowait().exception() is failure
 
     @pytest.mark.slow
-    def test_calls_that_wait_over_a_cut_link_are_in_nobodys_way_after_the_heal(self, wire: FaultyWire) -> None:
-        """labrpc's `TestRegression1`: twenty calls over a disabled end, which is enabled: the next call is quick, and
-        the callee has seen one."""
+    def test_calls_lost_on_a_cut_link_do_not_delay_calls_after_the_heal(self, wire: FaultyWire) -> None:
+        """As labrpc's `TestRegression1`: after twenty calls on a cut link and a heal, the callee sees only the next
+        call.
+        """
         wire.set_rules([Cut(src=HERE, dst=THERE), Unavailable(told_ms=(1000, 1000))])
         pending = [Call(b"yes").send(wire) for _ in range(20)]
         wire.set_rules(())
@@ -135,18 +140,16 @@ class TestLost:
         assert all(isinstance(each.next_told().exception(), CallLost) for each in pending)
         assert [each.begun.qsize() for each in (*pending, call)] == [*[0] * 20, 1]
 
-    def test_the_reply_goes_the_other_way(self, wire: FaultyWire) -> None:
+    def test_rules_match_a_reply_in_the_reverse_direction(self, wire: FaultyWire) -> None:
         wire.set_rules([Cut(src=HERE, dst=THERE, part=Part.REPLY), Delay(src=THERE, part=Part.REQUEST, ms=(50, 50))])
         assert Call(b"yes").send(wire).told.get_nowait().result() == b"yes"
 
 
-class TestCopies:
-    """A second copy is a second call, and no second end of the first."""
+class TestDuplicates:
+    """A duplicate request reaches the callee again, but gives the caller no second outcome."""
 
-    def test_a_second_copy_is_begun_while_the_call_is_not_over_and_nobody_hears_its_answer(
-        self, wire: FaultyWire
-    ) -> None:
-        """It may run in the next process, which would say that nothing was done of what the first one did."""
+    def test_the_answer_to_a_duplicate_request_is_ignored(self, wire: FaultyWire) -> None:
+        """The duplicate may reach a restarted process, whose answer says nothing about the original."""
         wire.set_rules([TWICE])
         call = Call().send(wire)
         first, second = call.next_begun(), call.next_begun()
@@ -157,7 +160,7 @@ class TestCopies:
         assert isinstance(call.told.get_nowait().exception(), OSError)
         assert call.is_silent
 
-    def test_it_is_not_begun_when_the_call_is_over(self, wire: FaultyWire) -> None:
+    def test_no_duplicate_is_sent_after_the_call_has_ended(self, wire: FaultyWire) -> None:
         wire.set_rules([TWICE])
         call = Call(b"first", b"second").send(wire)
         assert call.next_told().result() == b"first"
@@ -165,7 +168,7 @@ class TestCopies:
         call.next_begun()
         assert call.is_silent
 
-    def test_nor_when_the_first_was_rejected(self, wire: FaultyWire) -> None:
+    def test_no_duplicate_is_sent_after_the_original_was_rejected(self, wire: FaultyWire) -> None:
         wire.set_rules([TWICE])
         rejected = OSError("no more calls")
         call = Call(rejected, b"second").send(wire)
@@ -174,7 +177,7 @@ class TestCopies:
         call.next_begun()
         assert call.is_silent
 
-    def test_a_reply_that_comes_twice_is_told_once(self, wire: FaultyWire) -> None:
+    def test_a_duplicate_reply_is_delivered_once(self, wire: FaultyWire) -> None:
         wire.set_rules([Duplicate(src=THERE, probability=1.0, late_ms=(1, 1))])
         call = Call(b"yes").send(wire)
         assert call.next_told().result() == b"yes"
@@ -182,7 +185,7 @@ class TestCopies:
         call.next_begun()
         assert call.is_silent
 
-    def test_a_copy_that_fails_ends_nothing(self, wire: FaultyWire) -> None:
+    def test_a_failed_duplicate_does_not_end_the_call(self, wire: FaultyWire) -> None:
         wire.set_rules([TWICE])
         call = Call().send(wire)
         first, second = call.next_begun(), call.next_begun()
@@ -195,9 +198,9 @@ class TestCopies:
 
 
 class TestHeld:
-    """What waits can be seen, and seen to one by one."""
+    """Held messages can be listed, and released or dropped one by one."""
 
-    def test_held_shows_what_waits_in_the_order_in_which_it_was_sent(self, wire: FaultyWire) -> None:
+    def test_held_lists_messages_in_the_order_sent(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REQUESTS, Cut(src=2, dst=HERE, held=True)])
         Call().send(wire)
         answered = Call(b"yes").send(wire, 2)
@@ -207,7 +210,7 @@ class TestHeld:
         ]
         assert answered.begun.get_nowait().result() == b"yes", "it ran; its reply waits"
 
-    def test_one_request_is_let_go_and_another_lost_while_the_link_stays_cut(self, wire: FaultyWire) -> None:
+    def test_single_held_requests_can_be_released_or_dropped(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REQUESTS])
         calls = [Call(b"yes").send(wire) for _ in range(4)]
         settle(wire, HOLD_REQUESTS)
@@ -223,7 +226,7 @@ class TestHeld:
         assert [calls[number].next_told().result() for number in (0, 3)] == [b"yes", b"yes"]
         assert wire.held() == ()
 
-    def test_one_reply_is_let_go_and_another_lost(self, wire: FaultyWire) -> None:
+    def test_single_held_replies_can_be_released_or_dropped(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REPLIES])
         calls = [Call(f"{number}".encode()).send(wire) for number in range(3)]
         settle(wire, HOLD_REPLIES)
@@ -235,7 +238,7 @@ class TestHeld:
         wire.set_rules(())
         assert calls[1].next_told().result() == b"1"
 
-    def test_a_number_that_does_not_wait_is_nothing(self, wire: FaultyWire) -> None:
+    def test_end_held_ignores_a_number_that_is_not_held(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REQUESTS])
         call = Call(b"yes").send(wire)
         (held,) = wire.held()
@@ -248,7 +251,7 @@ class TestHeld:
 
 
 class TestCounts:
-    """Bytes of requests as their callers say, of replies as they are."""
+    """A request's size is given by its caller, and a reply's size is measured."""
 
     @pytest.mark.parametrize(
         ("answer", "size_bytes"),
@@ -267,7 +270,7 @@ class TestCounts:
         ],
         ids=lambda value: None if isinstance(value, int) else type(value).__name__,
     )
-    def test_the_size_of_an_answer(self, wire: FaultyWire, answer: object, size_bytes: int) -> None:
+    def test_request_and_reply_sizes_are_counted(self, wire: FaultyWire, answer: object, size_bytes: int) -> None:
         assert size_of(answer) == size_bytes
         Call(answer).send(wire, size_bytes=11)
         requests, replies = wire.counts()
@@ -276,7 +279,7 @@ class TestCounts:
         assert (replies["src"], replies["dst"], replies["part"]) == (THERE, HERE, "reply")
         assert (replies["offered"], replies["size_bytes"]) == (1, size_bytes)
 
-    def test_what_was_lost_was_sent_and_what_failed_has_no_reply(self, wire: FaultyWire) -> None:
+    def test_a_lost_request_is_counted_and_a_failed_call_counts_no_reply(self, wire: FaultyWire) -> None:
         wire.set_rules([LOST_REQUESTS])
         Call().send(wire, size_bytes=7).next_told()
         wire.set_rules(())
@@ -285,10 +288,8 @@ class TestCounts:
         assert (requests["offered"], requests["size_bytes"], requests["dropped"]) == (2, 12, 1)
 
 
-class TestDice:
-    """The seed decides."""
-
-    def test_the_same_seed_has_the_same_calls_lost(self, wire: FaultyWire) -> None:
+class TestSeed:
+    def test_the_same_seed_loses_the_same_calls(self, wire: FaultyWire) -> None:
         def lost(seed: str) -> list[bool]:
             wire.seed(seed)
             calls = [Call(b"yes").send(wire) for _ in range(64)]
@@ -302,14 +303,14 @@ class TestDice:
 
 
 class TestThreads:
-    """Nothing is called while the wire is locked; one that raises costs nobody else."""
+    """Callbacks run without the wire's lock, and an exception in one does not affect other calls."""
 
     @pytest.mark.parametrize(
         "rules",
         [(), (LATE_REQUESTS,), (LATE_REPLIES,), (LOST_REQUESTS,), (LOST_REPLIES,), (HOLD_REQUESTS,), (HOLD_REPLIES,)],
         ids=lambda rules: ", ".join(str(rule.row()) for rule in rules),
     )
-    def test_whoever_is_called_may_wait_for_another_thread_that_uses_the_wire(
+    def test_a_callback_may_wait_for_another_thread_that_uses_the_wire(
         self, wire: FaultyWire, rules: tuple[Rule, ...]
     ) -> None:
         wire.set_rules(rules)
@@ -335,7 +336,7 @@ class TestThreads:
                 wire.end_held(held.number, True)
             told.get(timeout=DEADLINE_S)
 
-    def test_whoever_is_told_may_call_again(self, wire: FaultyWire) -> None:
+    def test_a_callback_may_send_another_call(self, wire: FaultyWire) -> None:
         wire.set_rules([LATE_REQUESTS, LATE_REPLIES])
         again = Call(b"again")
 
@@ -346,7 +347,7 @@ class TestThreads:
         assert again.next_told().result() == b"again"
 
     @pytest.mark.parametrize("rule", [LATE_REQUESTS, LATE_REPLIES, LOST_REQUESTS], ids=lambda rule: str(rule.row()))
-    def test_one_who_raises_when_told_costs_nobody_else(
+    def test_an_exception_in_a_callback_is_logged_and_the_thread_survives(
         self, wire: FaultyWire, rule: Rule, caplog: pytest.LogCaptureFixture
     ) -> None:
         wire.set_rules([rule])
@@ -359,7 +360,7 @@ class TestThreads:
         assert len(threads_of(wire)) == 1
         assert "of the caller" in caplog.text
 
-    def test_what_comes_later_but_is_due_sooner_is_not_slept_through(self, wire: FaultyWire) -> None:
+    def test_a_message_that_is_due_sooner_wakes_the_thread(self, wire: FaultyWire) -> None:
         wire.set_rules([Delay(dst=2, ms=(3_600_000, 3_600_000)), LATE_REQUESTS])
         late = Call().send(wire, 2)
         assert Call(b"yes").send(wire).next_told().result() == b"yes"
@@ -369,15 +370,15 @@ class TestThreads:
 class TestClose:
     """A closed wire carries nothing any more."""
 
-    def test_close_waits_for_who_learns_the_rules(self, wire: FaultyWire) -> None:
-        """It asks Ray, and would end the process if it did so behind Ray's own end."""
+    def test_close_joins_the_subscriber_thread(self, wire: FaultyWire) -> None:
+        """That thread calls Ray, and a call after Ray's shutdown would end the process."""
         follower = threading.Thread(target=wire.end.result)
         wire.follow_by(follower)
         assert follower.is_alive()
         wire.close()
         assert not follower.is_alive()
 
-    def test_close_ends_the_thread_and_what_was_under_way_is_never_called(self, wire: FaultyWire) -> None:
+    def test_close_ends_the_thread_and_drops_messages_in_flight(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REQUESTS, Delay(dst=2, ms=(500, 500)), Delay(src=3, ms=(500, 500)), Cut(src=HERE, dst=4)])
         calls = [Call(b"yes").send(wire, dst) for dst in (THERE, 2, 3, 4)]
         calls[2].next_begun()
@@ -392,7 +393,7 @@ class TestClose:
         assert all(call.is_silent for call in calls)
         wire.close()
 
-    def test_answers_that_come_afterwards_are_told_to_nobody(self, wire: FaultyWire) -> None:
+    def test_answers_after_close_are_dropped(self, wire: FaultyWire) -> None:
         calls = [Call().send(wire) for _ in range(2)]
         wire.close()
         calls[0].next_begun().set_result(b"yes")
@@ -400,13 +401,13 @@ class TestClose:
         assert all(call.is_silent for call in calls)
 
     @pytest.mark.parametrize("rules", [(), (LATE_REQUESTS,), (HOLD_REQUESTS,)], ids=["no rule", "late", "held"])
-    def test_nothing_is_begun_afterwards(self, wire: FaultyWire, rules: tuple[Rule, ...]) -> None:
+    def test_no_request_is_sent_after_close(self, wire: FaultyWire, rules: tuple[Rule, ...]) -> None:
         wire.set_rules(rules)
         wire.close()
         assert Call(b"yes").send(wire).is_silent
         assert wire.held() == ()
 
-    def test_whoever_is_told_may_close_it_and_what_was_due_with_that_is_never_called(self, wire: FaultyWire) -> None:
+    def test_a_callback_may_close_the_wire_and_no_further_message_is_delivered(self, wire: FaultyWire) -> None:
         wire.set_rules([HOLD_REQUESTS])
         closed = threading.Event()
 
@@ -423,7 +424,7 @@ class TestClose:
         assert not thread.is_alive()
         assert call.is_silent
 
-    def test_close_waits_for_who_is_being_told(self, wire: FaultyWire, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_close_waits_for_a_running_callback(self, wire: FaultyWire, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(raft_actors.network.faulty_wire, "CLOSE_S", DEADLINE_S)
         wire.set_rules([LATE_REQUESTS])
         entered, leave = threading.Event(), threading.Event()

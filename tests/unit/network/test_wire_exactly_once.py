@@ -1,4 +1,4 @@
-"""Over a faulty wire a call ends exactly once for its caller, whatever the rules are and whoever works beside it."""
+"""Stress tests of `FaultyWire`: under changing fault rules and concurrent senders, each call gets exactly one outcome."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ RULES = st.lists(
     max_size=5,
 )
 TOLD_SOON = Unavailable(told_ms=(0, 3))
-"""Rather than after UNTOLD_MS."""
+"""Reports a lost call within 3 ms, instead of after UNTOLD_MS."""
 
 
-class Answers(Exception):
-    """How an actor may reject or fail."""
+class CalleeError(Exception):
+    """A rejection or failure of the called actor."""
 
 
 @pytest.mark.long
@@ -54,7 +54,7 @@ class Answers(Exception):
     stages=st.lists(RULES, min_size=1, max_size=3),
     outcomes=st.lists(st.sampled_from(["now", "elsewhere", "fails", "rejects"]), min_size=4, max_size=12),
 )
-def test_a_call_ends_exactly_once_whatever_copies_lateness_and_losses(
+def test_a_call_ends_exactly_once_despite_duplicates_delays_and_losses(
     seed: int, stages: list[list[Rule]], outcomes: list[str]
 ) -> None:
     """Answers come at once or from another thread, as from Ray's; the rules change while the calls are under way."""
@@ -64,12 +64,12 @@ def test_a_call_ends_exactly_once_whatever_copies_lateness_and_losses(
 
         def begin(outcome: str) -> Future[object]:
             if outcome == "rejects":
-                raise Answers(outcome)
+                raise CalleeError(outcome)
             future: Future[object] = Future()
             if outcome == "elsewhere":
                 return ray_thread.submit(bytes, 3)
             if outcome == "fails":
-                future.set_exception(Answers(outcome))
+                future.set_exception(CalleeError(outcome))
             else:
                 future.set_result(b"yes")
             return future
@@ -80,7 +80,7 @@ def test_a_call_ends_exactly_once_whatever_copies_lateness_and_losses(
                 told: Queue[Future[object]] = Queue()
                 try:
                     wire.send(THERE, "append_entries", 1, partial(begin, outcome), told.put)
-                except Answers:
+                except CalleeError:
                     assert outcome == "rejects"
                 else:
                     calls.append(told)
@@ -94,12 +94,12 @@ def test_a_call_ends_exactly_once_whatever_copies_lateness_and_losses(
     assert wire.held() == ()
     for end in ends:
         failure = end.exception(timeout=0)
-        assert isinstance(failure, Answers | CallLost) if failure else end.result() in (b"yes", bytes(3))
+        assert isinstance(failure, CalleeError | CallLost) if failure else end.result() in (b"yes", bytes(3))
 
 
 @pytest.mark.slow
 def test_calls_end_once_while_many_threads_send_and_the_rules_change() -> None:
-    """Two senders, Ray's thread, the follower's and the wire's own."""
+    """Five threads: two senders, one that answers, one that changes the rules, and the wire's own."""
     wire = FaultyWire(HERE, Random(1))
     count = 150
     stages: list[list[Rule]] = [

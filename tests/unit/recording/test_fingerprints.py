@@ -1,4 +1,7 @@
-"""Fingerprints of values: of joined ones, as text, and which ones are told apart."""
+"""`Fingerprint` is the short hash that a recording stores in place of a value.
+
+Fingerprints can be added: that of `a + b` follows from those of `a` and `b`, which lets a checker follow appends.
+"""
 
 from __future__ import annotations
 
@@ -15,30 +18,30 @@ def test_the_fingerprint_of_an_append_follows_from_those_of_its_parts(a: bytes, 
 
 
 @given(st.binary(max_size=300), st.binary(max_size=300))
-def test_other_bytes_have_another_one(a: bytes, b: bytes) -> None:
+def test_different_bytes_have_different_fingerprints(a: bytes, b: bytes) -> None:
     assert (Fingerprint.of("str", a) == Fingerprint.of("str", b)) is (a == b)
 
 
 @given(st.binary(max_size=40), st.binary(max_size=40))
-def test_a_value_may_end_in_what_was_appended(before: bytes, appended: bytes) -> None:
+def test_may_end_in_accepts_a_true_suffix(before: bytes, appended: bytes) -> None:
     assert Fingerprint.of("str", before + appended).may_end_in(Fingerprint.of("str", appended))
 
 
 @pytest.mark.parametrize("value", [b"", b"b", b"ba", b"abab", b"a longer one"])
-def test_it_does_not_end_in_anything_else(value: bytes) -> None:
-    """Where up to 15 bytes are left for what was there before: of more, any value may be."""
+def test_may_end_in_rejects_a_wrong_suffix_of_a_short_value(value: bytes) -> None:
+    """This can be decided only if at most 15 bytes precede the suffix."""
     appended = Fingerprint.of("str", b"ab")
     assert Fingerprint.of("str", value).may_end_in(appended) is value.endswith(b"ab")
     assert not Fingerprint.of("bytes", value).may_end_in(appended)
 
 
 @pytest.mark.parametrize("size", [15, 16, 17, 127, 128, 1000])
-def test_blocks_that_changed_places_are_seen(size: int) -> None:
+def test_reordered_blocks_change_the_fingerprint(size: int) -> None:
     blocks = [b"a" * size, b"b" * size, b"c" * size]
     assert Fingerprint.of("str", b"".join(blocks)) != Fingerprint.of("str", b"".join(reversed(blocks)))
 
 
-def test_leading_zeros_and_kinds_count() -> None:
+def test_leading_zeros_and_the_type_change_the_fingerprint() -> None:
     prints = [
         Fingerprint.of(kind, body) for kind in ("str", "bytes", "list") for body in (b"", b"\0", b"\0\0", b"\0a", b"a")
     ]
@@ -46,17 +49,17 @@ def test_leading_zeros_and_kinds_count() -> None:
 
 
 @given(st.binary(max_size=50))
-def test_text_and_back(body: bytes) -> None:
+def test_a_fingerprint_round_trips_through_text(body: bytes) -> None:
     print_of = Fingerprint.of("list", body)
     assert Fingerprint.parse(str(print_of)) == print_of
 
 
 @pytest.mark.parametrize("text", ["", "str", "str:3", "str:3:12", "str:x:" + "0" * 32, "s p:3:" + "0" * 32])
-def test_what_is_none_is_rejected(text: str) -> None:
+def test_parse_rejects_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match=r"values to unpack|not the fingerprint"):
         Fingerprint.parse(text)
 
 
-def test_kinds_that_differ_are_never_joined() -> None:
+def test_fingerprints_of_different_types_cannot_be_added() -> None:
     with pytest.raises(AssertionError, match="cannot be appended"):
         Fingerprint.of("str", b"a") + Fingerprint.of("bytes", b"b")

@@ -1,4 +1,7 @@
-"""Rows on their way to the recorder: all arrive or are counted, also those of a process's last moment."""
+"""`RemoteRecorder` sends a process's recorded rows to `RunRecorder`, the actor that writes the run to disk.
+
+Every row must arrive or be counted as dropped, even just before a process exits. Actor handles are fakes.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def test_a_process_that_ends_sends_its_last_rows() -> None:
     assert (ended.returncode, ended.stdout) == (3, "xxxxx"), ended.stderr
 
 
-def test_rows_without_room_are_counted_where_the_run_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rows_dropped_from_a_full_buffer_are_reported_to_the_recorder(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[tuple[dict[str, int], dict[str, int]]] = []
 
     def append(written: list[tuple[str, Lines]], dropped: dict[str, int], *_: object) -> None:
@@ -68,7 +71,7 @@ def test_rows_without_room_are_counted_where_the_run_is_written(monkeypatch: pyt
     assert sent == [({"events": 2}, {"events": 1, "samples": 1}), ({"events": 1}, {})]
 
 
-def test_a_row_that_cannot_be_written_costs_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_malformed_row_does_not_lose_other_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     arrived: queue.SimpleQueue[list[tuple[str, Lines]]] = queue.SimpleQueue()
     append = SimpleNamespace(remote=lambda written, *_: arrived.put(pickle.loads(pickle.dumps(written))))
     monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
@@ -97,10 +100,10 @@ def test_a_comparison_of_clocks_that_times_out_costs_no_rows(monkeypatch: pytest
     assert sent == [1]
 
 
-class TestFindingIt:
-    """Only where there is no such actor is nothing recorded."""
+class TestFindRecorder:
+    """`find_recorder` returns None only if the group has no recorder actor."""
 
-    def test_without_ray_or_without_a_recorder_there_is_none(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_without_ray_or_a_recorder_actor_the_result_is_none(self, monkeypatch: pytest.MonkeyPatch) -> None:
         assert find_recorder("nobody's") is None
 
         def get_actor(name: str, namespace: str) -> Any:
@@ -110,8 +113,8 @@ class TestFindingIt:
         monkeypatch.setattr(ray, "get_actor", get_actor)
         assert find_recorder("nobody's") is None
 
-    def test_the_next_run_of_a_group_has_another_one(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Somebody shut the group down and started it again: what went to the first recorder would be in no run."""
+    def test_a_restarted_group_gets_a_new_recorder(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Rows sent to the old recorder would be lost."""
         clock = SimpleNamespace(remote=RunClock.start)
         actors = [SimpleNamespace(clock=clock, run=run) for run in (1, 2)]
         monkeypatch.setattr(ray, "is_initialized", lambda: True)
@@ -126,7 +129,9 @@ class TestFindingIt:
         monkeypatch.setattr(remote_recorder, "connection", lambda: "another Ray")
         assert find_recorder("twice") not in (first, second)
 
-    def test_one_on_another_machine_that_falls_silent_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_remote_recorder_that_stops_answering_raises_recorder_unreachable(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         clock = SimpleNamespace(remote=lambda: replace(RunClock.start(), boot_id="another machine"))
         actor = SimpleNamespace(clock=clock, now_ns=SimpleNamespace(remote=unanswered))
         monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
@@ -135,7 +140,7 @@ class TestFindingIt:
         with pytest.raises(RecorderUnreachable):
             find_recorder("far")
 
-    def test_one_that_does_not_answer_is_told(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_busy_recorder_raises_recorder_unreachable(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(remote_recorder, "connection", lambda: "this one")
 
         def result_of(ref: object, timeout_s: float) -> Any:
@@ -151,10 +156,10 @@ class TestFindingIt:
 
 
 @pytest.mark.parametrize(("rests", "cut_off"), [(False, 1), (True, 0)], ids=["killed at work", "killed at rest"])
-def test_the_run_says_how_many_clients_were_killed_before_they_had_told_all(
+def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, rests: bool, cut_off: int
 ) -> None:
-    """Others may have seen what such a client wrote last, and no row tells of it."""
+    """Other clients may have read such a client's last write, although no row records it."""
     arrived: queue.SimpleQueue[bool] = queue.SimpleQueue()
 
     def append(*sent: Any) -> None:
@@ -169,7 +174,7 @@ def test_the_run_says_how_many_clients_were_killed_before_they_had_told_all(
     monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
     run = RunRecorder("g", "created", 1, str(tmp_path), {})
     client = RemoteRecorder("g", SimpleNamespace(append=SimpleNamespace(remote=append)), run.clock())
-    client.record("events", EVENT)  # sent at once, though the next turn is a minute away
+    client.record("events", EVENT)  # sent at once, although the next batch is due in a minute
     assert arrived.get(timeout=20.0)
     assert not rests or not arrived.get(timeout=20.0)
     path = run.close()
@@ -177,8 +182,8 @@ def test_the_run_says_how_many_clients_were_killed_before_they_had_told_all(
     client.close()
 
 
-def test_a_sample_is_of_when_its_member_was_asked(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """One that does not answer holds up what the others said: their CPU time was used by then, and not later."""
+def test_a_sample_is_stamped_with_the_time_of_the_request(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A silent member delays the collection, which must not distort the CPU usage of the other members."""
     now_ms, pauses_ms, cpu_s = [1000], iter((0, 300, 0)), iter((1.0, 1.1, 1.2))
 
     def answers(refs: dict[int, str], *_: object) -> dict[int, Any]:
@@ -209,7 +214,7 @@ def test_a_sample_is_of_when_its_member_was_asked(monkeypatch: pytest.MonkeyPatc
 def test_rows_of_a_member_whose_clock_is_not_known_yet_come_later(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """A busy machine, or one that is far away: it says too late what time it is, and soon enough what it recorded."""
+    """On a busy or distant machine, the clock comparison may time out although the rows arrive."""
     lines = lines_of("events", [EVENT])
     said = {"events": (), "rows": (7, boot_id(), 1, [("events", lines)], {}), "status": None}
     peer = SimpleNamespace(run_time=SimpleNamespace(remote=lambda _: None))
@@ -245,10 +250,8 @@ def test_a_run_is_completed_though_its_last_rows_cannot_be_fetched(
     assert analysis.load_run(run.close()).meta["closed"]
 
 
-def test_of_two_who_end_a_run_the_second_waits_for_the_last_rows(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Each ends the recorder's process when it has its answer."""
+def test_a_concurrent_second_close_waits_for_the_last_rows(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Each caller kills the recorder's process as soon as its `close` returns."""
     is_asked, may_answer = threading.Event(), threading.Event()
 
     def collect() -> None:

@@ -1,4 +1,7 @@
-"""The buffer is bounded: what does not fit is dropped and counted, and nobody waits."""
+"""`RowBuffer` holds recorded rows until they are written.
+
+When it is full it drops and counts rows, and never blocks.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def test_a_full_buffer_drops_and_counts_and_has_room_again_once_taken() -> None:
     assert buffer.dropped() == {"events": 7}
 
 
-def test_rows_that_were_written_elsewhere_count_as_rows() -> None:
+def test_already_encoded_rows_count_towards_the_limit() -> None:
     buffer, lines = RowBuffer(3), lines_of("events", [event(1), event(2)])
     buffer.offer_lines("events", lines)
     buffer.offer_lines("events", lines)
@@ -52,20 +55,20 @@ def test_rows_that_were_written_elsewhere_count_as_rows() -> None:
     assert buffer.dropped() == {"events": 2}
 
 
-def test_what_was_dropped_on_its_way_here_counts_too() -> None:
+def test_rows_dropped_by_a_sender_are_added_to_the_count() -> None:
     buffer = RowBuffer(10)
     buffer.count_dropped("ops", 3)
     buffer.count_dropped("events", 0)
     assert buffer.dropped() == {"ops": 3}
 
 
-def test_keys_that_a_row_names_count() -> None:
+def test_each_key_in_a_row_counts_towards_the_limit() -> None:
     buffer = RowBuffer(4)
     buffer.offer("ops", {"parts": {key: [1, None] for key in "abcd"}})
     assert buffer.dropped() == {"ops": 1}
 
 
-def test_a_shut_buffer_gives_what_it_has_and_takes_nothing() -> None:
+def test_a_shut_buffer_keeps_its_rows_and_drops_new_ones() -> None:
     buffer = RowBuffer(10)
     buffer.offer("events", event(1))
     buffer.shut()
@@ -75,6 +78,6 @@ def test_a_shut_buffer_gives_what_it_has_and_takes_nothing() -> None:
     assert buffer.dropped() == {"events": 1}
 
 
-def test_a_buffer_without_room_is_a_bug() -> None:
+def test_a_capacity_of_zero_fails_an_assertion() -> None:
     with pytest.raises(AssertionError, match="holds nothing"):
         RowBuffer(0)

@@ -1,4 +1,8 @@
-"""A run's directory: what is in it, who may read it, and that recording never hurts what it records."""
+"""`RunWriter` writes a recorded run to a directory: `meta.json`, and one JSON Lines file for each frame (table).
+
+The tests cover the files, their permissions, the clock that stamps rows, and that a failure to record never disturbs
+the recorded program.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +63,7 @@ class TestARunIsWritten:
         assert rows_in(path) == [EVENT]
         writer.close()
 
-    def test_meta_says_the_conditions_at_the_start_and_the_end_at_the_end(self, tmp_path: Path) -> None:
+    def test_meta_json_is_written_at_the_start_and_completed_at_close(self, tmp_path: Path) -> None:
         writer = RunWriter(tmp_path / "run", FACTS)
         opening = meta(tmp_path / "run")
         assert opening["closed"] is False
@@ -80,14 +84,14 @@ class TestARunIsWritten:
         }
         assert closing["t_end"] >= 0
 
-    def test_only_the_owner_may_look(self, tmp_path: Path) -> None:
+    def test_only_the_owner_may_read_the_files(self, tmp_path: Path) -> None:
         with RunWriter(tmp_path / "run", FACTS) as writer:
             writer.record("events", EVENT)
         assert (tmp_path / "run").stat().st_mode & 0o777 == 0o700
         for path in (tmp_path / "run").iterdir():
             assert path.stat().st_mode & 0o777 == 0o600, path
 
-    def test_a_run_never_goes_into_a_directory_that_holds_something(self, tmp_path: Path) -> None:
+    def test_a_nonempty_directory_or_a_file_is_rejected(self, tmp_path: Path) -> None:
         RunWriter(tmp_path / "run", FACTS).close()
         before = sorted((path, path.read_bytes()) for path in (tmp_path / "run").iterdir())
         with pytest.raises(RunError, match="directory of its own"):
@@ -97,7 +101,7 @@ class TestARunIsWritten:
         with error_cases.RUN_EXISTS.raises():
             RunWriter(tmp_path / "file", FACTS)
 
-    def test_an_empty_directory_will_do(self, tmp_path: Path) -> None:
+    def test_an_empty_directory_is_accepted(self, tmp_path: Path) -> None:
         tmp_path.chmod(0o755)
         RunWriter(tmp_path, FACTS).close()
         assert tmp_path.stat().st_mode & 0o777 == 0o700
@@ -111,7 +115,7 @@ class TestARunIsWritten:
                 new_run_directory(tmp_path, bad)
 
 
-class TestRecordingNeverHurts:
+class TestRecordingNeverDisturbsTheProgram:
     def test_malformed_rows_are_counted_and_the_first_is_explained(self, tmp_path: Path) -> None:
         with RunWriter(tmp_path / "run", FACTS) as writer:
             writer.record("events", {"kind": "leader"})
@@ -131,7 +135,7 @@ class TestRecordingNeverHurts:
         assert found["rows"]["events"] + found["dropped"]["events"] == 100
         assert 1 <= found["rows"]["events"] <= 4
 
-    def test_a_run_takes_no_more_of_the_disk_than_it_may(self, tmp_path: Path) -> None:
+    def test_rows_beyond_the_disk_limit_are_dropped_and_counted(self, tmp_path: Path) -> None:
         with RunWriter(tmp_path / "run", FACTS, spool_bytes_max=200, flush_interval_s=0.001) as writer:
             for _ in range(10):
                 writer.record("events", EVENT)
@@ -141,7 +145,7 @@ class TestRecordingNeverHurts:
         found = meta(tmp_path / "run")
         assert found["rows"]["events"] + found["dropped"]["events"] == 10
 
-    def test_rows_after_the_end_are_dropped_without_a_word(self, tmp_path: Path) -> None:
+    def test_rows_after_close_are_dropped_silently(self, tmp_path: Path) -> None:
         writer = RunWriter(tmp_path / "run", FACTS)
         writer.close()
         writer.record("events", EVENT)
@@ -220,13 +224,13 @@ class TestOneClockPerHost:
             < RunClock(utc_start_ns=here.utc_start_ns, monotonic_start_ns=-(10**18), boot_id=here.boot_id).now_ns()
         )
 
-    def test_a_wall_clock_that_is_set_moves_no_row(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_setting_the_wall_clock_does_not_affect_timestamps(self, monkeypatch: pytest.MonkeyPatch) -> None:
         elsewhere = RunClock(utc_start_ns=time.time_ns(), monotonic_start_ns=0, boot_id="another machine")
         before = elsewhere.now_ns()
         monkeypatch.setattr(time, "time_ns", lambda: 0)
         assert before <= elsewhere.now_ns()
 
-    def test_rows_of_another_host_are_told_in_meta(self, tmp_path: Path) -> None:
+    def test_meta_json_has_the_clock_uncertainty_of_other_hosts(self, tmp_path: Path) -> None:
         with RunWriter(tmp_path / "run", FACTS) as writer:
             writer.note_clock("events", boot_id())
             for bound_ns in (30, 50, 40):
@@ -234,7 +238,7 @@ class TestOneClockPerHost:
         assert meta(tmp_path / "run")["clock_bounds_ns"] == {"ops": 50}
 
     @pytest.mark.parametrize("ahead_ms", [-40, 0, 3])
-    def test_two_clocks_are_compared_by_the_quickest_question(self, ahead_ms: int) -> None:
+    def test_clock_comparison_uses_the_fastest_round_trip(self, ahead_ms: int) -> None:
         dice, now_ns = random.Random(ahead_ms), 0
 
         def pass_time(most_us: int) -> int:
@@ -251,7 +255,7 @@ class TestOneClockPerHost:
             ahead_ns, bound_ns = compare(lambda: now_ns, theirs)
             assert abs(ahead_ns - ahead_ms * 1_000_000) <= bound_ns < 5_000_000
 
-    def test_a_clock_that_was_put_right_is_of_the_same_run(self) -> None:
+    def test_a_shifted_clock_belongs_to_the_same_run(self) -> None:
         here = RunClock.start()
         assert here.shifted(5).is_of(here)
         assert not RunClock(utc_start_ns=0, monotonic_start_ns=1, boot_id=here.boot_id).is_of(here)

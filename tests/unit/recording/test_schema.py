@@ -1,4 +1,4 @@
-"""Rows are held against the schema before they reach a file."""
+"""The schema of recorded runs: each row is validated against the columns of its frame (table) before it is written."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raft_actors.recording.schema import FRAMES, WRITE_OPS, ColumnType, FrameSch
 OP: Row = {"op_id": "1", "client": "c1", "op": "put", "status": "ok", "t_invoke": 5}
 
 
-def row_fault(frame: FrameSchema, row: Any) -> str | None:
+def validation_error(frame: FrameSchema, row: Any) -> str | None:
     try:
         columns_of(frame, [OP, row, OP] if frame.name == "ops" else [row])
     except ValueError as fault:
@@ -24,8 +24,8 @@ def row_fault(frame: FrameSchema, row: Any) -> str | None:
 
 class TestARowFitsItsFrame:
     def test_columns_that_may_be_null_may_be_left_out_or_none(self) -> None:
-        assert row_fault(FRAMES["ops"], OP) is None
-        assert row_fault(FRAMES["ops"], OP | {"t_return": None, "term": None, "latency_ms": None}) is None
+        assert validation_error(FRAMES["ops"], OP) is None
+        assert validation_error(FRAMES["ops"], OP | {"t_return": None, "term": None, "latency_ms": None}) is None
 
     def test_every_column_takes_a_value_of_its_kind(self) -> None:
         samples: dict[ColumnType, Any] = {
@@ -39,11 +39,11 @@ class TestARowFitsItsFrame:
         }
         for frame in FRAMES.values():
             row = {c.key: c.values[0] if c.values else samples[c.kind] for c in frame.columns}
-            assert row_fault(frame, row) is None
+            assert validation_error(frame, row) is None
 
     @pytest.mark.parametrize("missing", sorted(OP))
     def test_a_required_column_that_is_missing_is_named(self, missing: str) -> None:
-        fault = row_fault(FRAMES["ops"], {name: value for name, value in OP.items() if name != missing})
+        fault = validation_error(FRAMES["ops"], {name: value for name, value in OP.items() if name != missing})
         assert fault is not None
         assert repr(missing) in fault
 
@@ -67,18 +67,18 @@ class TestARowFitsItsFrame:
         ],
     )
     def test_a_value_of_another_type_is_named(self, column: str, value: object) -> None:
-        fault = row_fault(FRAMES["ops"], OP | {column: value})
+        fault = validation_error(FRAMES["ops"], OP | {column: value})
         assert fault is not None
         assert repr(column) in fault
 
-    def test_a_column_that_no_frame_knows_is_named_never_ignored(self) -> None:
+    def test_an_unknown_column_is_named(self) -> None:
         assert (
-            row_fault(FRAMES["ops"], OP | {"colour": "red"})
+            validation_error(FRAMES["ops"], OP | {"colour": "red"})
             == "unknown column 'colour' in a recorded row: use only the columns in docs/reference/runs.md"
         )
 
-    def test_what_is_no_dict_is_no_row(self) -> None:
-        assert row_fault(FRAMES["ops"], [1]) == "a recorded row must be a dict, got list"
+    def test_a_row_must_be_a_dict(self) -> None:
+        assert validation_error(FRAMES["ops"], [1]) == "a recorded row must be a dict, got list"
 
 
 class TestTheSchemaDescribesItself:
@@ -91,12 +91,12 @@ class TestTheSchemaDescribesItself:
 
 
 def test_operations_that_go_through_the_log_are_known_as_writes() -> None:
-    """Else a run of locks and queues has no writes, and its silences are told as those of reads."""
-    writes = {"submit"}  # of a state machine that is no store
+    """Otherwise a run of only locks and queues would seem to have no writes."""
+    writes = {"submit"}  # the write operation of a custom state machine
     requests = Path(__file__).parents[3] / "kv" / "protocol" / "requests.py"
     for node in ast.walk(ast.parse(requests.read_text())):
         match node:
             case ast.Call(func=ast.Name("StoreRequest"), args=[ast.Constant(str(name)), _, _, *rest]):
-                if not rest or ast.unparse(rest[0]) == "None":  # what it asks as a read
+                if not rest or ast.unparse(rest[0]) == "None":  # a read has its consistency in this argument
                     writes.add(name)
     assert writes == WRITE_OPS

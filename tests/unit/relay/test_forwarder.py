@@ -1,4 +1,8 @@
-"""A relay's forwarder and the server's side of it, on one loop; clients use real sockets, and the test is the store."""
+"""The relay forwards the calls of a node's clients to a remote server, many calls in one Ray call (a *bundle*).
+
+The relay's forwarder and the server's receiving side run on one event loop, without Ray. Clients use real sockets, and
+the test plays the store by answering through `server.replies`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ class Server:
         return await self.calls.serve(bundle)
 
     def serve(self, relay: bytes, *frames: tuple[IpcKind, int, bytes]) -> asyncio.Task[bytes]:
-        """One bundle of a relay that the test plays."""
+        """Sends the server one bundle, as a relay would."""
         bundle = relay * RELAY_ID_BYTES + encode_frames(IpcFrame(*frame) for frame in frames)
         return asyncio.create_task(asyncio.wait_for(self.calls.serve(bundle), LONG_S))
 
@@ -94,7 +98,7 @@ def run(test: Callable[[Node], Awaitable[None]], idle_s: float = 2 * LONG_S) -> 
 
 
 class TestBundles:
-    def test_callers_that_were_answered_together_cost_one_call_from_then_on(self) -> None:
+    def test_callers_that_were_answered_together_share_the_next_bundle(self) -> None:
         async def test(node: Node) -> None:
             for turn in range(3):
                 node.server.bundles.clear()
@@ -199,7 +203,7 @@ class TestEnding:
 
         run(test)
 
-    def test_a_connection_without_calls_does_not_keep_it(self) -> None:
+    def test_an_idle_relay_ends_despite_an_open_connection(self) -> None:
         async def test(node: Node) -> None:
             await asyncio.wrap_future(node.link.ended)
             await node.life
@@ -222,7 +226,7 @@ class TestTheServersSide:
 
         asyncio.run(test())
 
-    def test_it_keeps_few_calls_and_not_for_long(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_unanswered_calls_are_bounded_in_number_and_age(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(relayed_calls, "KEPT_MAX", 1)
         monkeypatch.setattr(relayed_calls, "KEEP_S", 0.001)
 
