@@ -1,4 +1,4 @@
-"""What every `Bucket` promises: the one in memory that the simulations rely on, a folder, and a server."""
+"""The contract of `Bucket`, the archive's object store, tested on the in-memory fake, a folder and a bucket server."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def test_put_replaces(bucket: Bucket) -> None:
     assert [(each.name, each.size_bytes) for each in complete(bucket.list())] == [("a", 3)]
 
 
-def test_a_listing_is_sorted_deep_and_of_whole_folder_names(bucket: Bucket) -> None:
+def test_a_listing_is_sorted_recursive_and_matches_whole_folder_names(bucket: Bucket) -> None:
     fill(bucket, "b/2", "b/1/é x", "bb/3", "a", "b-c")
     assert names(bucket) == ["a", "b-c", "b/1/é x", "b/2", "bb/3"]
     assert names(bucket, "b") == ["b/1/é x", "b/2"]
@@ -84,7 +84,7 @@ def test_get_many_keeps_the_order_and_the_gaps(bucket: Bucket) -> None:
     assert list(found) == [b"9", None, None, None, None, None, b"3", None, None, b"0"]
 
 
-def test_delete_continues_behind_an_absent_object_and_frees_the_name(bucket: Bucket) -> None:
+def test_delete_skips_absent_objects_and_frees_the_name(bucket: Bucket) -> None:
     fill(bucket, "a/1", "a/2", "b/1")
     complete(bucket.delete(["a/0", "a/1", "b/1"]))
     assert names(bucket) == ["a/2"]

@@ -1,4 +1,8 @@
-"""A clone of the members' disks never uploads beside its original, or over its writes (ADR 44)."""
+"""A store started from cloned disks must not share its original's archive, or overwrite its writes (ADR 44).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there, and `path.plan(local=...)` decides what a start does with local data.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def test_a_clone_beside_its_original_is_rejected(is_behind: bool, may_write: boo
 
 
 @pytest.mark.parametrize("resumes", [False, True])
-def test_a_clone_that_has_gone_its_own_way_is_quarantined_though_its_log_is_compacted(resumes: bool) -> None:
+def test_a_diverged_clone_is_quarantined_even_if_its_log_is_compacted(resumes: bool) -> None:
     path = Path()
     original, clone = forked(path, resumes=resumes)
     plan = path.plan(local=clone.local)
@@ -80,7 +84,7 @@ def test_an_original_resumes_after_a_clone_that_uploaded_nothing() -> None:
     assert path.read() == leader.history.entries
 
 
-def test_directories_that_got_their_starts_file_before_the_last_upload_are_quarantined_if_it_lacks_that_start() -> None:
+def test_directories_whose_starts_file_lacks_the_last_uploader_are_quarantined() -> None:
     path = Path()
     leader = path.running()
     ends = {UNNAMED_STARTS: leader.history.entries[-2].id}
@@ -94,7 +98,9 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
     """They may be a clone, or the store itself after it has lost its STARTS files."""
 
     @pytest.mark.parametrize("take_over", [False, True])
-    def test_are_rejected_if_they_never_had_a_path(self, tmp_path: pathlib.Path, take_over: bool) -> None:
+    def test_directories_that_never_had_a_storage_path_are_rejected(
+        self, tmp_path: pathlib.Path, take_over: bool
+    ) -> None:
         path = Path()
         original, clone = forked(path)
         (local,), before = clone.local, dict(path.bucket.objects)
@@ -106,7 +112,9 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
         assert path.bucket.objects == before
         assert path.read() == original.history.entries
 
-    def test_stay_rejected_after_a_start_that_could_not_read_the_archive(self, tmp_path: pathlib.Path) -> None:
+    def test_directories_stay_rejected_after_a_start_that_could_not_read_the_archive(
+        self, tmp_path: pathlib.Path
+    ) -> None:
         path = Path()
         (local,) = forked(path)[1].local
         assert local.last is not None
@@ -114,7 +122,7 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
         with pytest.raises(ArchiveRejected, match="may have been written from a clone"):
             path.plan(local=[replace(local, starts=read_starts(str(tmp_path), local.last))])
 
-    def test_are_rejected_if_too_few_can_be_read_unless_those_have_the_record(self) -> None:
+    def test_a_minority_of_directories_resumes_only_if_it_has_the_record(self) -> None:
         path = Path()
         original, clone = forked(path)
         with pytest.raises(ArchiveRejected, match="may have been written from a clone"):
@@ -132,7 +140,9 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
         assert path.plan(local=[replace(local, starts=read_starts(str(tmp_path), local.last))]).action is Action.RESUME
 
     @pytest.mark.parametrize("keeper_has_read_them", [False, True])
-    def test_are_superseded_if_they_run_already(self, tmp_path: pathlib.Path, keeper_has_read_them: bool) -> None:
+    def test_a_clone_that_is_already_running_is_superseded(
+        self, tmp_path: pathlib.Path, keeper_has_read_them: bool
+    ) -> None:
         path = Path()
         _, clone = forked(path)
         earlier = record_start(str(tmp_path), "b", clone.history.committed(), {}) if keeper_has_read_them else None
@@ -143,8 +153,8 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
         assert (clone.uploader.status.successor is not None, path.bucket.objects) == (True, before)
 
 
-class TestAStartThatCouldNotClaim:
-    def test_claims_once_the_old_owner_is_dead_and_uploads_no_snapshot(self) -> None:
+class TestStartWithoutOwnership:
+    def test_the_leader_acquires_ownership_once_the_old_owner_is_dead(self) -> None:
         path = Path()
         leader = path.running().clone().successor()
         assert not leader.flush(1)
@@ -154,13 +164,13 @@ class TestAStartThatCouldNotClaim:
         assert leader.successor().flush(1)
         assert not path.names("owners/00000003")
 
-    def test_completes_the_second_claim_of_its_own_keeper(self) -> None:
+    def test_the_leader_completes_an_acquisition_that_its_keeper_began(self) -> None:
         path = Path()
         leader = path.running().resume()
         path.plan(leader.options, local=leader.local)
         assert (leader.flush(1), leader.uploader.status.owner) == (True, 3)
 
-    def test_is_superseded_by_a_living_owner(self) -> None:
+    def test_the_store_is_superseded_by_a_living_owner(self) -> None:
         path = Path()
         original = path.running()
         clone = original.clone().successor()
@@ -171,7 +181,7 @@ class TestAStartThatCouldNotClaim:
         assert original.flush(1)
 
     @pytest.mark.parametrize("resumes", [False, True])
-    def test_is_superseded_by_writes_that_it_lacks(self, resumes: bool) -> None:
+    def test_the_store_is_superseded_if_the_archive_has_writes_that_it_lacks(self, resumes: bool) -> None:
         path = Path()
         _, clone = forked(path, resumes=resumes)
         before = dict(path.bucket.objects)

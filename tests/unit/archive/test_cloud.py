@@ -1,4 +1,7 @@
-"""What goes wrong with a bucket has a name, and no credential comes out with it."""
+"""Errors of cloud buckets: each cause gets its own exception and advice, and no credential leaks into it.
+
+The `s3` fixture is a local S3 endpoint with injectable faults, and `remote` is a bucket server.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +55,8 @@ def no_retries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cloud, "RETRIES", 0)
 
 
-def all_of(failure: BaseException) -> str:
-    """What a log, a record or another process could get of it, the suppressed context included."""
+def exposed_text(failure: BaseException) -> str:
+    """Returns all text that the exception could expose through a log, a pickle or a traceback."""
     assert (failure.__cause__, failure.__context__) == (None, None)
     frames = traceback.TracebackException.from_exception(failure, capture_locals=True).stack[1:]
     return f"{failure!r} {pickle.dumps(failure)!r} {[frame.locals for frame in frames]}"
@@ -126,7 +129,7 @@ def test_each_common_cause_has_its_own_advice(s3: S3, answer: Any, error: type[B
     with s3.fault("this"), pytest.raises(BucketError, match=f"{answer[0]} ?{answer[1]}.*{advice}") as caught:
         complete(open_bucket(s3.uri, s3.options).get("a"))
     assert type(caught.value) is error
-    assert CREDENTIALS["AWS_ACCESS_KEY_ID"] not in all_of(caught.value)
+    assert CREDENTIALS["AWS_ACCESS_KEY_ID"] not in exposed_text(caught.value)
 
 
 def test_a_deletion_that_is_rejected_for_one_object_is_not_blamed_on_the_network(s3: S3) -> None:
@@ -172,7 +175,7 @@ def test_a_real_server_with_a_wrong_secret_gives_the_advice_for_that(
 
 
 @pytest.mark.parametrize("by", ["view", "key"])
-def test_a_reader_reads_and_is_told_which_right_it_lacks(
+def test_a_read_only_user_can_read_and_is_told_which_permission_it_lacks(
     s3: S3, s3_endpoint: str, monkeypatch: pytest.MonkeyPatch, by: str
 ) -> None:
     if by == "key" and SERVER != "minio":
@@ -281,14 +284,14 @@ def test_a_role_that_cannot_be_assumed_is_not_blamed_on_the_bucket(
         ("az", "AZURE_STORAGE_ACCOUNT_KEY", base64.b64encode(TOKEN.encode()).decode()),
     ],
 )
-def test_the_credentials_of_other_clouds_do_not_come_out(
+def test_the_credentials_of_other_clouds_do_not_leak(
     s3: S3, monkeypatch: pytest.MonkeyPatch, scheme: str, variable: str, value: str
 ) -> None:
     monkeypatch.setenv("AZURE_STORAGE_ACCOUNT_NAME", "account")
     monkeypatch.setenv(variable, value)
     with s3.fault("forbidden"), pytest.raises(BucketForbidden) as caught:
         complete(open_bucket(f"{scheme}://b/x", {"endpoint": s3.options["endpoint"]}).get("a"))
-    assert TOKEN not in all_of(caught.value)
+    assert TOKEN not in exposed_text(caught.value)
 
 
 def test_a_fork_is_rejected_instead_of_hanging(s3: S3, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,7 @@
-"""A folder as a bucket: durable, whole or absent, and bounded, also where the file system is not a local one."""
+"""A folder used as an archive bucket: writes are durable and atomic, and a dead network mount blocks no caller.
+
+The tests use a real temporary folder, and patch `os` functions to record or fail system calls.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,7 @@ def files_in(path: Path) -> list[str]:
 
 @pytest.fixture
 def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """The system calls that matter, each with its last path."""
+    """Records the relevant system calls, each with its last path argument."""
     seen: list[str] = []
 
     def spy(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
@@ -50,14 +53,14 @@ def calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize(("call", "naming"), [("create", "link"), ("put", "rename")])
-def test_the_content_is_synced_before_it_is_named_and_each_new_name_after(
+def test_a_write_syncs_the_content_before_naming_it_and_the_folder_after(
     tmp_path: Path, calls: list[str], call: str, naming: str
 ) -> None:
     complete(getattr(open_bucket(f"{tmp_path}/jobs"), call)("a/b", b"x"))
     assert calls == ["fsync .", "fsync jobs", "fsync jobs/a/*", f"{naming} jobs/a/b", "unlink jobs/a/*", "fsync jobs/a"]
 
 
-def test_what_a_create_finds_is_durable(tmp_path: Path, calls: list[str]) -> None:
+def test_a_create_that_finds_an_existing_object_syncs_its_folder(tmp_path: Path, calls: list[str]) -> None:
     (tmp_path / "a").touch()
     assert not complete(open_bucket(str(tmp_path)).create("a", b""))
     assert calls[-1] == "fsync ."
@@ -70,7 +73,7 @@ def test_a_listing_first_changes_the_folder_so_that_no_cache_answers(tmp_path: P
 
 
 @pytest.mark.parametrize("code", [errno.EROFS, errno.EACCES, errno.ENOSPC])
-def test_a_folder_that_takes_no_file_is_listed_and_emptied(
+def test_a_folder_in_which_no_file_can_be_created_can_be_listed_and_emptied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     (tmp_path / "a").touch()
@@ -89,7 +92,7 @@ def test_a_folder_that_takes_no_file_is_listed_and_emptied(
         (errno.ESTALE, BucketUnreachable),
     ],
 )
-def test_a_failed_write_has_a_name_and_changes_nothing(
+def test_a_failed_write_raises_a_bucket_error_and_changes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, error: type[BucketError]
 ) -> None:
     (tmp_path / "a").write_bytes(b"old")
@@ -135,7 +138,7 @@ def test_a_folder_that_must_exist_is_neither_empty_nor_made_again_when_it_is_gon
     assert complete(bucket.create("a/b", b""))
 
 
-def test_what_it_makes_is_private_and_goes_with_the_last_object(tmp_path: Path) -> None:
+def test_created_folders_are_private_and_removed_with_their_last_object(tmp_path: Path) -> None:
     (tmp_path / "theirs").mkdir()
     for path in ("theirs", "theirs/run/jobs"):
         bucket = open_bucket(f"{tmp_path}/{path}")
@@ -153,7 +156,7 @@ def test_each_node_expands_the_path(tmp_path: Path, monkeypatch: pytest.MonkeyPa
             open_bucket(path)
 
 
-def test_a_dead_mount_holds_no_caller_and_a_bounded_number_of_threads(
+def test_a_dead_mount_times_out_and_ties_up_a_bounded_number_of_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounted, before = threading.Event(), set(threading.enumerate())
@@ -170,6 +173,6 @@ def test_a_dead_mount_holds_no_caller_and_a_bounded_number_of_threads(
     for thread in held:
         thread.join()
     mounted.clear()
-    with pytest.raises(BucketUnreachable, match="within"):  # and no longer for want of a thread
+    with pytest.raises(BucketUnreachable, match="within"):  # a timeout again, and no longer the thread limit
         complete(bucket.get("a"))
     mounted.set()

@@ -1,4 +1,4 @@
-"""The names and contents of an archive's objects are for ever, and bear what a later release adds."""
+"""The names and encodings of archive objects: those of release 1.0.0 stay readable, and unknown fields are skipped."""
 
 from __future__ import annotations
 
@@ -48,5 +48,5 @@ def test_each_changed_byte_and_another_name_are_damage(kind: str) -> None:
 @pytest.mark.parametrize(
     "name", ["owners/7", "owners/000000007", "owners/00000007/", f"lives/00000007-{'0' * 16}/log-{2:016d}-{1:016d}-1"]
 )
-def test_a_name_has_one_spelling(name: str) -> None:
+def test_a_noncanonical_name_is_not_parsed(name: str) -> None:
     assert parse(name) is None

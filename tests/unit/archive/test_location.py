@@ -1,4 +1,4 @@
-"""URIs and `storage_options`: what is taken, and that a rejection repeats no secret."""
+"""`parse_location` validates an archive's URI and `storage_options`. Its errors must not repeat secrets."""
 
 from __future__ import annotations
 
@@ -24,12 +24,12 @@ from raft_actors.errors import ConfigError
         ("$SCRATCH/archives", ("file", "", "$SCRATCH/archives")),
     ],
 )
-def test_the_parts(uri: str, parts: tuple[str, str, str]) -> None:
+def test_a_uri_is_split_into_its_parts(uri: str, parts: tuple[str, str, str]) -> None:
     assert parse_location(uri)[:3] == parts
 
 
 @pytest.mark.parametrize("endpoint", ["http://minio:9000", "https://s3.example.com/", "http://[::1]:80/account"])
-def test_an_endpoint_and_a_region(endpoint: str) -> None:
+def test_endpoint_and_region_are_accepted(endpoint: str) -> None:
     options = {"endpoint": endpoint, "region": "eu-west-1"}
     assert parse_location("s3://b/x", options).options == options
 

@@ -1,4 +1,7 @@
-"""The probes reject a path that cannot hold an archive, name the node, and leave nothing behind."""
+"""At a start, nodes write and read probe objects to check that the storage path can hold an archive.
+
+An unsuitable path is rejected with the node's name, and the probes are removed. `check` probes from nodes "a" and "b".
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def test_a_folder_that_the_nodes_do_not_share_is_rejected(tmp_path: Path) -> Non
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_node_whose_writes_stay_with_it_is_rejected() -> None:
+def test_a_node_whose_writes_others_cannot_see_is_rejected() -> None:
     """As behind an overlay, or a mount that caches writes."""
     first, other = MemoryBucket(), MemoryBucket()
     other.before = lambda *_: other.objects.update(first.objects)
@@ -65,7 +68,7 @@ def test_a_node_that_may_only_read_is_named(s3: S3, s3_endpoint: str) -> None:
     assert complete(bucket.list()) == []
 
 
-def test_the_probes_of_a_killed_start_go_later_and_those_of_a_running_one_stay() -> None:
+def test_old_probes_are_removed_and_recent_ones_stay() -> None:
     now_s = 0.0
     bucket = MemoryBucket(lambda: now_s)
     complete(probes.place_probe(bucket, "0123456789abcdef", "a"))

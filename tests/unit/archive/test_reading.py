@@ -1,4 +1,8 @@
-"""A restore returns all that was uploaded, or names the damage and a point that is left (ADR 37)."""
+"""Reading an archive returns all that was uploaded, or names the damage and a usable restore point (ADR 37).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there, and `path.read()` returns the entries that a restore would get.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ def two_generations(*, has_own_snapshot: bool) -> tuple[Path, Leader]:
 @pytest.mark.long
 @pytest.mark.parametrize("has_own_snapshot", [False, True])
 @pytest.mark.parametrize("harm", ["delete", "flip", "cut", "swap"])
-def test_harm_to_any_object_loses_nothing_or_is_named(harm: str, has_own_snapshot: bool) -> None:
+def test_damage_to_any_object_loses_nothing_or_is_reported(harm: str, has_own_snapshot: bool) -> None:
     path, leader = two_generations(has_own_snapshot=has_own_snapshot)
     whole, history, names = dict(path.bucket.objects), leader.history.entries, path.names()
     assert complete(verify(path.bucket, path.survey())) == []
@@ -67,7 +71,7 @@ def attempt(path: Path) -> tuple[list[Entry], ArchiveDamaged | None]:
         return [], rejection
 
 
-def test_a_missing_segment_rejects_the_start_before_its_claim() -> None:
+def test_a_missing_segment_rejects_the_start_before_it_acquires_ownership() -> None:
     path = Path()
     leader = path.running()
     del path.bucket.objects[path.names("log-")[-1]]
@@ -99,7 +103,7 @@ def test_the_snapshot_before_a_lost_one_leads_to_the_same_end() -> None:
 
 
 @pytest.mark.parametrize("missed", ["log-0000000000000004", "log-0000000000000006", "part", "manifest", ".life"])
-def test_a_listing_beside_an_upload_is_no_damage(missed: str) -> None:
+def test_a_listing_that_misses_a_concurrent_upload_is_no_damage(missed: str) -> None:
     path = Path()
     leader = path.running()
     path.bucket.hidden = set(path.names(missed))
@@ -152,7 +156,7 @@ def test_many_segments_are_read_in_bounded_batches_with_progress() -> None:
     assert all(0 < later - earlier <= 2000 for earlier, later in pairwise(reads))
 
 
-def test_verifying_beside_a_clean_up_finds_no_damage() -> None:
+def test_verifying_during_a_clean_up_finds_no_damage() -> None:
     path = Path(retain_s=0)
     leader = path.running()
     found = path.survey()

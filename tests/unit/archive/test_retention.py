@@ -1,4 +1,8 @@
-"""What a clean-up keeps, and when it may delete (ADR 45)."""
+"""The archive's retention: which restore points the leader's clean-up keeps, and when it may delete (ADR 45).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there, and `path.read(time)` returns the entries that a restore to that time would get.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ def test_the_state_before_an_accident_stays_however_long_the_store_was_idle() ->
     assert path.read(before) == entries
 
 
-def test_going_back_keeps_a_present_that_was_uploaded_long_ago() -> None:
+def test_restoring_an_earlier_point_keeps_the_state_that_it_replaces() -> None:
     path = Path(snapshot_age_s_max=1e12, **QUIET)
     first = path.running()
     path.now_s += 5 * 24 * HOUR_S
@@ -68,7 +72,7 @@ def test_going_back_keeps_a_present_that_was_uploaded_long_ago() -> None:
     assert path.read(present) == first.history.entries
 
 
-def test_going_back_again_and_again_deletes_nothing() -> None:
+def test_repeated_restores_of_an_earlier_point_keep_the_replaced_state() -> None:
     path = Path()
     first = path.running()
     assert first.end()
@@ -185,7 +189,7 @@ def test_a_generation_keeps_what_it_has_inherited_until_it_has_snapshots() -> No
     assert path.read() == second.history.entries
 
 
-def test_short_generations_clean_up_although_none_of_them_lasts_until_after_its_snapshot() -> None:
+def test_a_series_of_very_short_generations_still_cleans_up() -> None:
     path = Path(retain_s=0, snapshot_segments=2)
     leader = path.running()
     for _ in range(20):

@@ -1,4 +1,8 @@
-"""A change of the archive's settings while the group runs, and what the change survives (ADR 45)."""
+"""Changing the archive's settings (retention, upload interval) while the group runs, and what the change survives.
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there. See ADR 45.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""What a start does with local data and an archive, and whom it waits for (ADR 37)."""
+"""How a start chooses between local data and the archive, and waits for the archive's previous owner (ADR 37).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there. `path.plan(local=...)` acquires ownership, and decides to create, adopt, resume or restore.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ STRANGER = [LocalData(cluster_id=b"s" * 16, has_majority=True)]
 
 
 def ended(path: Path, **options: object) -> Leader:
+    """Runs a store and shuts it down in order. Returns its leader."""
     leader = path.running(3, **options)
     leader.run(1, ending=EndCheck.LISTED)
     return leader
@@ -45,7 +50,7 @@ class TestTheDecision:
         assert (leader.uploader.status.owner, len(path.names("manifest"))) == (3, 1)
         assert path.read() == leader.history.entries
 
-    def test_local_data_of_a_lower_owner_is_quarantined(self) -> None:
+    def test_local_data_of_an_earlier_owner_is_quarantined(self) -> None:
         path = Path()
         first, second = ended(path), ended(path)
         plan = path.plan(local=[replace(first.local[0], last=EntryId(Term(9), LogIndex(99)))])
@@ -53,7 +58,7 @@ class TestTheDecision:
         assert "owner 2 has continued the store since" in plan.warnings[0]
         assert path.read(plan.point) == second.history.entries
 
-    def test_of_two_clusters_directories_the_later_ones_resume(self) -> None:
+    def test_the_directories_of_the_later_of_two_clusters_resume(self) -> None:
         path = Path()
         first, second = ended(path), ended(path)
         assert path.plan(local=first.local + second.local).cluster_id == second.cluster_id
@@ -65,7 +70,7 @@ class TestTheDecision:
         assert plan.action is Action.RESTORE
         assert "quarantined" in plan.warnings[0]
 
-    def test_local_data_survives_a_successor_that_never_counted(self) -> None:
+    def test_local_data_resumes_after_a_later_owner_that_uploaded_nothing(self) -> None:
         path = Path()
         first = path.running()
         first.history.write(3)
@@ -161,7 +166,7 @@ class TestGenerations:
         with pytest.raises(ArchiveInUse):
             complete(plan.begin_generation(b"c" * 16))
 
-    def test_floors_rise_under_a_clock_that_falls_and_past_a_damaged_claim(self) -> None:
+    def test_the_version_floor_rises_despite_a_clock_set_back_and_a_damaged_marker(self) -> None:
         path = Path()
         path.plan()
         path.plan(take_over=True)
@@ -179,14 +184,14 @@ def _once(path: Path, leader: Leader) -> None:
 
 class TestATakeOver:
     @pytest.mark.parametrize(("age_s", "is_read"), [(0, True), (60, False)], ids=["living", "dead"])
-    def test_reads_the_point_first_only_if_the_owner_may_live(self, age_s: int, is_read: bool) -> None:
+    def test_the_restore_point_is_read_first_only_if_the_owner_may_be_alive(self, age_s: int, is_read: bool) -> None:
         path, reports = Path(), []
         path.running()
         path.now_s += age_s
         path.plan(take_over=True, on_progress=lambda *sizes: reports.append(sizes))
         assert bool(reports) == is_read
 
-    def test_takes_the_owners_clean_up_for_no_damage(self) -> None:
+    def test_a_concurrent_clean_up_is_not_mistaken_for_damage(self) -> None:
         path = Path(retain_s=0)
         leader, starter = path.running(), path.starter(take_over=True)
         first = complete(starter.preview()).point
@@ -249,7 +254,7 @@ class TestWaiting:
         while isinstance(complete(starter.poll()), Waiting):
             path.now_s += 1
 
-    def test_a_claim_whose_answer_was_lost_is_the_starters_own(self) -> None:
+    def test_a_starter_recognises_its_own_marker_after_a_lost_answer(self) -> None:
         path = Path()
         starter = path.starter()
         path.bucket.after = failing("create")
@@ -260,7 +265,7 @@ class TestWaiting:
         assert path.names() == ["owners/00000001"]
 
     @pytest.mark.parametrize("is_own", [False, True])
-    def test_a_claim_that_exists_is_settled_by_its_id(self, is_own: bool) -> None:
+    def test_an_existing_ownership_marker_is_identified_by_its_start_id(self, is_own: bool) -> None:
         path = Path()
         starter = path.starter()
 
@@ -295,7 +300,7 @@ class TestBadPaths:
         assert extra.keys() <= path.bucket.objects.keys()
 
     @pytest.mark.parametrize("is_resumed", [False, True])
-    def test_a_newer_format_is_rejected_before_the_claim(self, is_resumed: bool) -> None:
+    def test_a_newer_format_is_rejected_before_ownership_is_acquired(self, is_resumed: bool) -> None:
         path = Path()
         leader = path.running() if is_resumed else None
         with pytest.MonkeyPatch.context() as patch:

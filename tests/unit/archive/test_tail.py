@@ -1,4 +1,8 @@
-"""A running store notices what its archive has lost, and a shutdown leaves an archive that can be restored (ADR 45)."""
+"""A running store detects and repairs objects lost from its archive, and a shutdown leaves it restorable (ADR 45).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there, and `path.read()` returns the entries that a restore would get.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +49,7 @@ def test_a_lost_snapshot_is_replaced_although_an_older_one_stands_in() -> None:
     assert path.names("manifest")[-1] > name
 
 
-def test_an_object_that_was_cut_off_is_replaced() -> None:
+def test_a_truncated_object_is_replaced() -> None:
     path = Path()
     leader = restored(path)
     path.bucket.objects[path.names("part")[0]] = b""
@@ -66,7 +70,7 @@ def test_the_end_is_marked_only_over_a_whole_archive(ending: EndCheck) -> None:
 
 
 @pytest.mark.parametrize("kind", ["part", "manifest", "log-"])
-def test_before_the_data_is_deleted_a_changed_byte_is_found(kind: str) -> None:
+def test_a_verified_end_finds_and_repairs_a_changed_byte(kind: str) -> None:
     path = Path()
     leader = restored(path)
     name = path.names(kind)[0]

@@ -1,4 +1,8 @@
-"""A time gives the last upload before it, in the generation that owned the path then, or is rejected (ADR 45)."""
+"""Point-in-time restore: a time selects the last upload before it, or is rejected if that upload is gone (ADR 45).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
+store that uploads there, and `path.read(time)` returns the entries that a restore to that time would get.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ def flushed(leader: Leader) -> tuple[str, list[object]]:
     return time, list(leader.history.entries)
 
 
-def test_each_time_gives_its_own_state_in_generations_that_have_gone_back() -> None:
+def test_each_time_gives_its_own_state_across_restores_to_earlier_points() -> None:
     path = Path(snapshot_segments=3)
     first = path.running()
     moments = [flushed(first) for _ in range(8)]

@@ -1,4 +1,7 @@
-"""A file at a URI is whole or absent, and replaces nothing unasked."""
+"""`uploaded` and `downloaded` move one file, such as a backup, to and from a URI. They run against a local S3 endpoint.
+
+An upload is atomic, and replaces an existing object only on request.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from raft_actors.errors import AlreadyExists, BucketError, BucketFull, BucketUnr
 from tests.support.s3 import S3
 
 PART_BYTES = 5 << 20
-"""The least that S3 takes."""
+"""The smallest part that S3 accepts in a multipart upload."""
 LARGE = Random(1).randbytes(PART_BYTES + 1)
 SIZES = pytest.mark.parametrize("data", [b"small", LARGE], ids=["one request", "in parts"])
 
@@ -41,7 +44,7 @@ def holds(s3: S3, data: bytes) -> bool:
 
 
 @pytest.mark.parametrize("data", [b"", b"small", LARGE], ids=len)
-def test_it_comes_back_and_is_replaced_only_if_asked(s3: S3, data: bytes) -> None:
+def test_a_file_round_trips_and_is_replaced_only_on_request(s3: S3, data: bytes) -> None:
     upload(s3, data)
     with pytest.raises(AlreadyExists, match="--force"), uploaded(f"{s3.uri}/file", s3.options, replace=False):
         pytest.fail("the work is not even begun")
@@ -77,7 +80,7 @@ def test_an_upload_whose_answer_was_lost_is_not_taken_for_anothers(s3: S3, monke
     upload(s3, b"ours")
 
 
-def test_an_upload_keeps_its_callers_time(s3: S3) -> None:
+def test_an_upload_respects_its_timeout(s3: S3) -> None:
     with (
         s3.fault("slow"),
         pytest.raises(BucketUnreachable),
@@ -101,7 +104,7 @@ def test_a_download_never_joins_two_contents(s3: S3, monkeypatch: pytest.MonkeyP
         holds(s3, b"12cd")
 
 
-def test_what_is_not_there_is_named(s3: S3) -> None:
+def test_a_missing_object_or_file_name_is_reported(s3: S3) -> None:
     with pytest.raises(BucketError, match=f"no object {s3.uri}/file"):
         holds(s3, b"")
     for uri in ("s3://b", "s3://b/folder/"):
@@ -109,7 +112,7 @@ def test_what_is_not_there_is_named(s3: S3) -> None:
             pass
 
 
-def test_a_local_file_is_used_itself() -> None:
+def test_a_local_path_is_used_without_a_copy() -> None:
     for path, file in (("a/b", "a/b"), ("-", "-"), ("file:///a%20b", "/a b")):
         with downloaded(path, None) as read, uploaded(path, None, replace=False) as written:
             assert read == written == file

@@ -1,4 +1,9 @@
-"""What goes up and when, what a flush costs and proves, and how the uploader bears a bucket's error (ADR 37)."""
+"""The archive's uploader: what it uploads and when, what a flush guarantees, and how it handles errors (ADR 37).
+
+`Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns a leader with a
+real uploader. `leader.flush(n)` writes n entries and returns whether they were archived, and `path.read()` returns the
+entries that a restore would get.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ def test_a_flush_is_one_put_and_one_short_listing() -> None:
     assert path.read() == leader.history.entries
 
 
-def test_the_log_goes_up_once_a_period_without_a_flush() -> None:
+def test_the_log_is_uploaded_periodically_without_a_flush() -> None:
     path = Path()
     leader = path.running(0)
     for _ in range(50):
@@ -55,7 +60,7 @@ def test_an_idle_owner_makes_at_most_a_fifth_more_requests_than_its_heartbeats_a
     assert 24 * (len(path.bucket.calls) + reads_of_two) <= 1.2 * 22_800
 
 
-def test_a_backlog_goes_up_in_bounded_segments_without_a_pause() -> None:
+def test_a_backlog_is_uploaded_in_bounded_segments_without_a_pause() -> None:
     path = Path(segment_bytes_max=650)
     leader = path.running(0)
     leader.history.write(100)
@@ -97,7 +102,7 @@ def test_a_flush_does_not_wait_for_a_snapshot_that_is_on_its_way() -> None:
     assert not path.names("part-000008")
 
 
-def test_no_segment_goes_up_behind_a_gap_before_the_snapshot_is_complete() -> None:
+def test_no_segment_after_a_gap_is_uploaded_before_the_snapshot_is_complete() -> None:
     path = Path()
     leader = path.running()
     before = list(leader.history.entries)
@@ -178,7 +183,7 @@ def test_a_flush_fails_if_a_successor_claims_and_lists_just_before_the_upload() 
     assert not path.bucket.calls
 
 
-def test_a_new_leader_counts_what_it_lists_only_after_a_check() -> None:
+def test_a_new_leader_trusts_its_listing_only_after_an_ownership_check() -> None:
     path = Path()
     old = path.running()
     new = old.successor()
@@ -207,7 +212,7 @@ def test_an_owner_that_may_not_write_still_finds_its_successor() -> None:
 
 
 @pytest.mark.parametrize("when", ["before", "after"])
-def test_error_is_named_backs_off_and_passes(when: str) -> None:
+def test_a_bucket_error_is_reported_retried_with_backoff_and_cleared(when: str) -> None:
     path = Path()
     leader = path.running()
     began_s = path.now_s
@@ -239,7 +244,7 @@ def test_a_forbidden_delete_is_named_and_delays_no_flush() -> None:
     assert "delete" in str(leader.uploader.status.error)
 
 
-def test_a_stalled_snapshot_lets_go_of_its_file() -> None:
+def test_a_stalled_snapshot_upload_closes_its_file() -> None:
     path = Path()
     leader = path.start()
     path.bucket.before = failing("create", "part")
@@ -301,7 +306,7 @@ def test_an_emptied_path_that_another_store_has_taken_is_left_to_it() -> None:
 
 
 @pytest.mark.parametrize(("terms_ahead", "written"), [(0, 0), (0, 20), (1, 20)])
-def test_directories_that_were_put_back_flush_nothing(terms_ahead: int, written: int) -> None:
+def test_directories_rolled_back_to_an_older_copy_cannot_flush(terms_ahead: int, written: int) -> None:
     path = Path()
     first = path.running()
     backup = History(first.history.entries)

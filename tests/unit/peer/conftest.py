@@ -1,4 +1,4 @@
-"""Peers that are started on a node, and end with their test."""
+"""The `begin` fixture, which starts a `Peer` on a fake node (node.py) and kills it when the test ends."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.unit.peer.node import ONE, QUIET, Begin, Node
 
 @pytest.fixture
 def begin() -> Iterator[Begin]:
-    """Start a process on a node; it is killed at the end, whatever it says then."""
+    """Yields a function that starts a peer. Teardown kills each peer and ignores its failures."""
     begun: list[tuple[Peer, Node]] = []
 
     def begin(node: Node, config: RaftConfig = QUIET) -> Peer:
@@ -32,5 +32,5 @@ def begin() -> Iterator[Begin]:
     for peer, node in begun:
         node.may_open.set()
         node.may_stop.set()
-        with contextlib.suppress(PeerFailed):  # the tests say what is to be expected
+        with contextlib.suppress(PeerFailed):  # each test asserts the failures that it expects
             peer.kill(LONG_S)

@@ -1,7 +1,6 @@
-"""What a test of a peer's life has around it: a node that outlives the process, a peer started on it, its state.
+"""Helpers for tests that start a real `Peer` without Ray. The fixture that starts one is in conftest.py.
 
-Here:   helpers for test modules; the fixture that starts and ends peers is in conftest.py.
-Never:  assertions about one subject.
+`Node` is a fake machine. Its in-memory disk survives a restart of the peer, and it can be told to fail.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from tests.support.peer.running import LONG_S, Application, wait_for
 
 ONE = MemberId(1)
 QUIET = RaftConfig(election_timeout_ms_min=600_000, election_timeout_ms_max=900_000, check_quorum_ms=900_000)
-"""Nobody campaigns while a test lasts."""
+"""Election timeouts so long that no election starts during a test."""
 QUICK = RaftConfig(
     heartbeat_interval_ms=20, election_timeout_ms_min=80, election_timeout_ms_max=160, check_quorum_ms=160
 )
@@ -49,8 +48,8 @@ def genesis(*numbers: int, group: str = GROUP, directory_ids: Callable[[int], Di
     )
 
 
-def elsewhere(number: int) -> DirectoryId:
-    """Another directory than the one this member has."""
+def other_directory_id(number: int) -> DirectoryId:
+    """Returns a directory id that differs from the one on this member's disk."""
     return directory_id(number, wipes=1)
 
 
@@ -73,7 +72,7 @@ class Unreachable:
 
 
 class Node:
-    """What outlives the process: a disk and a STOPPED file; and what a test wants to go wrong (environment.py)."""
+    """A fake environment for a peer (peer/environment.py): a disk, a STOPPED file, and injectable failures."""
 
     def __init__(self, holding: Genesis | None = None) -> None:
         self.disk = MemoryDisk(directory_id=directory_id(1))
@@ -168,7 +167,7 @@ Begin = Callable[..., Peer]
 
 
 def runtime_of(peer: Peer) -> Runtime:
-    """What takes the application's calls, of a peer that runs."""
+    """Returns the `Runtime` of a running peer."""
     runtime = peer.running()
     assert isinstance(runtime, Runtime)
     return runtime

@@ -1,6 +1,7 @@
-"""A snapshot manager and a world that only remembers what it was asked for.
+"""`Bench` drives a peer's snapshot manager by hand, without threads, files or a network.
 
-The state is that of a follower in term 1 with ten entries, eight of them committed, all of them durable.
+A snapshot is either *taken* from the member's own application or *fetched* from a leader. Either is one *job*, and
+arrives in slices. The default peer is a follower in term 1 with ten durable entries, eight of them committed.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ PROVENANCE = Provenance(computed_by=directory(0), agreed=None)
 
 
 class Ports:
-    """Takes note."""
+    """Records the manager's requests, and does nothing else."""
 
     def __init__(self) -> None:
         self.asked: list[AskSlice] = []
@@ -57,7 +58,7 @@ class Ports:
 
 
 class Bench:
-    """Drives one manager. `applied`: how far its application is, None where none may be asked."""
+    """Drives one manager. `applied` is the application's applied index, or None if no application is available."""
 
     def __init__(
         self,
@@ -77,29 +78,29 @@ class Bench:
             self.state, config, self.ports, provenance=lambda: PROVENANCE, log_bytes=log_bytes
         )
 
-    # what the engine says
+    # Events from the engine.
 
     def look(self, ms: int = 0) -> Bench:
-        """After so much time."""
+        """Advances the clock by `ms`, and polls the manager."""
         self.now_ms += ms
         applied = None if self.applied is None else LogIndex(self.applied)
         self.manager.poll(self.now_ms, applied_index=applied, log_bytes=self.log_bytes)
         return self
 
     def commits(self, index: int) -> Bench:
-        """Up to this entry, which is applied at once."""
+        """Commits and applies the log up to `index`."""
         self.peer.ask(append(1, self.state.log.last, commit=index))
         self.applied = index
         return self
 
     def compacted(self, removed_bytes: int) -> Bench:
-        """A compaction is ordered and done."""
+        """Starts and completes a compaction."""
         self.manager.compacting(LogIndex(0))
         self.manager.compacted(removed_bytes)
         return self
 
     def taking(self) -> Bench:
-        """One of our own application has been asked for."""
+        """Grows the log until the manager asks the application for a snapshot."""
         self.log_bytes += DUE
         self.look()
         assert self.ports.asked
@@ -111,12 +112,12 @@ class Bench:
         )
 
     def fetching(self, meta: SnapshotMeta | None = None, *, after: int = 0) -> Bench:
-        """One that a leader offers has been asked for."""
+        """Delivers a leader's offer, so that the manager starts to fetch that snapshot."""
         assert self.offered(meta or snapshot(1, 20), after=after) is None
         assert self.ports.fetched
         return self
 
-    # what comes
+    # Answers to the manager's requests.
 
     def give(
         self,
@@ -128,7 +129,7 @@ class Bench:
         job: int | None = None,
         data: bytes | None = None,
     ) -> Bench:
-        """A slice; the one that was asked for unless said otherwise."""
+        """Delivers a slice, by default the one that was requested."""
         slice_: Slice = describe(last, self.offset if offset is None else offset, bytes(size), ends=ends)
         data = bytes(size) if data is None else data
         self.manager.slice_arrived(self.job if job is None else job, slice_, memoryview(data), self.now_ms)
@@ -143,7 +144,7 @@ class Bench:
         return self
 
     def filed(self, step: FileStep, why: str = "", *, job: int | None = None) -> SnapshotMeta | None:
-        """The snapshot daemon reports."""
+        """Reports a finished step of the thread that writes snapshot files."""
         filed = FileOrderResult(job=self.job if job is None else job, step=step, why=why)
         return self.manager.filed(filed, self.log_bytes, self.now_ms)
 
@@ -152,18 +153,18 @@ class Bench:
         return self
 
     def complete(self, size: int = 10, *, last: EntryId = AT_8) -> SnapshotMeta | None:
-        """All of it arrives, is written, and gets its name."""
+        """Delivers and writes the whole snapshot, and gives the file its final name."""
         self.give(size, ends=True, last=last).written()
         assert self.orders[-1] == NameSnapshot(job=self.job)
         return self.filed(FileStep.NAMED)
 
     def fail(self) -> Bench:
-        """The one under way is rejected, and its file is gone."""
+        """Rejects the current job, and reports that its file is removed."""
         self.reject()
         self.filed(FileStep.ENDED)
         return self
 
-    # what it did
+    # What the manager did.
 
     @property
     def orders(self) -> list[FileOrder]:
@@ -171,7 +172,7 @@ class Bench:
 
     @property
     def ends(self) -> list[tuple[str, dict[str, object]]]:
-        """What was noted of the ends of jobs."""
+        """The logged events of jobs that have ended."""
         return [note for note in self.ports.notes if note[0] != "snapshot_begun"]
 
     @property
@@ -195,10 +196,10 @@ class Bench:
 
     @property
     def job(self) -> int:
-        """The newest one."""
+        """The number of the newest job."""
         return max([asked.job for asked in self.ports.asked] + [job for _, job, _ in self.ports.fetched])
 
     @property
     def offset(self) -> int:
-        """Of the slice asked for last."""
+        """The offset of the slice that was requested last."""
         return self.asks[-1][0]

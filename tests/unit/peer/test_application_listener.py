@@ -1,4 +1,8 @@
-"""The peer's end of the socket to its application: real threads, real sockets, a host played by the test."""
+"""`ApplicationListener` is the peer's end of the Unix socket to its application (the state machine's process).
+
+Threads and sockets are real. The test plays both sides: `Client` is the application, and `Host` is the peer's runtime,
+to which the listener hands requests.
+"""
 
 from __future__ import annotations
 
@@ -106,15 +110,15 @@ class Client:
         return self._frames.pop(0)
 
     def ended(self) -> bool:
-        """Wait for what comes next; whether it is the end."""
+        """Blocks until data or EOF arrives, and returns whether it was EOF."""
         return self.socket.recv(1) == b""
 
     def close(self) -> None:
         self.socket.close()
 
 
-class House:
-    """A listener, its peer and its visitors."""
+class Harness:
+    """A listener, its fake host, and the connected clients."""
 
     def __init__(self) -> None:
         self.host = Host()
@@ -123,10 +127,10 @@ class House:
         self._clients: list[Client] = []
 
     def connect(self) -> Client:
-        """Connect as soon as somebody listens."""
-        visitor = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        wait_for(lambda: visitor.connect_ex(self.address) == 0)
-        self._clients.append(Client(visitor))
+        """Connects as soon as the listener is up."""
+        client_socket = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        wait_for(lambda: client_socket.connect_ex(self.address) == 0)
+        self._clients.append(Client(client_socket))
         return self._clients[-1]
 
     def attach(self) -> tuple[Client, ApplicationLink]:
@@ -142,11 +146,11 @@ class House:
 
 
 @pytest.fixture
-def house(monkeypatch: pytest.MonkeyPatch) -> Iterator[House]:
+def harness(monkeypatch: pytest.MonkeyPatch) -> Iterator[Harness]:
     monkeypatch.setattr(application_listener, "ACCEPT_WAIT_S", 0.01)
     monkeypatch.setattr(application_listener, "RETRY_S", 0.01)
-    with closing(House()) as house:
-        yield house
+    with closing(Harness()) as harness:
+        yield harness
 
 
 def threads() -> list[str]:
@@ -154,29 +158,27 @@ def threads() -> list[str]:
 
 
 class TestAttaching:
-    def test_a_host_that_is_not_ready_says_why(self, house: House) -> None:
-        house.host.ready = False
-        client = house.connect()
+    def test_a_host_that_is_not_ready_says_why(self, harness: Harness) -> None:
+        harness.host.ready = False
+        client = harness.connect()
         client.send(IpcKind.ATTACH, 0, ATTACH)
         answer = client.take()
         assert answer.kind is IpcKind.ATTACH_ANSWER
         assert application_messages.ATTACH_ANSWER.decode(answer.payload) == NotReady(why="still starting")
-        house.host.ready = True
+        harness.host.ready = True
         client.send(IpcKind.ATTACH, 0, ATTACH)  # asked again on the same connection
-        house.host.links.get(timeout=LONG_S).attached(attached())
+        harness.host.links.get(timeout=LONG_S).attached(attached())
         assert application_messages.ATTACH_ANSWER.decode(client.take().payload) == attached()
 
     @pytest.mark.parametrize("kind", [IpcKind.PROPOSE, IpcKind.READ])
-    def test_who_asks_a_host_that_runs_no_more_is_cut_off_and_not_left_waiting(
-        self, house: House, kind: IpcKind
-    ) -> None:
-        client, _ = house.attach()
-        house.host.ready = False
+    def test_a_request_to_a_stopped_host_closes_the_connection(self, harness: Harness, kind: IpcKind) -> None:
+        client, _ = harness.attach()
+        harness.host.ready = False
         client.send(kind, 1, b"")
         assert client.ended()
 
-    def test_the_answer_goes_out_before_the_entries(self, house: House) -> None:
-        client, link = house.attach()
+    def test_the_answer_goes_out_before_the_entries(self, harness: Harness) -> None:
+        client, link = harness.attach()
         answer = attached(4)
         link.attached(answer)
         link.apply(call(5, b"x"), lambda answer: None)
@@ -189,13 +191,13 @@ class TestAttaching:
         )
 
 
-class TestQuestionsOfTheApplication:
-    def test_they_reach_the_host_and_their_answers_carry_their_numbers(self, house: House) -> None:
-        client, link = house.attach()
+class TestRequestsFromTheApplication:
+    def test_requests_reach_the_host_and_answers_carry_the_request_number(self, harness: Harness) -> None:
+        client, link = harness.attach()
         client.send(IpcKind.PROPOSE, 7, b"batch")
         client.send(IpcKind.READ, 8, application_messages.READ.encode(application_messages.Read()))
-        assert house.host.asked.get(timeout=LONG_S) == ("proposes", b"batch", 7)
-        assert house.host.asked.get(timeout=LONG_S) == ("reads", 8)
+        assert harness.host.asked.get(timeout=LONG_S) == ("proposes", b"batch", 7)
+        assert harness.host.asked.get(timeout=LONG_S) == ("reads", 8)
         rejection, read_at = LogFull(is_disk=False, why="a long log"), ReadAt(index=LogIndex(1))
         link.read_answered(8, read_at)
         link.proposal_rejected(7, rejection)
@@ -205,13 +207,13 @@ class TestQuestionsOfTheApplication:
         assert (proposal.kind, proposal.number) == (IpcKind.PROPOSE_ANSWER, 7)
         assert application_messages.PROPOSE_ANSWER.decode(proposal.payload) == rejection
 
-    def test_nobody_knows_is_an_answer_without_payload(self, house: House) -> None:
-        client, link = house.attach()
+    def test_an_unknown_outcome_is_an_answer_without_payload(self, harness: Harness) -> None:
+        client, link = harness.attach()
         link.read_answered(2, None)
         assert client.take() == IpcFrame(kind=IpcKind.READ_ANSWER, number=2, payload=b"")
 
-    def test_the_loss_of_a_term_is_told(self, house: House) -> None:
-        client, link = house.attach()
+    def test_term_lost_reaches_the_application(self, harness: Harness) -> None:
+        client, link = harness.attach()
         news = application_messages.TermLost(epoch=EPOCH, proposals=(3,))
         link.term_lost(news)
         told = client.take()
@@ -219,37 +221,37 @@ class TestQuestionsOfTheApplication:
 
 
 class TestEntries:
-    def test_answers_find_their_calls_by_number_in_any_order(self, house: House) -> None:
-        client, link = house.attach()
+    def test_answers_find_their_calls_by_number_in_any_order(self, harness: Harness) -> None:
+        client, link = harness.attach()
         ended: queue.SimpleQueue[tuple[str, application_messages.ApplyAnswer | None]] = queue.SimpleQueue()
         link.apply(call(1), lambda answer: ended.put(("first", answer)))
         link.apply(call(2), lambda answer: ended.put(("second", answer)))
         first, second = client.take(), client.take()
-        client.send(IpcKind.APPLY_ANSWER, second.number + 1, APPLIED)  # of no call: counts for nothing
+        client.send(IpcKind.APPLY_ANSWER, second.number + 1, APPLIED)  # an answer with an unknown number is ignored
         client.send(IpcKind.APPLY_ANSWER, second.number, APPLIED)
         assert ended.get(timeout=LONG_S) == ("second", ANSWER)
         client.send(IpcKind.APPLY_ANSWER, first.number, APPLIED)
         assert ended.get(timeout=LONG_S) == ("first", ANSWER)
 
-    def test_calls_end_without_an_answer_when_the_application_goes(self, house: House) -> None:
-        client, link = house.attach()
+    def test_calls_end_without_an_answer_when_the_application_goes(self, harness: Harness) -> None:
+        client, link = harness.attach()
         ended: list[application_messages.ApplyAnswer | None] = []
         link.apply(call(1), ended.append)
         link.apply(call(2), ended.append)
         assert (client.take().kind, client.take().kind) == (IpcKind.APPLY, IpcKind.APPLY)
         client.close()
-        wait_for(lambda: house.host.gone == [link])
+        wait_for(lambda: harness.host.gone == [link])
         assert ended == [None, None]
         link.apply(call(3), ended.append)  # the daemon does not know yet
         assert ended == [None, None, None]
         link.term_lost(application_messages.TermLost(epoch=EPOCH, proposals=(3,)))
         link.close()
-        house.listener.close(LONG_S)
-        assert house.host.gone == [link]
+        harness.listener.close(LONG_S)
+        assert harness.host.gone == [link]
 
-    def test_there_is_room_only_where_the_application_reads(self, house: House) -> None:
-        """Or the owner, who writes small messages himself, would wait for an application that stands still."""
-        client, link = house.attach()
+    def test_has_space_is_false_while_the_application_does_not_read(self, harness: Harness) -> None:
+        """The engine thread writes small messages itself, and must not block on a paused application."""
+        client, link = harness.attach()
         assert link.has_space
         sent = 0
         while link.has_space:
@@ -259,20 +261,20 @@ class TestEntries:
             client.take()
         assert link.has_space
         link.close()
-        wait_for(lambda: house.host.gone == [link])
+        wait_for(lambda: harness.host.gone == [link])
         assert link.has_space, "a write would end at once"
 
-    def test_an_application_that_takes_nothing_is_cut_off_timing_sensitive(
-        self, house: House, monkeypatch: pytest.MonkeyPatch
+    def test_an_application_that_reads_nothing_is_disconnected_timing_sensitive(
+        self, harness: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """The apply command daemon writes: it may be held up for a while, not for ever."""
         monkeypatch.setattr(application_listener, "WRITE_TIMEOUT_S", 0.02)
-        _, link = house.attach()
+        _, link = harness.attach()
         ended: queue.SimpleQueue[application_messages.ApplyAnswer | None] = queue.SimpleQueue()
         link.apply(call(1, bytes(8 * 1024 * 1024)), ended.put)
         assert ended.get(timeout=LONG_S) is None
-        wait_for(lambda: house.host.gone == [link])
-        other, _ = house.attach()  # it may attach again
+        wait_for(lambda: harness.host.gone == [link])
+        other, _ = harness.attach()  # it may attach again
         assert other is not None
 
     def test_silence_of_the_application_is_no_fault(self) -> None:
@@ -297,27 +299,27 @@ class TestEntries:
         assert host.gone == [connection]
 
 
-class TestWhoMayEnter:
-    def test_a_process_of_another_user_is_shown_out(self, house: House, monkeypatch: pytest.MonkeyPatch) -> None:
+class TestAdmission:
+    def test_a_process_of_another_user_is_disconnected(self, harness: Harness, monkeypatch: pytest.MonkeyPatch) -> None:
         stranger = os.getuid() + 1
         with monkeypatch.context() as patched:
             patched.setattr(os, "getuid", lambda: stranger)
-            assert house.connect().ended()
-        house.attach()
-        assert house.host.gone == []  # it never was a connection of the host's
+            assert harness.connect().ended()
+        harness.attach()
+        assert harness.host.gone == []  # the host never saw that connection
 
-    def test_there_are_not_more_than_so_many_at_a_time(self, house: House) -> None:
-        inside = [house.attach() for _ in range(application_listener.CONNECTIONS_MAX)]
-        assert house.connect().ended()
+    def test_connections_beyond_the_limit_are_closed(self, harness: Harness) -> None:
+        inside = [harness.attach() for _ in range(application_listener.CONNECTIONS_MAX)]
+        assert harness.connect().ended()
         client, link = inside[0]
         client.close()
-        wait_for(lambda: house.host.gone == [link])
-        house.attach()
+        wait_for(lambda: harness.host.gone == [link])
+        harness.attach()
         for _, other in inside[1:]:
-            assert other not in house.host.gone
+            assert other not in harness.host.gone
 
-    def test_a_visitor_that_goes_wrong_at_the_door_does_not_close_it(
-        self, house: House, monkeypatch: pytest.MonkeyPatch
+    def test_an_error_while_accepting_does_not_stop_the_listener(
+        self, harness: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Without a listener the member has no application until its process ends."""
         right, wrong = application_listener.same_user, [OSError("too many open files")]
@@ -329,8 +331,8 @@ class TestWhoMayEnter:
             return right(connection)
 
         monkeypatch.setattr(application_listener, "same_user", same_user)
-        assert house.connect().ended()
-        house.attach()
+        assert harness.connect().ended()
+        harness.attach()
         assert wrong == []
 
 
@@ -347,21 +349,21 @@ class TestMalformed:
         ],
         ids=["no frame", "attach", "apply answer", "no apply answer", "attach answer", "term lost"],
     )
-    def test_it_ends_that_connection_and_no_other(self, house: House, data: bytes) -> None:
-        good, good_link = house.attach()
-        bad, bad_link = house.attach()
+    def test_a_malformed_frame_ends_only_its_own_connection(self, harness: Harness, data: bytes) -> None:
+        good, good_link = harness.attach()
+        bad, bad_link = harness.attach()
         ended: queue.SimpleQueue[application_messages.ApplyAnswer | None] = queue.SimpleQueue()
         bad_link.apply(call(1), ended.put)
         bad.take()
         bad.socket.sendall(data)
         assert ended.get(timeout=LONG_S) is None
-        wait_for(lambda: house.host.gone == [bad_link])
+        wait_for(lambda: harness.host.gone == [bad_link])
         good_link.read_answered(1, NotLeader(leader=None))
         assert good.take().kind is IpcKind.READ_ANSWER
 
 
-class TestLife:
-    def test_a_predecessor_that_still_holds_the_name_is_waited_for(self, monkeypatch: pytest.MonkeyPatch) -> None:
+class TestStartAndClose:
+    def test_the_listener_waits_for_a_predecessor_to_free_the_address(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The process before may be ending still when Ray starts the next one."""
         monkeypatch.setattr(application_listener, "ACCEPT_WAIT_S", 0.01)
         tried = threading.Event()
@@ -381,14 +383,14 @@ class TestLife:
         with closing(waiting):
             assert tried.wait(LONG_S)
             predecessor.close()
-            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as visitor:
-                wait_for(lambda: visitor.connect_ex(address) == 0)
-                visitor.sendall(
+            with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client_socket:
+                wait_for(lambda: client_socket.connect_ex(address) == 0)
+                client_socket.sendall(
                     encode_frame(IpcKind.READ, 1, application_messages.READ.encode(application_messages.Read()))
                 )
                 assert host.asked.get(timeout=LONG_S) == ("reads", 1)
 
-    def test_a_name_that_stays_taken_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_address_that_stays_taken_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(application_listener, "RETRY_S", 0.001)
         monkeypatch.setattr(application_listener, "SUCCESSOR_S", 0.01)
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
@@ -396,26 +398,26 @@ class TestLife:
             with closing(ApplicationListener(address, Host().running, failures := Failures())):
                 wait_for(lambda: "it cannot listen for its server: OSError" in str(failures.repeated()))
 
-    def test_closing_it_while_it_waits_for_the_name_ends_it(self) -> None:
+    def test_close_ends_the_wait_for_the_address(self) -> None:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as predecessor:
             address = fresh_address()
             predecessor.bind(address)
             ApplicationListener(address, Host().running, Failures()).close(LONG_S)
         assert threads() == []
 
-    def test_closing_it_ends_every_connection_and_leaves_no_thread(self, house: House) -> None:
-        visitors = [house.attach() for _ in range(2)]
+    def test_close_ends_every_connection_and_leaves_no_thread(self, harness: Harness) -> None:
+        clients_and_links = [harness.attach() for _ in range(2)]
         assert sorted(threads()) == ["application link", "application link", "application listener"]
-        house.listener.close(LONG_S)
+        harness.listener.close(LONG_S)
         assert threads() == []
-        assert sorted(map(id, house.host.gone)) == sorted(id(link) for _, link in visitors)
-        for client, _ in visitors:
+        assert sorted(map(id, harness.host.gone)) == sorted(id(link) for _, link in clients_and_links)
+        for client, _ in clients_and_links:
             assert client.ended()
-        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as visitor:
-            assert visitor.connect_ex(house.address) != 0
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as client_socket:
+            assert client_socket.connect_ex(harness.address) != 0
 
-    def test_the_host_may_end_a_connection(self, house: House) -> None:
-        client, link = house.attach()
+    def test_the_host_may_end_a_connection(self, harness: Harness) -> None:
+        client, link = harness.attach()
         link.close()
         assert client.ended()
-        wait_for(lambda: house.host.gone == [link])
+        wait_for(lambda: harness.host.gone == [link])

@@ -1,4 +1,8 @@
-"""When a peer uploads, what it reports of the archive, and when it rejects; without threads, a clock or a bucket."""
+"""A peer's archiving logic: when it starts an upload step, what it reports, and when it rejects calls.
+
+There is no thread or bucket. The test advances a manual clock and plays the uploader: `bench.upload()` completes a
+step, and `bench.fail()` fails it.
+"""
 
 from __future__ import annotations
 
@@ -29,10 +33,10 @@ EVERY_MS = 5_000
 
 
 class Bench:
-    """A peer that has just been elected, with everything up to `first` committed and uploaded. It is its own ports."""
+    """A new leader whose log is committed and uploaded up to `first`. Records what the archiving logic sends."""
 
     def __init__(self, *, is_pending: bool = False) -> None:
-        """A pending one does not lead yet."""
+        """With `is_pending`, the archive awaits its first snapshot, and the peer is not yet the leader."""
         self.state = restored(log=TEN).state
         self.now_ms = 0
         self.reports: list[ArchiveState] = []
@@ -113,7 +117,7 @@ class TestWhenAStepIsDue:
         assert [report.flushed_index - bench.first for report in bench.reports] == [0, 1, 4]
         assert bench.archive.begin_step(0) is None
 
-    def test_a_backlog_does_not_hurry_a_bucket_that_fails(self, bench: Bench) -> None:
+    def test_a_backlog_does_not_shorten_the_pause_after_a_failure(self, bench: Bench) -> None:
         bench.commit(BACKLOG_BYTES)
         bench.pass_time(0)
         bench.fail()
@@ -131,7 +135,7 @@ def test_a_first_snapshot_does_not_wait_for_the_upload_interval() -> None:
     assert bench.archive.due_ms() == 100
 
 
-def test_a_step_that_hangs_is_the_cause_while_it_lasts(bench: Bench) -> None:
+def test_a_hanging_step_is_reported_as_an_error_until_it_ends(bench: Bench) -> None:
     bench.pass_time(EVERY_MS)
     order = bench.begin()
     bench.pass_time(SLOW_MS)
@@ -140,13 +144,13 @@ def test_a_step_that_hangs_is_the_cause_while_it_lasts(bench: Bench) -> None:
     assert bench.reports[-1].error is None
 
 
-def test_no_flush_returns_by_an_archive_that_was_found_damaged(bench: Bench) -> None:
+def test_a_damaged_archive_resets_the_flushed_index(bench: Bench) -> None:
     bench.pass_time(EVERY_MS)
     bench.upload(flushed_index=0, error="it has lost its record")
     assert bench.reports[-1].flushed_index == 0
 
 
-class TestAPendingGeneration:
+class TestAwaitingTheFirstSnapshot:
     def test_a_leader_serves_once_a_flush_could_return(self) -> None:
         bench = Bench(is_pending=True)
         bench.archive.role_changed(Role.LEADER, Term(9), 0)
@@ -178,19 +182,19 @@ class TestAPendingGeneration:
 
 
 class TestSteppingDown:
-    def test_it_finishes_what_it_had_committed(self, bench: Bench) -> None:
+    def test_a_former_leader_uploads_what_it_had_committed(self, bench: Bench) -> None:
         index = bench.commit()
         bench.archive.role_changed(Role.FOLLOWER, Term(10), 0)
         assert bench.begin().wanted_index == index
 
-    def test_then_it_stops(self, bench: Bench) -> None:
+    def test_a_former_leader_uploads_no_later_entries(self, bench: Bench) -> None:
         bench.commit()
         bench.archive.role_changed(Role.FOLLOWER, Term(10), 0)
         bench.upload()
         bench.archive.want(bench.commit(), 0)
         assert bench.archive.due_ms() is None
 
-    def test_it_gives_up_on_a_bucket_that_fails_and_lets_go_of_the_log(self, bench: Bench) -> None:
+    def test_a_former_leader_gives_up_on_a_failing_bucket_and_releases_the_log(self, bench: Bench) -> None:
         index = bench.commit()
         bench.archive.role_changed(Role.FOLLOWER, Term(10), 0)
         bench.fail()
@@ -251,7 +255,7 @@ class TestShutdown:
         bench.pass_time(60_000)
         assert not bench.begin().ends
 
-    def test_a_last_snapshot_continues_behind_the_mark(self, bench: Bench) -> None:
+    def test_a_final_snapshot_continues_after_the_end_is_marked(self, bench: Bench) -> None:
         bench.archive.reject_writes(60_000)
         bench.archive.end(0)
         bench.upload(needs_snapshot=True, due_ms=0)
@@ -260,13 +264,13 @@ class TestShutdown:
 
 
 class TestSuperseded:
-    def test_it_rejects_and_uploads_nothing_even_as_a_leader(self, bench: Bench) -> None:
+    def test_a_superseded_leader_rejects_calls_and_uploads_nothing(self, bench: Bench) -> None:
         bench.archive.supersede("owner 8")
         bench.archive.role_changed(Role.LEADER, Term(11), 0)
         assert bench.archive.rejection(0) == bench.reports[-1].rejection == Superseded(why="owner 8")
         assert bench.archive.due_ms() is None
 
-    def test_it_repeats_its_notice_to_each_member_until_that_has_stored_it(self, bench: Bench) -> None:
+    def test_the_notice_is_repeated_until_each_member_has_stored_it(self, bench: Bench) -> None:
         bench.archive.supersede("owner 8")
         bench.pass_time(1_000)
         (_, stored), (silent, failed) = bench.notices

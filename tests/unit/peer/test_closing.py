@@ -1,4 +1,7 @@
-"""The log is closed by nobody while somebody writes to it: `kill` may be out of patience, the disk is not done."""
+"""`Peer.kill` while a disk write hangs: it returns at its timeout, but must not close the log under the writer.
+
+The peer uses real files, through a `Files` layer that the test can block.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from tests.unit.peer.node import ONE, QUICK, Node, genesis, state_of
 
 
 class HangingFiles(Files):
-    """A disk that does not answer while it is told so."""
+    """Real files whose I/O blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.answers, self.hangs = threading.Event(), threading.Event()
@@ -53,9 +56,11 @@ class NodeWithHangingDisk(Node):
         )
 
 
-def test_a_kill_beside_a_write_that_hangs_leaves_a_good_log(tmp_path: Path) -> None:
-    """It returns in its time and says what hangs. The directory stays locked; once the disk answers it is free, and
-    the next start finds what was written."""
+def test_kill_during_a_hanging_write_leaves_a_valid_log(tmp_path: Path) -> None:
+    """`kill` reports what hangs.
+
+    The directory stays locked until the write ends, and the next start finds the write.
+    """
     node = NodeWithHangingDisk(tmp_path / "member")
     peer = Peer(PeerOptions(group=GROUP, member_id=ONE, config=QUICK), node, rng=random.Random(1))
     wait_for(lambda: state_of(peer) == "uninitialised")
@@ -79,8 +84,8 @@ def test_a_kill_beside_a_write_that_hangs_leaves_a_good_log(tmp_path: Path) -> N
     storage.close()
 
 
-def test_a_kill_beside_a_restore_that_hangs_ends_in_its_time(tmp_path: Path) -> None:
-    """Meanwhile the peer says how it is; and who restored it is told that it was killed, not that all is well."""
+def test_kill_during_a_hanging_bootstrap_returns_at_its_timeout(tmp_path: Path) -> None:
+    """The peer still reports its state, and the caller of `bootstrap` learns that the peer was killed."""
     node = NodeWithHangingDisk(tmp_path / "member")
     peer = Peer(PeerOptions(group=GROUP, member_id=ONE, config=QUICK), node, rng=random.Random(1))
     wait_for(lambda: state_of(peer) == "uninitialised")

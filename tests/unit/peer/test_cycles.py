@@ -1,4 +1,4 @@
-"""A thousand lives of a plain peer in one process leave nothing behind: no thread, no descriptor, no lock."""
+"""Starting and killing a `Peer` many times in one process leaks no thread, file descriptor or directory lock."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from tests.simulation.rig.disks import GROUP
 from tests.support.peer.running import LONG_S, wait_for
 from tests.unit.peer.node import ONE, QUICK, Node, genesis, state_of
 
-FIRST = 20
-"""Lives after which everything is as it stays: modules are loaded, arenas and files opened once."""
+WARM_UP_CYCLES = 20
+"""Cycles before the baseline is measured, so that one-time allocations do not count as leaks."""
 
 
 class NodeWithDisk(Node):
-    """Its directory lies in the file system."""
+    """A node whose data directory is on the real file system."""
 
     def __init__(self, path: Path) -> None:
         super().__init__()
@@ -40,35 +40,34 @@ class NodeWithDisk(Node):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)  # a life is some syncs, and the disk may be busy
+@pytest.mark.timeout(600)  # a cycle takes several syncs, and the disk may be busy
 @pytest.mark.parametrize(("lives", "patience_s"), [(1000, LONG_S), (200, 0.0)], ids=["in order", "at once"])
-def test_generations(tmp_path: Path, lives: int, patience_s: float) -> None:
-    """Opened, elected, a command on its way, killed: a thousand times on one directory.
+def test_repeated_starts_and_kills_leak_nothing(tmp_path: Path, lives: int, patience_s: float) -> None:
+    """Each cycle opens the same directory, elects the peer, proposes a command and kills the peer.
 
-    At once: `kill` waits for nobody, so what it leaves behind ends by itself, and the next life waits for the lock.
+    With a timeout of zero, `kill` does not wait: the threads end by themselves, and the next cycle waits for the lock.
     """
     process, threads, descriptors = psutil.Process(), 0, 0
     node = NodeWithDisk(tmp_path / "member")
-    for life in range(lives):
-        if life == FIRST:
+    for cycle in range(lives):
+        if cycle == WARM_UP_CYCLES:
             threads, descriptors = threading.active_count(), process.num_fds()
-        _live(node, life, patience_s)
+        _start_and_kill(node, cycle, patience_s)
     wait_for(lambda: threading.active_count() <= threads)
     wait_for(lambda: process.num_fds() <= descriptors)
     assert node.end_reasons == []
 
 
-def _live(node: Node, life: int, patience_s: float) -> None:
-    """Once."""
-    peer = Peer(PeerOptions(group=GROUP, member_id=ONE, config=QUICK), node, rng=random.Random(life))
+def _start_and_kill(node: Node, cycle: int, patience_s: float) -> None:
+    peer = Peer(PeerOptions(group=GROUP, member_id=ONE, config=QUICK), node, rng=random.Random(cycle))
     wait_for(lambda: state_of(peer) in ("uninitialised", "running"))
-    if life == 0:
+    if cycle == 0:
         directory_id: DirectoryId = peer.describe()["directory_id"]
         assert peer.bootstrap(encode_genesis(genesis(1, directory_ids=lambda _: directory_id))) is None
         wait_for(lambda: state_of(peer) == "running")
-    if life % 10 == 0:
+    if cycle % 10 == 0:
         wait_for(lambda: peer.get_state()[1])
         peer.propose(join_batches([raw_batch([b"one of many"])]), timeout_ms=0)
-    with contextlib.suppress(PeerFailed):  # who waits for nobody says so
+    with contextlib.suppress(PeerFailed):  # with a timeout of zero, `kill` reports unfinished threads
         peer.kill(patience_s)
     assert state_of(peer) == "killed"

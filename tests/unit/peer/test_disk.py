@@ -1,4 +1,8 @@
-"""What the disk and snapshot daemons do, in whose order: their loops in the test's own thread, on a disk that notes."""
+"""A peer's disk work: the order of log writes and compactions, which thread writes, and snapshot file I/O.
+
+`Bench` runs the loops of the disk and snapshot daemons, mostly in the test's own thread, on a fake storage that records
+its calls.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +38,7 @@ from tests.support.peer.running import LONG_S, runtime_of, wait_for
 from tests.unit.peer.node import Unreachable, genesis
 
 
-class Noting:
+class RecordingStorage:
     """A storage whose log shrinks by 100 with each compaction, and grows by 10 with each record."""
 
     def __init__(self) -> None:
@@ -58,8 +62,8 @@ class Noting:
         self.did.append(("close", None))
 
 
-class Told:
-    """The engine, as far as the disk tells it something."""
+class RecordingEngine:
+    """Records the results that the disk reports to the engine."""
 
     def __init__(self) -> None:
         self.news: list[tuple[object, ...]] = []
@@ -90,15 +94,17 @@ class Bench:
 
     def __init__(self, storage: Any) -> None:
         self.queues = Queues(lambda name, failure: pytest.fail(f"{name}: {failure}"))
-        self.told = Told()
+        self.told = RecordingEngine()
         self.queues.inbox.begin(self.told)  # type: ignore[arg-type]
         self.reader = (
-            SnapshotSliceReader(storage.open_snapshot, Still().now_ms) if hasattr(storage, "open_snapshot") else None
+            SnapshotSliceReader(storage.open_snapshot, FrozenClock().now_ms)
+            if hasattr(storage, "open_snapshot")
+            else None
         )
         self.disk = Disk(storage, self.queues, self.reader, idle_mark_ms=50)  # type: ignore[arg-type]
 
     def write(self, *writes: Persist | Compact) -> list[tuple[object, ...]]:
-        """These stand in the queue when the daemon looks; what the owner hears."""
+        """Queues the writes, runs the daemon's loop until they are done, and returns the reports to the engine."""
         self.queues.writes.extend(writes)
         self.queues.disk.wake()
         self.disk.write(Until(lambda: not self.queues.writes))
@@ -109,8 +115,8 @@ class Bench:
         return self.told.news
 
 
-class Still:
-    """A clock."""
+class FrozenClock:
+    """A clock that never advances."""
 
     def now_ms(self) -> int:
         return 0
@@ -121,14 +127,14 @@ def persist(seq: int, count: int = 1) -> Persist:
 
 
 class TestTheLog:
-    def test_what_has_gathered_is_one_group(self) -> None:
-        storage = Noting()
+    def test_queued_writes_are_written_as_one_group(self) -> None:
+        storage = RecordingStorage()
         assert Bench(storage).write(persist(1), persist(2), persist(3, 2)) == [("written", 3, 40)]
         assert storage.did == [("write", 4), ("mark", None)]
 
-    def test_a_compaction_goes_in_turn_with_the_writes(self) -> None:
-        """Schedule 5: what it forgets must be there, and what follows it may need it to have been done."""
-        storage = Noting()
+    def test_compactions_keep_their_order_among_the_writes(self) -> None:
+        """A compaction needs the writes before it, and later writes may need the compaction (schedule 5)."""
+        storage = RecordingStorage()
         told = Bench(storage).write(
             persist(1), persist(2), Compact(to=LogIndex(1)), persist(3), Compact(to=LogIndex(3))
         )
@@ -136,7 +142,7 @@ class TestTheLog:
         assert told == [("written", 2, 20), ("compacted", -80), ("written", 3, -70), ("compacted", -170)]
 
     def test_compactions_alone_write_nothing(self) -> None:
-        storage = Noting()
+        storage = RecordingStorage()
         assert Bench(storage).write(Compact(to=LogIndex(1)), Compact(to=LogIndex(2))) == [
             ("compacted", -100),
             ("compacted", -200),
@@ -144,8 +150,8 @@ class TestTheLog:
         assert storage.did == [("compact", 1), ("compact", 2)]
 
 
-class Held(Noting):
-    """A disk that does nothing until it may, or fails."""
+class BlockingStorage(RecordingStorage):
+    """A storage whose writes block until `may_end` is set, and then raise `failure` if there is one."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -162,12 +168,12 @@ class Held(Noting):
         super().write(records)
 
 
-class TestTheTurn:
+class TestWritingInTheCallersThread:
     """A thread that waits for the disk anyway writes itself. Writes stay in order, one at a time."""
 
-    def test_who_waits_writes_and_the_daemon_marks_the_idle_log(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_waiting_thread_writes_and_the_daemon_marks_the_idle_log(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("raft_actors.peer.disk.MEASURE_S", 10 * LONG_S)  # or the daemon would wake by itself
-        storage = Held()
+        storage = BlockingStorage()
         storage.may_end.set()
         bench, stop = Bench(storage), threading.Event()
         daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
@@ -190,8 +196,8 @@ class TestTheTurn:
         bench.queues.disk.wake()
         daemon.join(LONG_S)
 
-    def test_while_another_thread_is_at_the_disk_nobody_else_waits_for_it_and_the_daemon_does_the_rest(self) -> None:
-        storage = Held()
+    def test_a_second_thread_leaves_its_write_to_the_daemon(self) -> None:
+        storage = BlockingStorage()
         bench, stop = Bench(storage), threading.Event()
         bench.queues.writes.append(persist(1))
         first = threading.Thread(target=bench.disk.write_here, daemon=True)
@@ -209,8 +215,8 @@ class TestTheTurn:
         daemon.join(LONG_S)
         assert storage.writers == [first, daemon]
 
-    def test_what_a_write_raises_is_the_daemons_failure_and_nothing_is_written_behind_it(self) -> None:
-        storage = Held()
+    def test_a_failed_write_fails_the_daemon_and_stops_all_writing(self) -> None:
+        storage = BlockingStorage()
         storage.failure = StorageFailed("the disk is broken")
         storage.may_end.set()
         bench = Bench(storage)
@@ -224,7 +230,7 @@ class TestTheTurn:
 
     def test_the_daemon_ends_when_the_disk_answers_and_nothing_is_written_after_that(self) -> None:
         """So the storage may be closed then."""
-        storage = Held()
+        storage = BlockingStorage()
         bench, stop = Bench(storage), threading.Event()
         bench.queues.writes.append(persist(1))
         writer = threading.Thread(target=bench.disk.write_here, daemon=True)
@@ -243,9 +249,9 @@ class TestTheTurn:
         assert storage.did == [("write", 1), ("mark", None)]
 
     def test_the_storage_is_not_closed_beside_a_write_though_the_daemon_never_began(self) -> None:
-        """The process may have no room for another thread, while a message of another peer is there already."""
+        """Starting the daemon's thread can fail while another peer's message is already being handled."""
         runtime, _ = runtime_of(1, genesis(), MemoryDisk(directory_id=directory_id(1)), Unreachable(), RaftConfig())
-        storage = Held()
+        storage = BlockingStorage()
         runtime._disk._storage = storage  # type: ignore[assignment]
         runtime._queues.writes.append(persist(1))
         writer = threading.Thread(target=runtime._disk.write_here)
@@ -259,7 +265,7 @@ class TestTheTurn:
         runtime._disk.write_here()
         assert storage.did == [("write", 1), ("close", None)]
 
-    def test_who_has_his_answer_leaves_what_others_write_to_the_daemon(self) -> None:
+    def test_a_thread_that_needs_no_write_leaves_queued_writes_to_the_daemon(self) -> None:
         """A heartbeat must not wait for a disk that it does not need."""
         disk = MemoryDisk(directory_id=directory_id(1))
         runtime, _ = runtime_of(1, genesis(1, 2, 3), disk, Unreachable(), RaftConfig())
@@ -275,8 +281,8 @@ class TestTheTurn:
         assert len(runtime._queues.writes) == 1
         assert runtime._queues.disk._woken
 
-    def test_an_idle_log_is_marked_in_time_though_the_daemon_looked_shortly_before(self) -> None:
-        storage = Held()
+    def test_an_idle_log_is_marked_on_time_even_if_the_daemon_woke_just_before(self) -> None:
+        storage = BlockingStorage()
         storage.may_end.set()
         bench, stop = Bench(storage), threading.Event()
         bench.disk._idle_mark_s, bench.disk._measure_at_s = 60.0, time.monotonic() + 3600
@@ -299,7 +305,7 @@ class TestTheTurn:
 
 
 class TestFiles:
-    def test_orders_are_done_one_behind_the_other_and_what_is_left_is_abandoned(self) -> None:
+    def test_orders_run_in_sequence_and_an_unfinished_file_is_abandoned(self) -> None:
         disk = MemoryDisk(directory_id=directory_id(1))
         storage = MemoryStorage.open(disk, group=GROUP, member_id=MemberId(1))
         storage.write_genesis(genesis())
@@ -319,12 +325,12 @@ class TestFiles:
             ("filed", 3, FileStep.WRITTEN),
         ]
         assert list(disk.snapshots) == [6]
-        storage.begin_snapshot(snapshot(1, 8))  # no other one is being written
+        storage.begin_snapshot(snapshot(1, 8))  # would fail if another snapshot were still being written
 
-    def test_a_busy_daemon_looks_for_files_that_nobody_reads_too(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """One that was removed takes room on the disk as long as it is open."""
+    def test_a_busy_daemon_still_closes_unused_snapshot_files(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A deleted file occupies disk space for as long as it is open."""
         monkeypatch.setattr("raft_actors.peer.disk.SWEEP_S", 0.1)
-        bench, stop, swept = Bench(Noting()), threading.Event(), threading.Event()
+        bench, stop, swept = Bench(RecordingStorage()), threading.Event(), threading.Event()
         bench.disk._snapshot_reader = SimpleNamespace(sweep=swept.set)  # type: ignore[assignment]
         bench.disk._storage = MemoryStorage.open(
             MemoryDisk(directory_id=directory_id(1)), group=GROUP, member_id=MemberId(1)
@@ -370,11 +376,11 @@ class TestReading:
         ("bytes_max", "by_reference", "size"),
         [(10**9, True, 150_000), (100_000, True, 100_000), (10**9, False, 65_536), (0, True, 1)],
     )
-    def test_a_slice_is_never_larger_than_may_travel(self, bytes_max: int, by_reference: bool, size: int) -> None:
+    def test_the_size_of_a_slice_is_capped(self, bytes_max: int, by_reference: bool, size: int) -> None:
         slice_, data = self.runtime().read_snapshot(self.ask(bytes_max, by_reference=by_reference))
         assert (slice_.size, len(data)) == (size, size)
 
-    def test_what_is_no_question_or_of_another_cluster_is_counted(self) -> None:
+    def test_malformed_and_foreign_requests_are_counted(self) -> None:
         runtime = self.runtime()
         assert runtime.read_snapshot(b"no question") is None
         assert runtime.read_snapshot(self.ask(10, cluster=b"another cluster.")) is None
@@ -385,7 +391,7 @@ class TestReading:
     def test_a_file_that_cannot_be_read_ends_the_member(
         self, failure: Exception, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """C15: nothing of it is spread; the start after it goes by the snapshot before."""
+        """The damage must not spread (bug C15). The next start uses the previous snapshot."""
 
         def chunks(_: MemorySnapshot) -> Any:
             raise failure

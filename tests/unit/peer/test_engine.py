@@ -1,4 +1,8 @@
-"""One peer's engine and snapshots: who attaches is told where to continue, and what becomes of what arrives."""
+"""`PeerEngine` and snapshots: where an attaching application continues, and when a snapshot is taken or fetched.
+
+`Bench` drives one engine with a manual clock, and `bench.ports` records what the engine asks for. By default the log
+holds entries 5 to 10, and the newest snapshot is at index 8.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ COPIED = Provenance(computed_by=directory(2), agreed=None)
 
 
 class Ports(snapshot_bench.Ports):
-    """Takes note of the rest, too."""
+    """Also records the engine's requests that do not concern snapshots."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -154,7 +158,7 @@ class Bench:
         )
 
     def fetched(self, last: EntryId, fetched: Fetched | None = None) -> None:
-        """The whole state comes, or what is given instead."""
+        """Answers the pending fetch with the whole snapshot, or with the given result."""
         _, job, _ = self.ports.fetched[-1]
         _fetched(
             job, fetched or (SLICE.encode(describe(last, 0, b"state", ends=True)), memoryview(b"state")), self.engine
@@ -170,12 +174,12 @@ class Bench:
 
 
 def compacted() -> Peer:
-    """Its log begins behind 4, its newest snapshot is of 8, it ends with 10."""
+    """Returns a peer whose log holds entries 5 to 10, with a snapshot at index 8."""
     return restored(log=TEN[4:], base=EntryId(1, 4), taken=snapshot(1, 8))
 
 
 def hashes_of(member: int, checkpoint: Checkpoint, *, agreed: bool) -> HashReport:
-    """Of what this member computed itself, or that this is agreed."""
+    """Returns a member's report of a state hash, as computed by itself or as agreed."""
     return HashReport(
         cluster_id=OURS,
         directory_id=directory(member),
@@ -186,8 +190,8 @@ def hashes_of(member: int, checkpoint: Checkpoint, *, agreed: bool) -> HashRepor
 
 
 @pytest.mark.parametrize("check_every_event", [True, False])
-def test_in_a_group_with_faults_the_whole_state_is_looked_at_after_every_event(check_every_event: bool) -> None:
-    """Elsewhere once a second: a state that went wrong would have a second to spread."""
+def test_check_every_event_checks_all_invariants_after_each_event(check_every_event: bool) -> None:
+    """Groups with fault injection use this. Other groups check once a second."""
     bench = Bench(check_every_event=check_every_event)
     bench.engine.state.votes.add(directory(2))
     if check_every_event:
@@ -197,17 +201,19 @@ def test_in_a_group_with_faults_the_whole_state_is_looked_at_after_every_event(c
         bench.engine.abandon_read(1)
 
 
-class TestWhoAttaches:
+class TestAttaching:
     @pytest.mark.parametrize("applied", [4, 5, 8, 12])
-    def test_continues_where_the_log_reaches_back_to_it(self, applied: int) -> None:
+    def test_an_application_continues_from_the_log_if_that_reaches_back(self, applied: int) -> None:
         bench = Bench()
         answer = bench.attach(applied)
         assert isinstance(answer, Attached)
         assert (answer.first_index, bench.engine.feed.next_index) == (applied + 1, applied + 1)
 
     @pytest.mark.parametrize(("applied", "cluster"), [(0, OURS), (0, None), (1, OURS), (3, OURS), (9, OTHERS)])
-    def test_has_to_continue_from_the_newest_snapshot_otherwise(self, applied: int, cluster: ClusterId | None) -> None:
-        """Without a state, with one from below the log's base, or with that of another cluster."""
+    def test_an_application_that_the_log_cannot_continue_restores_the_snapshot(
+        self, applied: int, cluster: ClusterId | None
+    ) -> None:
+        """The application has no state, a state from before the log's base, or the state of another cluster."""
         bench = Bench()
         expected = Restore(cluster_id=OURS, settings=b"settings", term=1, index=8)
         assert bench.attach(applied, cluster=cluster) == expected
@@ -216,22 +222,22 @@ class TestWhoAttaches:
         assert bench.ports.applies == []
 
     @pytest.mark.parametrize(("applied", "cluster", "first"), [(0, None, 1), (7, OURS, 8), (7, OTHERS, 1)])
-    def test_begins_at_the_first_entry_where_there_is_no_snapshot(
+    def test_without_a_snapshot_the_application_continues_from_the_log(
         self, applied: int, cluster: ClusterId | None, first: int
     ) -> None:
         answer = Bench(restored(log=TEN)).attach(applied, cluster=cluster)
         assert isinstance(answer, Attached)
         assert answer.first_index == first
 
-    def test_without_a_state_it_need_not_apply_everything_where_there_is_a_snapshot(self) -> None:
-        """Also where the log still has every entry: a start is as quick as the snapshot is new."""
+    def test_an_empty_application_restores_the_snapshot_instead_of_replaying(self) -> None:
+        """Even if the log still has every entry, because a restore is faster."""
         assert isinstance(Bench(restored(log=TEN, taken=snapshot(1, 8))).attach(0), Restore)
 
 
 class TestAnApplicationThatFellBehind:
-    """Schedule 10 b: what it needs next is below the log's base, so its epoch ends, and it attaches again."""
+    """An application whose next entry has been compacted must attach again (schedule 10 b)."""
 
-    def test_it_is_cut_off(self) -> None:
+    def test_an_application_below_the_logs_base_is_disconnected(self) -> None:
         bench = Bench(restored(log=TEN[:5], term=1))
         bench.attach(3)
         bench.install(1, 20)
@@ -242,7 +248,7 @@ class TestAnApplicationThatFellBehind:
         assert bench.ports.cuts == 1
         assert bench.attach(3) == Restore(cluster_id=OURS, settings=b"settings", term=1, index=20)
 
-    def test_one_that_the_log_still_reaches_is_not(self) -> None:
+    def test_an_application_within_the_log_stays_connected(self) -> None:
         bench = Bench()
         bench.attach(4)
         bench.commit(10)
@@ -250,7 +256,7 @@ class TestAnApplicationThatFellBehind:
         assert bench.ports.cuts == 0
         assert bench.ports.applies[0].first_index == 5
 
-    def test_a_followers_application_is_fed_with_a_tick_that_is_asked_for_once_there_is_something(self) -> None:
+    def test_a_follower_requests_a_tick_only_when_there_are_entries_to_apply(self) -> None:
         bench = Bench()
         bench.attach(8)
         before = bench.ports.ticks_wanted
@@ -259,7 +265,7 @@ class TestAnApplicationThatFellBehind:
         bench.commit(10)
         assert (bench.ports.ticks_wanted, bench.ports.applies) == (before + 1, [])
 
-    def test_what_is_taken_of_its_state_is_of_no_use_any_more(self) -> None:
+    def test_a_snapshot_in_progress_fails_when_the_application_goes_away(self) -> None:
         bench = Bench()
         bench.attach(8)
         bench.commit(10)
@@ -271,9 +277,9 @@ class TestAnApplicationThatFellBehind:
         assert bench.ports.ended == [(1, NotSaved(why="the application went away"))]
 
 
-class TestTaking:
+class TestTakingASnapshot:
     def asked(self) -> Bench:
-        """Its log has grown enough."""
+        """Returns a bench whose log has grown enough for a snapshot."""
         bench = Bench()
         bench.attach(9)
         bench.commit(10)
@@ -281,10 +287,10 @@ class TestTaking:
         bench.engine.tick()
         return bench
 
-    def test_it_is_asked_for_as_the_log_grows(self) -> None:
+    def test_a_snapshot_is_requested_when_the_log_has_grown(self) -> None:
         assert len(self.asked().ports.asked) == 1
 
-    def test_not_without_an_application(self) -> None:
+    def test_no_snapshot_without_an_application(self) -> None:
         bench = Bench()
         bench.attach(9)
         bench.engine.application_gone()
@@ -295,7 +301,7 @@ class TestTaking:
         bench.engine.save_snapshot(1)
         assert [type(answer) for _, answer in bench.ports.ended] == [NotSaved]
 
-    def test_not_while_members_computed_different_things(self) -> None:
+    def test_no_snapshot_while_state_hashes_disagree(self) -> None:
         """Schedule 8: nobody knows yet whose state is the right one."""
         bench = Bench(leader_of_all(log=TEN))
         bench.attach(9)
@@ -309,13 +315,13 @@ class TestTaking:
         assert bench.ports.asked == []
         assert [type(answer) for _, answer in bench.ports.ended] == [NotSaved]
 
-    def test_who_wants_one_of_what_is_covered_has_it(self) -> None:
+    def test_save_returns_at_once_if_the_newest_snapshot_is_current(self) -> None:
         bench = Bench()
         bench.attach(8)
         bench.engine.save_snapshot(1)
         assert bench.ports.ended == [(1, Saved(index=LogIndex(8)))]
 
-    def test_who_wants_one_gets_all_that_is_committed_here(self) -> None:
+    def test_save_waits_until_all_committed_entries_are_applied(self) -> None:
         """The application may have told a client of an entry before it tells us."""
         bench = Bench()
         bench.attach(9)
@@ -335,7 +341,7 @@ class TestTaking:
             (REPLAY_BYTES_MIN, 2 * REPLAY_COST * REPLAY_BYTES_MIN, False),
         ],
     )
-    def test_a_shutdown_waits_for_one_only_if_that_saves_time(
+    def test_a_shutdown_takes_a_snapshot_only_if_that_shortens_the_next_start(
         self, log_bytes: int, state_bytes: int, is_taken: bool
     ) -> None:
         bench = Bench()
@@ -345,7 +351,7 @@ class TestTaking:
         bench.engine.save_snapshot(1, only_for_long_replay=True)
         assert [type(answer) for _, answer in bench.ports.ended] == ([] if is_taken else [NotSaved])
 
-    def test_memory_forgets_what_it_covers_once_that_is_applied_and_an_idle_log_still_shrinks(self) -> None:
+    def test_covered_entries_leave_memory_and_an_idle_log_is_compacted_further(self) -> None:
         bench = Bench(
             restored(log=[entry(1, at, Command(data=bytes(200))) for at in range(1, 11)], taken=snapshot(1, 8))
         )
@@ -369,7 +375,7 @@ class TestTaking:
         bench.engine.tick()
         assert bench.ports.compactions == [8, 10]
 
-    def test_the_log_is_cut_behind_the_one_before(self) -> None:
+    def test_the_log_is_compacted_up_to_the_previous_snapshot(self) -> None:
         bench = self.asked()
         job = bench.ports.asked[0].job
         slice_ = describe(EntryId(1, 9), 0, b"state", ends=True)
@@ -382,14 +388,14 @@ class TestTaking:
         assert bench.engine.state.snapshot == snapshot(1, 9)
 
     def test_a_full_log_takes_writes_again_once_a_snapshot_covers_it(self) -> None:
-        """The first one makes nothing smaller yet: the log begins at the one before it."""
+        """The first snapshot does not shrink the log yet, which is kept from the previous snapshot on."""
         bench = Bench(leader_of_all(log=TEN))
         bench.attach(9)
         bench.engine.log_bytes = CONFIG.log_bytes_max
         bench.engine.propose(1, b"x")
         assert bench.ports.proposed == {1: Overloaded()}, "its followers have room, so one of them is to lead"
         assert bench.engine.state.leading is not None
-        bench.engine.state.leading.transfer = None  # which none does
+        bench.engine.state.leading.transfer = None
         bench.engine.tick()
         job = bench.ports.asked[0].job
         slice_ = describe(EntryId(1, 9), 0, b"state", ends=True)
@@ -400,7 +406,7 @@ class TestTaking:
         bench.engine.propose(2, b"x")
         assert isinstance(bench.ports.proposed[2], Started)
 
-    def test_entries_cost_no_computation_of_the_room_until_it_may_be_short(self) -> None:
+    def test_capacity_is_not_recomputed_for_each_entry_until_it_may_be_short(self) -> None:
         bench = Bench(leader_of_all(log=TEN))
         engine = bench.engine
         engine.tick()
@@ -413,7 +419,7 @@ class TestTaking:
         engine.written(engine.state.write_seq, CONFIG.log_bytes_max)
         assert "no free space for more data" in (engine.capacity.warning or "")
 
-    def test_a_follower_that_is_sent_too_much_declines_it_and_lives(self) -> None:
+    def test_a_follower_with_a_full_log_declines_entries_without_failing(self) -> None:
         bench = Bench(restored(log=TEN), log_bytes=2 * CONFIG.log_bytes_max + CONFIG.uncommitted_bytes_max)
         bench.engine.tick()
         last = bench.engine.state.log.last
@@ -438,14 +444,14 @@ class TestFetching:
         bench.receive(offer(1, snapshot(1, 20)))
         assert len(bench.ports.fetched) == 1
 
-    def test_one_that_is_gone_there_is_given_up(self) -> None:
+    def test_a_fetch_is_abandoned_if_the_source_has_deleted_the_snapshot(self) -> None:
         bench = Bench(restored(log=TEN[:5], term=1))
         bench.receive(offer(1, snapshot(1, 20)))
         bench.fetched(EntryId(1, 20), SliceLost.GONE)
         assert bench.engine.snapshots.error == "the snapshot is gone, a newer one is offered"
 
     @pytest.mark.parametrize("what", [SliceLost.LOST, (b"no slice", memoryview(b""))])
-    def test_what_is_lost_or_no_slice_is_asked_for_again(self, what: Fetched) -> None:
+    def test_a_lost_or_malformed_slice_is_requested_again(self, what: Fetched) -> None:
         bench = Bench(restored(log=TEN[:5], term=1))
         bench.receive(offer(1, snapshot(1, 20)))
         bench.fetched(EntryId(1, 20), what)
@@ -456,7 +462,10 @@ class TestFetching:
 
 
 class TestProvenance:
-    """Schedule 8: a state that came with a snapshot was computed by whoever took it, until the next agreed point."""
+    """A state restored from a snapshot counts as computed by the snapshot's author, until the next agreed state hash.
+
+    Otherwise one wrong member and its copies could outvote a correct member (schedule 8).
+    """
 
     def follower(self, provenance: Provenance | None) -> Bench:
         bench = Bench(restored(log=TEN, term=1))
@@ -473,41 +482,43 @@ class TestProvenance:
         bench.engine.hashes_reported(hashes_of(1, checkpoint, agreed=True))
 
     @pytest.mark.parametrize(("provenance", "by"), [(None, 0), (COPIED, 2)])
-    def test_it_is_reported_under_the_one_who_computed_it(self, provenance: Provenance | None, by: int) -> None:
+    def test_a_hash_report_names_the_member_that_computed_the_state(
+        self, provenance: Provenance | None, by: int
+    ) -> None:
         bench = self.follower(provenance)
         self.computed(bench)
         assert [(each.directory_id, each.computed_by) for each in bench.ports.reports] == [
             (directory(0), directory(by))
         ]
 
-    def test_and_so_is_it_written_into_a_snapshot_of_it(self) -> None:
+    def test_a_snapshot_of_a_copied_state_keeps_the_provenance(self) -> None:
         bench = self.follower(COPIED)
         bench.engine.log_bytes = 2 * DUE
         bench.engine.tick()
         assert bench.ports.asked[0].provenance == COPIED
 
-    def test_from_the_next_agreed_point_on_it_is_our_own(self) -> None:
+    def test_after_an_agreed_hash_the_state_counts_as_the_members_own(self) -> None:
         bench = self.follower(COPIED)
         checkpoint = self.computed(bench)
         self.agreed(bench, checkpoint)
         assert bench.engine.state_hashes.provenance() == Provenance(computed_by=directory(0), agreed=checkpoint)
 
-    def test_an_agreed_point_that_we_have_not_computed_says_nothing_of_ours(self) -> None:
+    def test_an_agreed_hash_that_the_member_has_not_computed_changes_nothing(self) -> None:
         bench = self.follower(COPIED)
         self.agreed(bench, Checkpoint(index=LogIndex(9), state_hash=b"d" * 16))
         assert bench.engine.state_hashes.provenance() == COPIED
 
-    def test_a_point_that_was_agreed_before_the_copy_says_nothing_of_it(self) -> None:
+    def test_a_hash_agreed_before_the_restore_changes_nothing(self) -> None:
         bench = self.follower(None)
         checkpoint = self.computed(bench)
         self.agreed(bench, checkpoint)
         bench.attach(10, provenance=COPIED)
-        bench.receive(append(2))  # who knows nothing of it: it is reported once more
+        bench.receive(append(2))  # a new leader, to which the hash is reported again
         bench.engine.state_hashes.report()
         self.agreed(bench, checkpoint)
         assert bench.engine.state_hashes.provenance().computed_by == COPIED.computed_by
 
-    def test_what_another_state_computed_is_not_reported_as_the_work_of_this_one(self) -> None:
+    def test_hashes_of_the_previous_state_are_not_reported_after_a_restore(self) -> None:
         bench = self.follower(None)
         self.computed(bench)
         bench.attach(10, provenance=COPIED)
@@ -515,7 +526,7 @@ class TestProvenance:
         bench.engine.state_hashes.report()
         assert bench.ports.reports == []
 
-    def test_an_application_that_begins_again_computes_it_itself(self) -> None:
+    def test_attaching_without_provenance_makes_the_state_the_members_own(self) -> None:
         bench = self.follower(COPIED)
         bench.attach(8)
         assert bench.engine.state_hashes.provenance().computed_by == directory(0)

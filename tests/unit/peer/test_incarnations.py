@@ -1,4 +1,7 @@
-"""A slot is freed by its call's end or by a new process at its target, and by no late message of an earlier one."""
+"""When a follower restarts, the leader stops counting its open calls to that follower against the `CallWindow`.
+
+A peer announces each start (incarnation) in a hello, with its directory id and start count. The group is simulated.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ OLD_DISK, NEW_DISK = directory_id(FOLLOWER), directory_id(FOLLOWER, wipes=1)
 
 
 def leader_with_a_call_open() -> PeerEngine:
-    """To a follower whose answer does not come; its first start is known."""
+    """Returns the engine of a leader with an unanswered call to a follower that is in its first start."""
     group = Group(3)
     group.elect(LEADER)
     group.isolate(FOLLOWER)
@@ -24,8 +27,8 @@ def leader_with_a_call_open() -> PeerEngine:
     return engine
 
 
-def hear(engine: PeerEngine, directory: DirectoryId, start_count: int) -> int:
-    """A hello; how many calls to the follower are open then."""
+def open_calls_after_hello(engine: PeerEngine, directory: DirectoryId, start_count: int) -> int:
+    """Delivers the follower's hello, and returns the number of calls to it that are still open."""
     engine.handle(
         HelloReceived(
             now_ms=engine.state.last_heard_ms or 0,
@@ -37,23 +40,23 @@ def hear(engine: PeerEngine, directory: DirectoryId, start_count: int) -> int:
     return engine.window.open_to(MemberId(FOLLOWER))
 
 
-def test_another_start_frees_them() -> None:
-    assert hear(leader_with_a_call_open(), OLD_DISK, 2) == 0
+def test_a_hello_from_a_new_start_ends_the_open_calls() -> None:
+    assert open_calls_after_hello(leader_with_a_call_open(), OLD_DISK, 2) == 0
 
 
-def test_an_empty_disk_in_its_place_frees_them() -> None:
-    assert hear(leader_with_a_call_open(), NEW_DISK, 1) == 0
+def test_a_hello_from_a_new_disk_ends_the_open_calls() -> None:
+    assert open_calls_after_hello(leader_with_a_call_open(), NEW_DISK, 1) == 0
 
 
-def test_the_same_start_frees_none() -> None:
-    assert hear(leader_with_a_call_open(), OLD_DISK, 1) > 0
+def test_a_hello_from_the_same_start_ends_no_call() -> None:
+    assert open_calls_after_hello(leader_with_a_call_open(), OLD_DISK, 1) > 0
 
 
-def test_a_late_word_of_the_disk_that_was_replaced_frees_none() -> None:
+def test_a_late_hello_from_the_replaced_disk_ends_no_call() -> None:
     engine = leader_with_a_call_open()
-    hear(engine, NEW_DISK, 1)
+    open_calls_after_hello(engine, NEW_DISK, 1)
     others = len(engine.window)
     assert engine.window.admit(RpcId(10**6), MemberId(FOLLOWER), CallKind.BEAT, 0)
-    assert hear(engine, OLD_DISK, 1) == 1, "the call to the new process is still under way"
+    assert open_calls_after_hello(engine, OLD_DISK, 1) == 1, "the call to the new process is still under way"
     assert len(engine.window) == others + 1
-    assert hear(engine, NEW_DISK, 1) == 1
+    assert open_calls_after_hello(engine, NEW_DISK, 1) == 1

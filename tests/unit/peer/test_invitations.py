@@ -1,4 +1,7 @@
-"""Schedule 10 a: any leader hands the group's record to whomever it lists and does not hear."""
+"""A leader sends an invitation, with the group's genesis record, to each configured member that is silent.
+
+A new member with an empty directory needs that record before it can take part. The tests use a manual clock.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +24,8 @@ class Bench:
         self.peer, self.ports = peer, Ports()
         self.invitations = Invitations(peer.state, self.ports)
 
-    def after(self, ms: int) -> list[tuple[MemberId, DirectoryId]]:
-        """Whom it invites when so much time has passed."""
+    def invited_after(self, ms: int) -> list[tuple[MemberId, DirectoryId]]:
+        """Advances the clock, and returns the members that are invited then."""
         self.ports.invited.clear()
         self.peer.wait(ms)
         self.invitations.poll(self.peer.now_ms)
@@ -39,23 +42,23 @@ def leading() -> Bench:
     return Bench(peer)
 
 
-def test_who_answers_is_not_invited() -> None:
-    assert leading().after(SILENT_MS - 1) == []
+def test_a_member_that_answers_is_not_invited() -> None:
+    assert leading().invited_after(SILENT_MS - 1) == []
 
 
-def test_the_silent_ones_are_by_directory() -> None:
-    assert leading().after(SILENT_MS) == [(1, directory(1)), (2, directory(2))]
+def test_silent_members_are_invited_by_directory_id() -> None:
+    assert leading().invited_after(SILENT_MS) == [(1, directory(1)), (2, directory(2))]
 
 
-def test_one_at_a_time_and_again_after_a_while_whoever_added_it() -> None:
-    """The leader that adds a member may be gone before it told it; every later one continues."""
+def test_an_invitation_is_repeated_once_the_previous_call_has_ended() -> None:
+    """Every leader does this, because the one that added the member may have died before inviting it."""
     bench = leading()
-    bench.after(SILENT_MS)
+    bench.invited_after(SILENT_MS)
     bench.invitations.ended(MemberId(1))
-    assert bench.after(INTERVAL_MS - 1) == []
-    assert bench.after(1) == [(1, directory(1))]  # 2 is still being called
+    assert bench.invited_after(INTERVAL_MS - 1) == []
+    assert bench.invited_after(1) == [(1, directory(1))]  # 2 is still being called
     bench.invitations.ended(MemberId(1))
-    assert bench.after(INTERVAL_MS) == [(1, directory(1))]
+    assert bench.invited_after(INTERVAL_MS) == [(1, directory(1))]
 
 
 def test_a_new_member_is_invited_once_it_is_in_the_log() -> None:
@@ -65,25 +68,25 @@ def test_a_new_member_is_invited_once_it_is_in_the_log() -> None:
     for member in (1, 2):
         bench.peer.accepted(member)
     change(bench.peer, add(5))
-    assert bench.after(SILENT_MS)[-1] == (5, directory(5))
+    assert bench.invited_after(SILENT_MS)[-1] == (5, directory(5))
 
 
 def test_a_follower_invites_nobody() -> None:
     bench = Bench(restored(members=configuration(range(3))))
-    assert bench.after(10_000) == []
+    assert bench.invited_after(10_000) == []
 
 
-def test_a_call_for_a_directory_that_was_replaced_keeps_its_successor_waiting_for_nothing() -> None:
-    """Its process is stopped, say, and Ray holds the call for it: that never ends."""
+def test_a_hanging_invitation_does_not_delay_that_of_a_replacement() -> None:
+    """For example, Ray holds a call to a paused process indefinitely."""
     bench = leading()
     bench.peer.propose()
     bench.peer.sync()
     for member in (1, 2):
         bench.peer.accepted(member)
-    assert (2, directory(2)) in bench.after(SILENT_MS)
+    assert (2, directory(2)) in bench.invited_after(SILENT_MS)
     bench.peer.accepted(1)
     change(bench.peer, remove(2))
     bench.peer.sync()
     bench.peer.accepted(1)
     change(bench.peer, add(2, wiped=1))
-    assert (2, directory(2, wiped=1)) in bench.after(INTERVAL_MS)
+    assert (2, directory(2, wiped=1)) in bench.invited_after(INTERVAL_MS)

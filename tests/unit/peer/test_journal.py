@@ -1,4 +1,4 @@
-"""Every line of the log says group, member and term; DEBUG tells the story, INFO is quiet."""
+"""`EventJournal` logs a peer's events with group, member and term, and keeps the latest ones in memory."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_an_event_is_one_line_with_group_member_and_term(
     ]
 
 
-def test_the_story_is_told_at_debug_only(journal: EventJournal, caplog: pytest.LogCaptureFixture) -> None:
+def test_traces_are_logged_at_debug_level_only(journal: EventJournal, caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, "raft_actors.peer"):
         assert not journal.is_tracing
         journal.trace("write 1: Append")

@@ -1,4 +1,4 @@
-"""When a leader leaves it to others, though a majority hears it."""
+"""A leader that still has a majority steps down if its disk is stuck or its application is absent."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ ABSENT_MS_MAX = 2_000
 LATE_MS = 100_000
 
 
-class Watched:
-    """A leader's state, its disk set by hand, asked every 20 ms."""
+class MonitoredLeader:
+    """A leader whose disk progress the test sets, and whose health is checked every 20 ms."""
 
     def __init__(self) -> None:
         self.state = leader(log=()).state
@@ -23,7 +23,7 @@ class Watched:
         self.state.durable_index, self.state.commit_index = LogIndex(durable), LogIndex(committed)
 
     def after(self, ms: int) -> str | None:
-        """What is said then, or at the first time before."""
+        """Advances time by up to `ms`, and returns the first reason to step down, if any."""
         for _ in range(0, ms, 20):
             self.now_ms += 20
             if (why_not := self.leader_health.why_not(self.state, 0, self.now_ms)) is not None:
@@ -31,37 +31,40 @@ class Watched:
         return None
 
 
-def test_a_disk_that_writes_nothing_while_others_do() -> None:
-    leads = Watched()
-    leads.disk(done=1, durable=1, committed=2)
-    assert leads.after(DISK_SILENT_MS_MAX) is None
-    assert leads.after(100) == "its disk stands still"
+def test_a_leader_steps_down_if_only_its_own_disk_is_stuck() -> None:
+    monitored = MonitoredLeader()
+    monitored.disk(done=1, durable=1, committed=2)
+    assert monitored.after(DISK_SILENT_MS_MAX) is None
+    assert monitored.after(100) == "its disk stands still"
 
 
-def test_not_where_it_writes_however_far_behind() -> None:
-    leads = Watched()
+def test_a_leader_with_a_slow_but_working_disk_stays() -> None:
+    monitored = MonitoredLeader()
     for done in range(4):
-        leads.disk(done=done, durable=done, committed=1_000)
-        assert leads.after(DISK_SILENT_MS_MAX - 100) is None
+        monitored.disk(done=done, durable=done, committed=1_000)
+        assert monitored.after(DISK_SILENT_MS_MAX - 100) is None
 
 
-def test_not_where_nobody_writes() -> None:
+def test_a_leader_stays_if_no_members_disk_makes_progress() -> None:
     """Then others would do no better, and leaders would follow each other."""
-    leads = Watched()
-    leads.disk(done=1, durable=1, committed=1)
-    assert leads.after(3 * DISK_SILENT_MS_MAX) is None
+    monitored = MonitoredLeader()
+    monitored.disk(done=1, durable=1, committed=1)
+    assert monitored.after(3 * DISK_SILENT_MS_MAX) is None
 
 
-def test_an_application_that_is_away() -> None:
-    leads = Watched()
-    assert leads.leader_health.why_not(leads.state, ABSENT_MS_MAX, LATE_MS) is None
-    assert leads.leader_health.why_not(leads.state, ABSENT_MS_MAX + 1, LATE_MS) == "its application is away"
+def test_a_leader_steps_down_if_its_application_is_absent_too_long() -> None:
+    monitored = MonitoredLeader()
+    assert monitored.leader_health.why_not(monitored.state, ABSENT_MS_MAX, LATE_MS) is None
+    assert monitored.leader_health.why_not(monitored.state, ABSENT_MS_MAX + 1, LATE_MS) == "its application is away"
 
 
-def test_who_may_be_the_only_one_that_can_win_leads_long_enough_to_help_others() -> None:
-    """Nobody has its log, and nobody gets it in the moment between two looks."""
-    leads = Watched()
-    assert leads.state.leading is not None
-    leads.state.leading.since_ms = LATE_MS
-    assert leads.leader_health.why_not(leads.state, LATE_MS, LATE_MS + ABSENT_MS_MAX) is None
-    assert leads.leader_health.why_not(leads.state, LATE_MS, LATE_MS + ABSENT_MS_MAX + 1) == "its application is away"
+def test_a_new_leader_without_an_application_gets_a_grace_period() -> None:
+    """It may be the only member that can win an election, until it has replicated its log."""
+    monitored = MonitoredLeader()
+    assert monitored.state.leading is not None
+    monitored.state.leading.since_ms = LATE_MS
+    assert monitored.leader_health.why_not(monitored.state, LATE_MS, LATE_MS + ABSENT_MS_MAX) is None
+    assert (
+        monitored.leader_health.why_not(monitored.state, LATE_MS, LATE_MS + ABSENT_MS_MAX + 1)
+        == "its application is away"
+    )

@@ -1,4 +1,4 @@
-"""What a leader says of the members of its group: who is silent, and whether it has heard of them at all."""
+"""`membership_of` is a leader's view of its members: how long each has been silent, and whether it ever answered."""
 
 from __future__ import annotations
 
@@ -6,34 +6,34 @@ from raft_actors.peer.membership import MemberLine, membership_of
 from tests.support.core.builders import Peer, follower, leader
 
 
-def lines(peer: Peer) -> dict[int, MemberLine]:
+def members_by_id(peer: Peer) -> dict[int, MemberLine]:
     view = membership_of(peer.state, peer.now_ms)
     assert view is not None
-    return {int(line.member_id): line for line in view.lines}
+    return {int(member.member_id): member for member in view.lines}
 
 
-def test_only_a_leader_says_anything() -> None:
+def test_a_follower_has_no_view() -> None:
     peer = follower()
     assert membership_of(peer.state, peer.now_ms) is None
 
 
-def test_a_new_leader_counts_from_its_election_and_has_heard_of_nobody_but_itself() -> None:
+def test_a_new_leader_counts_silence_from_its_election() -> None:
     peer = leader()
     peer.wait(700)
-    assert {number: (line.silent_ms, line.has_answered) for number, line in lines(peer).items()} == {
+    assert {number: (member.silent_ms, member.has_answered) for number, member in members_by_id(peer).items()} == {
         0: (0, True),
         1: (700, False),
         2: (700, False),
     }
 
 
-def test_who_answered_was_heard_and_is_silent_since_then() -> None:
+def test_silence_counts_from_a_members_last_answer() -> None:
     peer = leader()
     peer.wait(300)
     peer.beat()
     peer.accepted(1)
     peer.wait(400)
-    assert {number: (line.silent_ms, line.has_answered) for number, line in lines(peer).items()} == {
+    assert {number: (member.silent_ms, member.has_answered) for number, member in members_by_id(peer).items()} == {
         0: (0, True),
         1: (400, True),
         2: (700, False),

@@ -1,4 +1,8 @@
-"""The life of one member's peer: bring-up, states, bootstrap, failure, kill. Real threads, a disk in memory, no Ray."""
+"""The lifecycle of a `Peer`: startup, joining or bootstrapping a group, failure and kill.
+
+The `begin` fixture starts a peer with real threads on a `Node`: a fake machine with an in-memory disk (node.py). A
+failed peer may leave a STOPPED file, which keeps it failed across restarts.
+"""
 
 from __future__ import annotations
 
@@ -32,10 +36,10 @@ from tests.unit.peer.node import (
     Begin,
     Link,
     Node,
-    elsewhere,
     error_of,
     failures_of,
     genesis,
+    other_directory_id,
     runtime_of,
     state_of,
     wait_for_state,
@@ -49,7 +53,7 @@ def quick_retries(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def recorded_waits(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """From now on a peer's waits end at once, and are written down here."""
+    """Makes a peer's waits return at once, and returns the list in which their durations are recorded."""
     waits: list[float] = []
 
     class Impatient(threading.Event):
@@ -95,8 +99,8 @@ class TestBringUp:
 
     @pytest.mark.slow
     def test_a_directory_that_the_configuration_does_not_list_is_recovering(self, begin: Begin) -> None:
-        """It may receive data, it counts nowhere."""
-        peer = begin(Node(genesis(1, 2, 3, directory_ids=elsewhere)))
+        """The peer may receive entries, but is part of no quorum."""
+        peer = begin(Node(genesis(1, 2, 3, directory_ids=other_directory_id)))
         wait_for_state(peer, "recovering")
 
     @pytest.mark.usefixtures("quick_retries")
@@ -124,7 +128,7 @@ class TestBringUp:
         wait_for_state(peer, "uninitialised")
         assert peer.describe()["failure"] is None
 
-    def test_waits_for_the_lock_grow_to_a_third_second(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_waits_for_the_lock_grow_to_300_ms(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
         waits = recorded_waits(monkeypatch)
         node = Node()
         node.rejections = [DirectoryLocked("held by process 4711")] * 7
@@ -145,7 +149,7 @@ class TestBringUp:
     @pytest.mark.parametrize(
         "rejection", [StorageFailed("the disk is full"), DirectoryNotWritable("mounted late, or read-only for a while")]
     )
-    def test_an_io_error_while_opening_is_said_and_tried_again(self, begin: Begin, rejection: StorageError) -> None:
+    def test_an_io_error_while_opening_is_reported_and_retried(self, begin: Begin, rejection: StorageError) -> None:
         node = Node()
         node.rejecting = rejection
         peer = begin(node)
@@ -163,15 +167,15 @@ class TestBringUp:
         assert error_of(peer) == "wal-3: crc mismatch at byte 4128; replace this member"
         wait_for(lambda: node.stopped == error_of(peer))
 
-    def test_a_directory_that_cannot_be_opened_is_still_named(self, begin: Begin) -> None:
-        """Or a keeper would wait a minute for a member that was replaced: it might be a new one that finds no place."""
+    def test_a_damaged_directory_still_reports_its_id(self, begin: Begin) -> None:
+        """Without the id, the keeper could not tell a replaced member from a new one, and would wait a minute."""
         node = Node()
         node.rejecting = LogDamaged("damaged")
         peer = begin(node)
         wait_for_state(peer, "failed")
         assert peer.describe()["directory_id"] == node.disk.directory_id
 
-    def test_a_stopped_file_keeps_it_failed_until_it_is_restarted_by_hand(self, begin: Begin) -> None:
+    def test_a_stopped_file_keeps_the_peer_failed_until_a_manual_restart(self, begin: Begin) -> None:
         node = Node()
         node.stopped = "engine: AssertionError: a term went back"
         peer = begin(node)
@@ -184,7 +188,7 @@ class TestBringUp:
         wait_for_state(begin(node), "uninitialised")
 
     def test_a_foreign_directory_fails_and_may_be_tried_by_the_next_process(self, begin: Begin) -> None:
-        """Nothing here is broken: who puts the right directory there need not clear anything."""
+        """No STOPPED file is written, so putting the right directory there is enough."""
         node = Node()
         node.rejecting = StorageError("belongs to group 'other'; give each member its own")
         peer = begin(node)
@@ -211,11 +215,11 @@ class TestBringUp:
 
 
 class TestJoin:
-    """Schedule 10 a: a leader that lists this directory hands over the group's record."""
+    """A leader invites a new member by sending it the group's genesis record (schedule 10 a)."""
 
     RECORD = genesis(2, 3)
 
-    def test_an_empty_directory_takes_it_and_counts_nowhere_yet(self, begin: Begin) -> None:
+    def test_an_empty_directory_stores_the_genesis_and_is_recovering(self, begin: Begin) -> None:
         node = Node()
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
@@ -227,21 +231,21 @@ class TestJoin:
     @pytest.mark.parametrize(
         "invitation",
         [
-            encode_join(Join(directory_id=elsewhere(1), genesis=RECORD)),
+            encode_join(Join(directory_id=other_directory_id(1), genesis=RECORD)),
             encode_join(Join(directory_id=directory_id(1), genesis=genesis(2, group="other"))),
             encode_join(Join(directory_id=directory_id(1), genesis=RECORD))[:-1],
             b"",
         ],
         ids=["another directory", "another group", "cut off", "nothing"],
     )
-    def test_what_is_not_for_it_changes_nothing(self, begin: Begin, invitation: bytes) -> None:
+    def test_an_invitation_that_is_not_for_this_directory_is_ignored(self, begin: Begin, invitation: bytes) -> None:
         node = Node()
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
         peer.join(invitation)
         assert (state_of(peer), node.disk.groups) == ("uninitialised", [])
 
-    def test_a_member_takes_no_other_record(self, begin: Begin) -> None:
+    def test_a_running_member_ignores_another_genesis(self, begin: Begin) -> None:
         """Bug D10: two clusters never become one."""
         node = Node(holding=genesis(1))
         peer = begin(node)
@@ -254,7 +258,7 @@ class TestBootstrap:
     """Schedule 6: idempotent, and only into an empty directory that is named for this member."""
 
     @pytest.mark.slow
-    def test_it_is_taken_once_and_then_always_the_same(self, begin: Begin) -> None:
+    def test_bootstrap_is_idempotent(self, begin: Begin) -> None:
         node, record = Node(), encode_genesis(genesis(1, 2, 3))
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
@@ -273,23 +277,24 @@ class TestBootstrap:
         [
             (encode_genesis(genesis(2, 3)), "does not name member 1"),
             (encode_genesis(genesis(1, group="other")), "the record is of group 'other'"),
-            (encode_genesis(genesis(1, 2, directory_ids=elsewhere)), "names another data directory for member 1"),
+            (
+                encode_genesis(genesis(1, 2, directory_ids=other_directory_id)),
+                "names another data directory for member 1",
+            ),
             (b"", "no genesis record: "),
             (encode_genesis(genesis(1))[:-1], "no genesis record: "),
         ],
         ids=["not named", "other group", "other directory", "nothing", "cut off"],
     )
-    def test_what_is_not_for_this_directory_is_rejected_and_changes_nothing(
-        self, begin: Begin, record: bytes, why: str
-    ) -> None:
+    def test_a_genesis_that_is_not_for_this_directory_is_rejected(self, begin: Begin, record: bytes, why: str) -> None:
         node = Node()
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
         assert why in str(peer.bootstrap(record))
         assert (state_of(peer), node.disk.groups) == ("uninitialised", [])
 
-    def test_a_member_of_which_only_half_could_begin_fails(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Else whoever asks again hears that all is well, and the member never runs."""
+    def test_a_peer_fails_if_its_threads_cannot_start(self, begin: Begin, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Otherwise a repeated bootstrap would succeed, although the member never runs."""
 
         def start(runtime: Runtime) -> None:
             raise RuntimeError("can't start new thread")
@@ -301,7 +306,7 @@ class TestBootstrap:
         assert peer.bootstrap(record) == "startup failed: RuntimeError: can't start new thread"
         wait_for_state(peer, "failed")
 
-    def test_it_is_rejected_in_every_other_state(self, begin: Begin) -> None:
+    def test_bootstrap_is_rejected_while_starting_failed_or_killed(self, begin: Begin) -> None:
         record = encode_genesis(genesis(1))
         node = Node()
         node.may_open.clear()
@@ -315,7 +320,7 @@ class TestBootstrap:
         assert peer.bootstrap(record) == "member 1 is killed"
         assert node.disk.groups == []
 
-    def test_a_disk_that_breaks_while_it_is_written_ends_the_process(self, begin: Begin) -> None:
+    def test_a_disk_failure_during_bootstrap_ends_the_process(self, begin: Begin) -> None:
         """What is on the disk is not known any more; only a fresh recovery can tell."""
         node = Node()
         peer = begin(node)
@@ -330,8 +335,8 @@ class TestBootstrap:
 
 class TestFailure:
     @pytest.mark.slow
-    def test_a_dead_daemon_fails_the_member_and_is_named_to_the_end_timing_sensitive(self, begin: Begin) -> None:
-        """Better no peer than half a one; the file keeps Ray's restart from hiding it."""
+    def test_a_dead_daemon_fails_the_member_and_is_named_timing_sensitive(self, begin: Begin) -> None:
+        """The STOPPED file keeps an automatic restart by Ray from hiding the failure."""
         node = Node(genesis(1, 2, 3))
         node.transport.failure = ValueError("no route")
         peer = begin(node, QUICK)  # its first pre-vote kills the daemon that sends it
@@ -346,7 +351,7 @@ class TestFailure:
         wait_for_state(begin(node), "failed")
 
     @pytest.mark.slow
-    def test_a_failed_member_is_still_there_to_be_asked_timing_sensitive(self, begin: Begin) -> None:
+    def test_a_failed_member_still_reports_its_state_timing_sensitive(self, begin: Begin) -> None:
         node = Node(genesis(1, 2, 3))
         node.transport.failure = ValueError("no route")
         peer = begin(node, QUICK)
@@ -398,7 +403,7 @@ class TestFailure:
 
 
 class TestKill:
-    def test_before_a_group_it_frees_the_directory_and_says_nothing(self, begin: Begin) -> None:
+    def test_killing_an_uninitialised_peer_frees_the_directory(self, begin: Begin) -> None:
         node = Node()
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
@@ -407,7 +412,7 @@ class TestKill:
             assert (state_of(peer), node.disk.holder) == ("killed", None)
 
     @pytest.mark.slow
-    def test_a_running_peer_ends_without_a_thread_and_without_a_complaint(self, begin: Begin) -> None:
+    def test_killing_a_running_peer_leaves_no_thread(self, begin: Begin) -> None:
         node = Node(genesis(1, 2, 3))
         peer = begin(node)
         wait_for_state(peer, "running")
@@ -422,7 +427,7 @@ class TestKill:
         assert not (DAEMONS | {"bring-up", "stop"}) & {thread.name for thread in threading.enumerate()}
         assert peer.running() == NotReady(why="member 1 is killed")
 
-    def test_twice_it_says_the_same(self, begin: Begin) -> None:
+    def test_a_second_kill_reports_the_same_failures(self, begin: Begin) -> None:
         node = Node()
         node.rejecting = LogDamaged("damaged")
         peer = begin(node)
@@ -431,7 +436,7 @@ class TestKill:
         assert state_of(peer) == "killed"
         assert error_of(peer) == "damaged"
 
-    def test_while_starting_it_does_not_wait_for_the_directory(self, begin: Begin) -> None:
+    def test_kill_during_startup_does_not_wait_for_the_directory(self, begin: Begin) -> None:
         """What is opened later is closed at once, and the state stays."""
         node = Node(genesis(1))
         node.may_open.clear()
@@ -444,7 +449,7 @@ class TestKill:
         assert state_of(peer) == "killed"
         assert peer.receive(b"") is None
 
-    def test_while_waiting_for_the_lock_it_ends_the_wait_timing_sensitive(self, begin: Begin) -> None:
+    def test_kill_ends_the_wait_for_the_lock_timing_sensitive(self, begin: Begin) -> None:
         node = Node()
         node.rejecting = DirectoryLocked("held by process 4711")
         peer = begin(node)
@@ -453,7 +458,7 @@ class TestKill:
         assert state_of(peer) == "killed"
         assert "bring-up" not in {thread.name for thread in threading.enumerate()}
 
-    def test_a_second_call_does_not_say_that_all_is_well_while_the_first_is_at_work(self, begin: Begin) -> None:
+    def test_a_second_kill_does_not_succeed_while_the_first_is_running(self, begin: Begin) -> None:
         node = Node()
         node.may_open.clear()
         peer = begin(node)
@@ -467,7 +472,7 @@ class TestKill:
             first.result(LONG_S)
         peer.kill(LONG_S)
 
-    def test_no_group_begins_while_it_ends(self, begin: Begin) -> None:
+    def test_bootstrap_is_rejected_during_a_kill(self, begin: Begin) -> None:
         """A bootstrap that comes in between would start daemons on files that are about to be closed."""
         node = Node()
         peer = begin(node)

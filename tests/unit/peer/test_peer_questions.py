@@ -1,4 +1,7 @@
-"""What a peer answers in each state: people, other peers, the application beside it. A disk in memory, no Ray."""
+"""What a `Peer` answers in each of its states, to operators, to other peers and to its application.
+
+The `begin` fixture starts a peer with real threads on a `Node`: a fake machine with an in-memory disk (node.py).
+"""
 
 from __future__ import annotations
 
@@ -30,8 +33,8 @@ from tests.unit.peer.node import (
     Begin,
     Link,
     Node,
-    elsewhere,
     genesis,
+    other_directory_id,
     runtime_of,
     wait_for_state,
 )
@@ -48,7 +51,7 @@ class TestQuestions:
     @pytest.mark.slow
     @pytest.mark.parametrize("state", ["starting", "uninitialised", "recovering", "running", "failed", "killed"])
     def test_every_state_has_an_answer(self, begin: Begin, state: str) -> None:
-        holding = {"running": genesis(1, 2, 3), "recovering": genesis(1, directory_ids=elsewhere)}
+        holding = {"running": genesis(1, 2, 3), "recovering": genesis(1, directory_ids=other_directory_id)}
         node = Node(holding.get(state))
         if state == "starting":
             node.may_open.clear()
@@ -72,7 +75,7 @@ class TestQuestions:
             assert (status["role"], status["term"], status["application"]) == ("follower", 0, False)
             assert (status["last_index"], status["log_bytes"], status["dropped"]) == (0, 0, {})
 
-    def test_its_newest_snapshot_says_what_it_stands_for_as_a_backup_begins(self, begin: Begin) -> None:
+    def test_snapshot_header_describes_the_newest_snapshot(self, begin: Begin) -> None:
         node = Node(genesis(1, 2, 3))
         storage = node.open_storage()
         storage.write([vote(1), append(entry(1, 1), command(1, 2))])
@@ -88,12 +91,12 @@ class TestQuestions:
         assert said.identity.directory_id == peer.describe()["directory_id"]
 
     @pytest.mark.parametrize("holding", [None, genesis(1, 2, 3)])
-    def test_without_a_snapshot_there_is_none_to_be_read(self, begin: Begin, holding: Genesis | None) -> None:
+    def test_snapshot_header_is_none_without_a_snapshot(self, begin: Begin, holding: Genesis | None) -> None:
         peer = begin(Node(holding))
         wait_for_state(peer, "uninitialised" if holding is None else "running")
         assert peer.snapshot_header() is None
 
-    def test_a_peer_that_does_not_run_turns_everybody_away(self, begin: Begin) -> None:
+    def test_an_uninitialised_peer_rejects_or_ignores_all_calls(self, begin: Begin) -> None:
         peer = begin(Node())
         wait_for_state(peer, "uninitialised")
         assert peer.receive(b"anything") is None
@@ -115,13 +118,13 @@ class TestQuestions:
             lambda question_id, now_ms: ReadAbandoned(now_ms=now_ms, read_id=question_id),
         ],
     )
-    def test_what_is_no_question_to_a_leader_never_reaches_it(self, begin: Begin, question: Any) -> None:
+    def test_ask_rejects_anything_but_a_membership_request(self, begin: Begin, question: Any) -> None:
         peer = begin(Node())
         assert peer.ask(partial(TransferRequested, to=None), 0) == NotLeader(leader=None)
         with pytest.raises(ConfigError, match="is not a membership request"):
             peer.ask(question, 0)
 
-    def test_a_question_that_cannot_be_put_twice_costs_no_member(self, begin: Begin) -> None:
+    def test_a_request_factory_that_works_only_once_does_not_fail_the_peer(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")
         questions = iter([TransferRequested(question_id=0, now_ms=0, to=None)])
@@ -130,12 +133,12 @@ class TestQuestions:
         assert answer.why is TransferEnd.NOT_LEADER
         assert peer.status()["state"] == "running"
 
-    def test_an_application_is_told_to_ask_again(self, begin: Begin) -> None:
+    def test_an_uninitialised_peer_tells_its_application_not_ready(self, begin: Begin) -> None:
         peer = begin(Node())
         wait_for_state(peer, "uninitialised")
         assert peer.running() == NotReady(why="member 1 is uninitialised")
 
-    def test_a_long_story_still_fits_into_the_answer_to_an_application(self, begin: Begin) -> None:
+    def test_a_long_error_text_is_cut_to_fit_the_answer_to_the_application(self, begin: Begin) -> None:
         """A longer text would be malformed to the application, and it would never hear why."""
         node = Node()
         node.rejecting = StorageError("x" * 2 * TEXT_CHARS_MAX)
@@ -146,7 +149,7 @@ class TestQuestions:
         assert application_messages.ATTACH_ANSWER.decode(application_messages.ATTACH_ANSWER.encode(answer)) == answer
 
     @pytest.mark.slow
-    def test_what_is_no_message_is_counted_timing_sensitive(self, begin: Begin) -> None:
+    def test_malformed_messages_are_counted_timing_sensitive(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")
         assert peer.receive(b"no envelope") is None
@@ -156,7 +159,7 @@ class TestQuestions:
         wait_for(lambda: peer.status()["dropped"] == {"malformed": 4})
 
     @pytest.mark.slow
-    def test_a_proposal_above_the_limit_is_rejected_before_anybody_reads_it(self, begin: Begin) -> None:
+    def test_an_oversized_proposal_is_rejected_before_it_is_decoded(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")
         assert peer.propose(bytes(QUIET.proposal_bytes_max + 1)) == Overloaded()
@@ -164,8 +167,8 @@ class TestQuestions:
 
 class TestApplication:
     @pytest.mark.slow
-    def test_it_attaches_proposes_reads_and_goes_timing_sensitive(self, begin: Begin) -> None:
-        """A group of one. What the application proposes, comes back as its own; what it asks, is answered."""
+    def test_an_application_attaches_proposes_reads_and_leaves_timing_sensitive(self, begin: Begin) -> None:
+        """In a group of one member."""
         peer = begin(Node(genesis(1)), QUICK)
         wait_for(lambda: peer.get_state()[1])
         link = Link()
@@ -191,7 +194,7 @@ class TestApplication:
         wait_for(lambda: not peer.status()["application"])
 
     @pytest.mark.slow
-    def test_the_end_of_an_earlier_link_is_not_the_end_of_the_present_one_timing_sensitive(self, begin: Begin) -> None:
+    def test_the_end_of_an_old_link_does_not_detach_the_new_one_timing_sensitive(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")
         earlier, present = Link(), Link()
@@ -199,6 +202,7 @@ class TestApplication:
             runtime_of(peer).application_attaches(ATTACH, link)
             assert link.ready.wait(LONG_S)
         runtime_of(peer).application_gone(earlier)
-        runtime_of(peer).application_reads(application_messages.Read(), present, 1)  # a question behind it
+        # once this read is answered, the end of the old link has been handled
+        runtime_of(peer).application_reads(application_messages.Read(), present, 1)
         assert present.answered.get(timeout=LONG_S) == (1, NotLeader(leader=None))
         assert peer.status()["application"]

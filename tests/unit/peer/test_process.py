@@ -1,4 +1,4 @@
-"""What a process asks of its interpreter and of its allocator."""
+"""Memory tuning in a member's process: returning freed heap memory to the OS, and keeping GC pauses short."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ def threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == NAME]
 
 
-class TestMemoryThatWasFreed:
-    def test_goes_back_again_and_again_until_it_shall_not(self, monkeypatch: pytest.MonkeyPatch) -> None:
+class TestPeriodicHeapTrim:
+    def test_the_heap_is_trimmed_periodically_until_stopped(self, monkeypatch: pytest.MonkeyPatch) -> None:
         trims: list[int] = []
         monkeypatch.setattr(psutil, "heap_trim", lambda: trims.append(1), raising=False)
         stop = give_memory_back(every_s=0.001)
@@ -33,32 +33,32 @@ class TestMemoryThatWasFreed:
         thread.join(LONG_S)
         assert not threads()
 
-    def test_stays_where_nobody_can_return_it(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_no_thread_starts_if_heap_trim_is_unavailable(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delattr(psutil, "heap_trim", raising=False)
         give_memory_back(every_s=0.001)
         assert not threads()
 
 
-class TestAStateThatShrank:
+class TestTrimAfterTheStateShrank:
     MUCH = 2 * GIVE_BACK_BYTES
 
     def due(self, *held: int) -> list[int]:
-        """At which of the looks its memory was worth giving back."""
+        """Feeds `FreedMemory` a series of state sizes, and returns the positions at which a trim is due."""
         freed = FreedMemory()
         return [place for place, size in enumerate(held) if freed.is_due(size)]
 
-    def test_is_given_back_once_when_it_shrinks_no_more(self) -> None:
+    def test_a_trim_is_due_once_when_the_state_stops_shrinking(self) -> None:
         assert self.due(0, self.MUCH, self.MUCH // 2, 10, 0, 0, 0, 0) == [5]
 
-    def test_is_given_back_again_when_it_grew_and_shrank_again(self) -> None:
+    def test_a_trim_is_due_again_after_the_state_grew_and_shrank_again(self) -> None:
         assert self.due(self.MUCH, 0, 0, self.MUCH, self.MUCH, 0, 0) == [2, 6]
 
-    def test_is_given_back_after_a_snapshot_that_kept_it_from_the_peak_on(self) -> None:
+    def test_a_trim_waits_for_a_snapshot_that_still_holds_the_memory(self) -> None:
         freed = FreedMemory()
         looks = [(0, False), (self.MUCH, True), (0, True), (0, True), (0, False), (0, False)]
         assert [freed.is_due(held, is_kept=is_kept) for held, is_kept in looks] == [False] * 4 + [True, False]
 
-    def test_is_left_where_little_was_freed_for_what_is_held(self) -> None:
+    def test_no_trim_is_due_if_relatively_little_was_freed(self) -> None:
         assert self.due(GIVE_BACK_BYTES - 1, 0, 0) == []
         assert self.due(20 * self.MUCH, 18 * self.MUCH, 18 * self.MUCH) == []
         assert self.due(20 * self.MUCH, 15 * self.MUCH, 15 * self.MUCH) == [2]
@@ -66,7 +66,7 @@ class TestAStateThatShrank:
 
 def test_a_state_that_is_overwritten_does_not_stay_in_the_young_generation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each new value frees an old one, so Python sees no reason to collect, and its next collection would be long."""
-    monkeypatch.setattr(gc, "freeze", lambda: None)  # of all that pytest holds
+    monkeypatch.setattr(gc, "freeze", lambda: None)  # a real freeze would affect all of pytest's objects
     state = [[number] for number in range(10 * process.YOUNG_MAX)]
     for number in range(len(state)):
         state[number] = [number]

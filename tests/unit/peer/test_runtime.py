@@ -1,4 +1,4 @@
-"""The daemons of three running peers in one process: real threads and real time, no Ray."""
+"""`Runtime`, the daemon threads of a running peer: three peers in one process, with real threads and time, no Ray."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def leader_of(peers: dict[MemberId, Peer]) -> Peer:
 
 
 @pytest.mark.slow
-def test_three_elect_commit_apply_and_read_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+def test_three_peers_elect_commit_apply_and_read_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     answer = propose(peers, b"x")
     wait_for(lambda: all(b"x" in peer.application.journal.commands for peer in peers.values()))
     read = None
@@ -92,8 +92,8 @@ def test_a_stopped_leader_is_replaced_and_leaves_no_thread_timing_sensitive(peer
 
 
 @pytest.mark.slow
-def test_members_can_be_looked_up_while_states_are_in_doubt_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
-    """To bring in another one may be the only way out."""
+def test_membership_is_readable_while_state_hashes_disagree_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+    """Adding another member may be the only way to settle the disagreement."""
     leader = leader_of(peers)
     engine = leader.runtime.engine
     for member, state_hash in (1, b"a" * 16), (2, b"b" * 16):
@@ -110,7 +110,7 @@ def test_members_can_be_looked_up_while_states_are_in_doubt_timing_sensitive(pee
 
 
 @pytest.mark.slow
-def test_who_waits_when_a_peer_stops_is_told_that_nobody_knows_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+def test_calls_to_a_stopped_runtime_return_none_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     for peer in peers.values():
         assert peer.runtime.stop(LONG_S) == []
     for peer in peers.values():
@@ -129,7 +129,7 @@ def test_a_broken_disk_is_reported_with_its_daemons_name_timing_sensitive(peers:
 
 
 @pytest.mark.slow
-def test_what_is_no_message_is_counted_and_gets_no_answer_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
+def test_a_malformed_message_is_counted_and_not_answered_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     runtime = peers[MemberId(1)].runtime
     assert runtime.receive(b"not a message") is None
     runtime.hashes_reported(b"neither")
@@ -138,7 +138,7 @@ def test_what_is_no_message_is_counted_and_gets_no_answer_timing_sensitive(peers
 
 @pytest.mark.slow
 def test_an_idle_follower_sleeps_between_heartbeats_and_wakes_for_an_entry_timing_sensitive() -> None:
-    """Nobody calls this one: its owner wakes for a tick in each of its long intervals, and at once for what waits."""
+    """This peer gets no messages. Its engine thread wakes once per long interval, and at once when there is work."""
     config = RaftConfig(
         heartbeat_interval_ms=5_000,
         election_timeout_ms_min=20_000,
@@ -181,12 +181,12 @@ def test_a_candidates_heartbeats_repeat_the_calls_that_fail() -> None:
         runtime.stop(LONG_S)
 
 
-def test_who_watches_reads_ends_though_it_has_just_found_that_there_are_none() -> None:
+def test_the_read_watcher_does_not_miss_a_stop_just_before_it_sleeps() -> None:
     runtime, _ = runtime_of(1, genesis(), MemoryDisk(directory_id=directory_id(1)), Unreachable(), QUICK)
     has_deadlines = runtime._queues.waiting.has_deadlines
 
     class StoppedMeanwhile(threading.Event):
-        """Between the daemon's pause and its look."""
+        """A stop event that is set between the daemon's pause and its next check."""
 
         def wait(self, timeout: float | None = None) -> bool:
             self.set()
@@ -201,7 +201,7 @@ def test_who_watches_reads_ends_though_it_has_just_found_that_there_are_none() -
 
 
 def propose(peers: dict[MemberId, Peer], *commands: bytes) -> Started:
-    """Until a leader has applied these. On a starved machine it may lose its office before."""
+    """Retries until a leader has applied the commands. On a busy machine, leadership may change in between."""
 
     def attempt(leader: Peer) -> Started | None:
         started = leader.runtime.propose(join_batches([raw_batch(commands)]), 1000)
@@ -217,7 +217,7 @@ def propose(peers: dict[MemberId, Peer], *commands: bytes) -> Started:
 
 
 def save(peer: Peer, known: int) -> int:
-    """Have a snapshot above this index."""
+    """Saves a snapshot beyond the given index, and returns the snapshot's index."""
     wait_for(lambda: peer.runtime.engine.feed.applied_index > known)
     saved = None
     while not isinstance(saved, Saved):
@@ -246,7 +246,7 @@ def read_through(peer: Peer, restore: application_messages.Restore) -> Iterator[
 
 
 @pytest.mark.slow
-def test_who_lags_is_sent_a_snapshot_and_its_application_continues_from_it_timing_sensitive(
+def test_a_lagging_member_catches_up_from_a_snapshot_timing_sensitive(
     peers: dict[MemberId, Peer],
 ) -> None:
     leader = leader_of(peers)
@@ -261,7 +261,7 @@ def test_who_lags_is_sent_a_snapshot_and_its_application_continues_from_it_timin
     lagging.transport.cut_off = False
     wait_for(lambda: bool(lagging.disk.snapshots))
     before = lagging.application
-    wait_for(lambda: before.closed)  # what it needs next is nowhere any more (schedule 10 b)
+    wait_for(lambda: before.closed)  # the lagging member's next entry has been compacted everywhere
 
     before.host.detach()
     lagging.attach(cluster_id=lagging.cluster_id)

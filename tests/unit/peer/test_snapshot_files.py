@@ -1,4 +1,8 @@
-"""One job at a time, when a file gets its name, and how large the log may grow before the next: the desk alone."""
+"""The snapshot manager: when a snapshot file gets its final name, one job at a time, and when the next is due.
+
+`Bench` (snapshot_bench.py) drives the manager by hand. `taking()` starts a snapshot of the member's own application,
+and `fetching()` one that a leader offers. `DUE` is the log growth that triggers a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -13,10 +17,10 @@ from tests.support.core.builders import append, entry, follower, last_of, log_of
 from tests.unit.peer.snapshot_bench import DEADLINE_MS, DUE, TEN, Bench
 
 
-class TestAName:
-    """Schedule 5, ADR 10: whoever finds the file at a start must know the term in which its entries were committed."""
+class TestNamingTheFile:
+    """A file gets its final name only once the term that committed its entries is durable (ADR 10)."""
 
-    def test_it_waits_for_the_newest_write_that_was_issued_when_the_first_slice_came(self) -> None:
+    def test_naming_waits_for_log_writes_issued_before_the_first_slice(self) -> None:
         peer = follower(log=TEN, commit=8)
         bench = Bench(peer).taking()
         peer.ask(append(3, last_of(TEN), commit=8), 2)  # another term, and not durable yet
@@ -26,7 +30,7 @@ class TestAName:
         bench.manager.durable()
         assert bench.orders[-1] == NameSnapshot(job=bench.job)
 
-    def test_later_writes_it_does_not_wait_for(self) -> None:
+    def test_naming_does_not_wait_for_later_log_writes(self) -> None:
         peer = follower(log=TEN, commit=8)
         bench = Bench(peer).taking().give()
         peer.ask(append(3, last_of(TEN), commit=8), 2)
@@ -34,7 +38,7 @@ class TestAName:
         bench.written().give(ends=True).written()
         assert bench.named
 
-    def test_an_offered_one_waits_for_the_write_that_the_core_names(self) -> None:
+    def test_a_fetched_snapshot_waits_for_the_write_that_the_core_names(self) -> None:
         peer = follower(log=TEN, commit=8)
         fetch = only(peer.ask(offer(2, snapshot(2, 20))), FetchSnapshot)
         assert fetch.after > peer.state.durable_seq
@@ -45,28 +49,28 @@ class TestAName:
         bench.manager.durable()
         assert bench.named
 
-    def test_it_waits_for_every_slice(self) -> None:
+    def test_naming_waits_until_every_slice_is_written(self) -> None:
         bench = Bench().taking().give().give(ends=True)
         bench.manager.durable()
         assert not bench.named
         assert not bench.written().named
         assert bench.written().named
 
-    def test_it_is_ordered_once(self) -> None:
+    def test_naming_is_ordered_once(self) -> None:
         bench = Bench().taking().give(ends=True).written()
         bench.manager.durable()
         assert [type(order) for order in bench.orders].count(NameSnapshot) == 1
 
-    def test_it_is_not_given_to_one_that_was_given_up(self) -> None:
+    def test_an_abandoned_snapshot_is_not_named(self) -> None:
         bench = Bench().taking().give().reject().written()
         bench.manager.durable()
         assert not bench.named
 
-    def test_a_whole_one_has_all_the_time_that_the_disk_needs(self) -> None:
+    def test_a_fully_received_snapshot_does_not_time_out_on_a_slow_disk(self) -> None:
         bench = Bench().taking().give(ends=True).look(10 * STALL_TIMEOUT_MS).written()
         assert (bench.named, bench.given_up) == (True, [])
 
-    def test_only_then_the_core_hears_of_it(self) -> None:
+    def test_the_core_learns_of_a_snapshot_only_after_naming(self) -> None:
         bench = Bench().taking().give(ends=True)
         assert bench.filed(FileStep.WRITTEN) is None
         assert bench.filed(FileStep.NAMED) == snapshot(1, 8)
@@ -76,7 +80,7 @@ class TestAName:
 
 class TestAFileThatCannotBeWritten:
     @pytest.mark.parametrize("when", ["writing", "naming"])
-    def test_it_is_a_failure_and_tried_again(self, when: str) -> None:
+    def test_a_write_error_is_reported_and_the_snapshot_is_retried(self, when: str) -> None:
         bench = Bench().taking().give(ends=when == "naming")
         if when == "naming":
             bench.written()
@@ -88,7 +92,7 @@ class TestAFileThatCannotBeWritten:
         assert bench.complete() == snapshot(1, 8)
         assert bench.manager.error is None
 
-    def test_reports_of_another_job_are_not_read(self) -> None:
+    def test_reports_about_another_job_are_ignored(self) -> None:
         bench = Bench().taking().give(ends=True)
         for step in FileStep:
             assert bench.filed(step, job=bench.job - 1) is None
@@ -99,7 +103,7 @@ class TestAFileThatCannotBeWritten:
 class TestOneAtATime:
     """The storage writes one file at a time."""
 
-    def test_an_offer_waits_for_the_one_under_way_and_for_the_end_of_its_file(self) -> None:
+    def test_an_offer_waits_until_the_current_jobs_file_is_gone(self) -> None:
         bench = Bench().taking()
         assert bench.offered(snapshot(1, 20)) is None
         bench.reject()
@@ -110,7 +114,7 @@ class TestOneAtATime:
         bench.filed(FileStep.ENDED)
         bench.fetching(snapshot(1, 20))
 
-    def test_so_does_one_of_our_own(self) -> None:
+    def test_an_own_snapshot_waits_until_a_fetchs_file_is_gone(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.log_bytes = DUE
         assert bench.look().ports.asked == []
@@ -119,13 +123,13 @@ class TestOneAtATime:
         bench.filed(FileStep.ENDED)
         assert len(bench.look().ports.asked) == 1
 
-    def test_an_offer_that_is_repeated_begins_nothing_again(self) -> None:
+    def test_further_offers_start_no_second_fetch(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.offered(snapshot(1, 20))
         bench.offered(snapshot(1, 30), source=2)
         assert len(bench.ports.fetched) == 1
 
-    def test_but_the_next_leader_does_not_wait_for_the_one_before_if_that_sends_nothing_any_more(self) -> None:
+    def test_a_new_leaders_offer_replaces_a_stalled_fetch(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.look(2 * DEADLINE_MS - 1).offered(snapshot(1, 20), source=2)
         bench.look(1).offered(snapshot(1, 20), source=1)
@@ -137,7 +141,7 @@ class TestOneAtATime:
         assert [to for to, _, _ in bench.ports.fetched][-1] == 2
 
     @pytest.mark.parametrize("how", ["our own, all of it is here", "a slice in hand", "all of it is here"])
-    def test_one_that_continues_is_not_given_up_for_an_offer(self, how: str) -> None:
+    def test_a_job_that_is_not_stalled_is_not_abandoned_for_an_offer(self, how: str) -> None:
         bench = Bench()
         if how == "our own, all of it is here":
             bench.taking().give(ends=True)
@@ -156,8 +160,8 @@ class TestOneAtATime:
         assert len(bench.ports.fetched) == 2
 
     @pytest.mark.parametrize("index", [12, 20])
-    def test_an_offer_of_what_is_there_is_answered_with_it(self, index: int) -> None:
-        """The core had no use for it when it led; by now it may have one."""
+    def test_an_offer_that_a_stored_snapshot_covers_needs_no_fetch(self, index: int) -> None:
+        """The core ignored the stored snapshot while it was the leader, but may need it now."""
         bench = Bench().fetching(snapshot(1, 20))
         bench.complete(last=EntryId(1, 20))
         assert bench.offered(snapshot(1, index)) == snapshot(1, 20)
@@ -165,16 +169,16 @@ class TestOneAtATime:
         bench.fetching(snapshot(1, 21))
         assert len(bench.ports.fetched) == 2
 
-    def test_a_start_knows_the_one_that_it_found(self) -> None:
+    def test_a_snapshot_found_at_startup_covers_an_offer(self) -> None:
         bench = Bench(restored(log=TEN[4:], base=EntryId(1, 4), taken=snapshot(1, 8)))
         assert bench.offered(snapshot(1, 8)) == snapshot(1, 8)
 
 
 class TestHowLargeTheLogMayGrow:
-    """Half of the size that was named lies before the newest snapshot, half behind it, about."""
+    """About half of `snapshot_log_bytes` lies before the newest snapshot, and half after it."""
 
     def due_at(self, bench: Bench, *, since: int = 0) -> int:
-        """At which size of the log the next one is taken."""
+        """Returns the log size at which the next snapshot is taken."""
         bench.commits(9)
         bench.log_bytes, count = since, len(bench.asks)
         while len(bench.look().asks) == count:
@@ -182,13 +186,13 @@ class TestHowLargeTheLogMayGrow:
             assert bench.log_bytes < 2 * SMALL_STATE_BYTES, "never"
         return bench.log_bytes
 
-    def test_what_came_while_it_was_taken_counts_for_the_next(self) -> None:
+    def test_log_growth_during_a_snapshot_counts_towards_the_next(self) -> None:
         bench = Bench().taking()
         bench.log_bytes += 300
         bench.complete()
         assert self.due_at(bench) == 2 * DUE
 
-    def test_what_was_there_before_a_fetched_one_does_not(self) -> None:
+    def test_the_log_before_a_fetched_snapshot_does_not_count(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.log_bytes = 300
         bench.complete(last=EntryId(1, 20))
@@ -200,13 +204,13 @@ class TestHowLargeTheLogMayGrow:
         bench.log_bytes += 1
         assert len(bench.look().ports.asked) == 1
 
-    def test_a_compaction_makes_the_log_smaller_and_not_the_next_one_later(self) -> None:
+    def test_a_compaction_does_not_delay_the_next_snapshot(self) -> None:
         bench = Bench().taking()
         bench.complete()
         bench.compacted(DUE - 100)
         assert self.due_at(bench) == 100 + DUE
 
-    def test_nor_does_one_that_comes_while_the_next_one_is_taken(self) -> None:
+    def test_a_compaction_during_a_snapshot_does_not_delay_the_next(self) -> None:
         """The disk may be slow, and the next snapshot begin before the log was cut behind the last one."""
         bench = Bench().taking()
         bench.compacted(400)
@@ -214,42 +218,42 @@ class TestHowLargeTheLogMayGrow:
         bench.complete()
         assert self.due_at(bench) == DUE - 400 + DUE
 
-    def test_a_compaction_of_more_than_is_covered_leaves_nothing(self) -> None:
+    def test_the_covered_size_never_becomes_negative(self) -> None:
         bench = Bench()
         bench.compacted(10 * DUE)
         assert self.due_at(bench) == DUE
 
-    def test_a_state_larger_than_that_is_written_down_as_much_more_rarely(self) -> None:
+    def test_a_large_state_gets_snapshots_less_often(self) -> None:
         """Else snapshots would write many times what the log does."""
         bench = Bench().taking()
         bench.complete(2 * SMALL_STATE_BYTES)
         assert self.due_at(bench) == DUE + SMALL_STATE_BYTES
 
-    def test_a_small_one_is_not(self) -> None:
-        """To write little costs as much as to write nothing, and the log shall be as small as was asked for."""
+    def test_a_small_state_gets_snapshots_at_the_configured_size(self) -> None:
+        """A small snapshot is cheap, so the log stays as small as configured."""
         bench = Bench().taking()
         bench.complete(SMALL_STATE_BYTES)
         assert self.due_at(bench) == DUE + DUE
 
-    def test_but_not_so_rarely_that_the_log_gets_full(self) -> None:
+    def test_even_a_large_state_gets_a_snapshot_before_the_log_is_full(self) -> None:
         config = RaftConfig(snapshot_log_bytes=2 * DUE, log_bytes_max=6 * DUE)
         bench = Bench(config=config).taking()
         bench.complete(2 * SMALL_STATE_BYTES)
         assert self.due_at(bench) == DUE + config.log_bytes_max // 4
 
-    def test_a_failed_one_covers_nothing(self) -> None:
+    def test_a_failed_snapshot_covers_nothing(self) -> None:
         bench = Bench().taking().fail()
         bench.now_ms += RETRY_MS[0]
         assert self.due_at(bench) == DUE
 
-    def test_a_start_knows_what_lies_behind_the_snapshot_that_it_found(self) -> None:
+    def test_after_a_restart_the_entries_after_the_snapshot_count(self) -> None:
         log = log_of(*[1] * 10)[4:]
         peer = restored(log=log, base=EntryId(1, 4), taken=snapshot(1, 8))
         behind = sum(each.size_bytes for each in log[4:])
         bench = Bench(peer, log_bytes=700)
         assert self.due_at(bench, since=700) == 700 - behind + DUE
 
-    def test_and_without_a_snapshot_all_of_it_does(self) -> None:
+    def test_after_a_restart_without_a_snapshot_the_whole_log_counts(self) -> None:
         assert Bench(log_bytes=DUE).look().asks, "all of this log lies behind the genesis"
 
 
@@ -269,33 +273,33 @@ class TestAnIdleLog:
     def needs_compaction(self, bench: Bench) -> bool:
         return bench.manager.needs_compaction(bench.log_bytes, bench.now_ms)
 
-    def test_gets_another_snapshot_if_anything_was_applied_since(self) -> None:
+    def test_an_idle_log_with_newer_entries_gets_another_snapshot(self) -> None:
         bench = self.after_a_burst(snapshot_at=9)
         assert not bench.look(IDLE_MS - 1).asks
         assert bench.look(1).asks
         assert not self.needs_compaction(bench), "the older snapshot stays while the next one can shrink the log"
 
-    def test_is_compacted_to_the_newest_if_that_covers_all(self) -> None:
+    def test_an_idle_log_is_compacted_to_a_snapshot_that_covers_all_of_it(self) -> None:
         bench = self.after_a_burst(snapshot_at=10)
         assert not self.needs_compaction(bench.look(IDLE_MS - 1))
         assert self.needs_compaction(bench.look(1))
         assert not bench.asks
 
     @pytest.mark.parametrize("snapshot_at", [9, 10])
-    def test_is_left_alone_at_its_target_size(self, snapshot_at: int) -> None:
+    def test_an_idle_log_of_the_target_size_is_left_alone(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at).compacted(8 * DUE)
         bench.log_bytes = 2 * DUE
         assert not bench.look(IDLE_MS).asks
         assert not self.needs_compaction(bench)
 
     @pytest.mark.parametrize("snapshot_at", [9, 10])
-    def test_is_not_judged_before_the_disk_has_compacted_it(self, snapshot_at: int) -> None:
+    def test_nothing_is_decided_while_a_compaction_is_running(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at)
         bench.manager.compacting(LogIndex(0))
         assert not bench.look(10 * IDLE_MS).asks
         assert not self.needs_compaction(bench)
 
-    def test_a_write_ends_its_idleness(self) -> None:
+    def test_a_write_restarts_the_idle_time(self) -> None:
         bench = self.after_a_burst(snapshot_at=9).look(IDLE_MS - 1)
         bench.peer.ask(append(1, last_of(TEN), [entry(1, 11)]))
         assert not bench.look(1).look(IDLE_MS - 1).asks

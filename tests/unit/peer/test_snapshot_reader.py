@@ -1,4 +1,7 @@
-"""Who reads a snapshot has a place of his own in its file, for as long as he asks, and gets no other snapshot."""
+"""`SnapshotSliceReader` serves slices of a peer's snapshot files, and keeps one open file for each requester.
+
+The files are fakes that count opens and reads. Each holds the bytes `STATE`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ FRAGMENT_BYTES = 30
 
 
 class Source:
-    """A file that is read; `damaged`: its third fragment is."""
+    """An open snapshot file. If `damaged`, reading its third fragment raises."""
 
     def __init__(self, files: Files, meta: SnapshotMeta, *, damaged: bool) -> None:
         self._files = files
@@ -39,7 +42,7 @@ class Source:
 
 
 class Files:
-    """A disk with the snapshots 8 and 12, its clock, and who has what open."""
+    """A fake disk with snapshots at indexes 8 and 12, a manual clock, and counts of open files."""
 
     def __init__(self) -> None:
         self.metas = {8: snapshot(1, 8), 12: snapshot(2, 12)}
@@ -56,7 +59,7 @@ class Files:
         return Source(self, self.metas[index], damaged=self.damaged)
 
 
-def asking(
+def slice_request(
     offset: int, *, asker: DirectoryId | None = None, index: int = 8, term: int = 1, by_reference: bool = True
 ) -> SliceRequest:
     return SliceRequest(
@@ -65,26 +68,26 @@ def asking(
         term=Term(term),
         index=LogIndex(index),
         offset=offset,
-        bytes_max=0,  # what counts is what the runtime makes of it
+        bytes_max=0,  # unused: `read` takes the size as an argument
         by_reference=by_reference,
     )
 
 
 class SliceReader(SnapshotSliceReader):
-    """With its files, and reads that must bring something."""
+    """The reader under test, with its fake files and helpers that assert a successful read."""
 
     def __init__(self) -> None:
         self.files = Files()
         super().__init__(self.files.open, self.files.now_ms)
 
     def slice(self, offset: int, bytes_max: int, *, asker: DirectoryId | None = None) -> tuple[Slice, bytes]:
-        found = self.read(asking(offset, asker=asker), bytes_max)
+        found = self.read(slice_request(offset, asker=asker), bytes_max)
         assert found is not None
         assert found[0].offset == offset
         return found
 
     def all_from(self, offset: int, bytes_max: int, *, asker: DirectoryId | None = None) -> bytes:
-        """Everything from there on, slice by slice."""
+        """Reads from `offset` to the end, slice by slice."""
         read, ends = b"", False
         while not ends:
             slice_, data = self.slice(offset + len(read), bytes_max, asker=asker)
@@ -95,7 +98,7 @@ class SliceReader(SnapshotSliceReader):
 
 class TestReading:
     @pytest.mark.parametrize("bytes_max", [1, 29, 30, 64, 199, 200, 201])
-    def test_slice_by_slice_it_gives_the_file(self, bytes_max: int) -> None:
+    def test_the_slices_add_up_to_the_file(self, bytes_max: int) -> None:
         reader = SliceReader()
         assert reader.all_from(0, bytes_max) == STATE
         assert (reader.files.opened_count, reader.files.fragments_read) == (1, 7), (
@@ -114,15 +117,15 @@ class TestReading:
         assert set(read.values()) == {STATE}
         assert reader.files.opened_count == 3
 
-    def test_a_slice_that_was_lost_is_given_again_without_the_file(self) -> None:
+    def test_a_repeated_request_is_answered_without_reading_the_file(self) -> None:
         reader = SliceReader()
         reader.slice(0, 60)
         first, fragments = reader.slice(60, 60), reader.files.fragments_read
         assert reader.slice(60, 60) == first
         assert (reader.files.fragments_read, reader.files.opened_count) == (fragments, 1)
 
-    def test_it_is_given_in_smaller_parts_and_then_what_is_behind_it(self) -> None:
-        """The object store was full: the same bytes, as much as an answer may hold."""
+    def test_a_slice_can_be_requested_again_in_smaller_parts(self) -> None:
+        """If the object store is full, the same bytes are sent inline, with a lower size limit."""
         reader = SliceReader()
         reader.slice(0, 60)
         parts = [reader.slice(offset, 25)[1] for offset in (0, 25, 50)]
@@ -131,8 +134,8 @@ class TestReading:
         assert reader.files.opened_count == 1
 
     @pytest.mark.parametrize("offset", [1, 30, 59, 61, 199, 200])
-    def test_one_who_continues_elsewhere_is_given_what_is_there(self, offset: int) -> None:
-        """It began with another process of this peer; or he has asked for something behind, and asks for it again."""
+    def test_a_requester_can_continue_at_any_offset(self, offset: int) -> None:
+        """The requester may have begun before this peer restarted, or may go back to an earlier slice."""
         reader = SliceReader()
         assert reader.all_from(offset, 60) == STATE[offset:]
         reader = SliceReader()
@@ -141,61 +144,61 @@ class TestReading:
         assert reader.files.open_count == 0, "a file that was read to its end must not hold its room on the disk"
 
     @pytest.mark.parametrize("offset", [201, 10**12])
-    def test_nothing_is_behind_the_end(self, offset: int) -> None:
-        assert SliceReader().read(asking(offset), 60) is None
+    def test_an_offset_past_the_end_returns_none(self, offset: int) -> None:
+        assert SliceReader().read(slice_request(offset), 60) is None
 
-    def test_what_is_inline_is_no_other(self) -> None:
+    def test_an_inline_slice_equals_a_slice_by_reference(self) -> None:
         assert len(STATE) < INLINE_BYTES_MAX
-        assert SliceReader().read(asking(0, by_reference=False), INLINE_BYTES_MAX) == SliceReader().slice(0, 500)
+        assert SliceReader().read(slice_request(0, by_reference=False), INLINE_BYTES_MAX) == SliceReader().slice(0, 500)
 
 
 class TestWhichSnapshot:
-    def test_one_that_is_gone_is_not_there(self) -> None:
-        assert SliceReader().read(asking(0, index=7), 60) is None
+    def test_a_missing_snapshot_returns_none(self) -> None:
+        assert SliceReader().read(slice_request(0, index=7), 60) is None
 
-    def test_one_of_another_term_is_another_one(self) -> None:
-        """C10: the same index says nothing about what is in it."""
+    def test_a_snapshot_with_another_term_returns_none(self) -> None:
+        """The same index does not imply the same content (bug C10)."""
         reader = SliceReader()
-        assert reader.read(asking(0, term=2), 60) is None
+        assert reader.read(slice_request(0, term=2), 60) is None
         assert reader.files.open_count == 0
         reader.slice(0, 60)
-        assert reader.read(asking(60, term=2), 60) is None
+        assert reader.read(slice_request(60, term=2), 60) is None
         assert reader.files.open_count == 0
 
-    def test_who_asks_for_another_one_begins_there(self) -> None:
+    def test_a_requester_can_switch_to_another_snapshot(self) -> None:
         reader = SliceReader()
         reader.slice(0, 60)
-        found = reader.read(asking(60, index=12, term=2), 60)
+        found = reader.read(slice_request(60, index=12, term=2), 60)
         assert found is not None
         assert (found[0].last, found[0].offset, found[1]) == (snapshot(2, 12).last, 60, STATE[60:120])
         assert reader.files.open_count == 1
 
     def test_a_file_that_is_removed_is_read_to_its_end(self) -> None:
-        """C18: whoever has it open does not lose it."""
+        """An open file survives its deletion (bug C18)."""
         reader = SliceReader()
         reader.slice(0, 60)
         del reader.files.metas[8]
         assert reader.all_from(60, 60) == STATE[60:]
-        assert reader.read(asking(0, asker=directory(4)), 60) is None
+        assert reader.read(slice_request(0, asker=directory(4)), 60) is None
 
 
 class TestADamagedFile:
-    """C15. The peer ends; until it has, nobody is told that the file ends where it broke."""
+    """The peer will stop. Until then, the damage must not look like the end of the file (bug C15)."""
 
     @pytest.mark.parametrize("begun", [True, False])
-    def test_it_raises_each_time(self, begun: bool) -> None:
+    def test_every_read_of_the_damage_raises(self, begun: bool) -> None:
         reader = SliceReader()
         reader.files.damaged = True
         if begun:
             assert not reader.slice(0, 60)[0].ends
         for offset in (60, 60, 0, 0, 90):
             with pytest.raises(SnapshotDamaged):
-                reader.read(asking(offset), 500)
+                reader.read(slice_request(offset), 500)
         assert reader.files.open_count == 0
 
 
 class TestHowManyAreOpen:
-    def test_who_has_not_read_for_longest_loses_his_place_and_begins_again(self) -> None:
+    def test_the_least_recently_used_file_is_closed_and_reopened_on_demand(self) -> None:
         reader = SliceReader()
         for number in range(READERS_MAX):
             reader.slice(0, 60, asker=directory(number))
@@ -208,7 +211,7 @@ class TestHowManyAreOpen:
         assert reader.all_from(60, 60, asker=directory(1)) == STATE[60:]
         assert reader.files.opened_count == READERS_MAX + 2
 
-    def test_who_asks_no_more_is_gone(self) -> None:
+    def test_an_idle_requesters_file_is_closed(self) -> None:
         reader = SliceReader()
         reader.slice(0, 60, asker=directory(1))
         reader.slice(0, 60, asker=directory(2))
@@ -222,11 +225,11 @@ class TestHowManyAreOpen:
         reader.slice(120, 60, asker=directory(2))
         assert reader.files.opened_count == 2
 
-    def test_a_closed_shelf_has_nothing_open_and_gives_nothing(self) -> None:
+    def test_a_closed_reader_has_no_open_file_and_returns_none(self) -> None:
         reader = SliceReader()
         reader.slice(0, 60)
         reader.close(1.0)
         assert reader.files.open_count == 0
-        assert reader.read(asking(60), 60) is None
+        assert reader.read(slice_request(60), 60) is None
         assert reader.files.opened_count == 1
         reader.close(1.0)

@@ -1,7 +1,7 @@
-"""Another leader offers a snapshot while one of the last leader's is under way.
+"""The snapshot manager when a new leader offers a snapshot while another one is being fetched or taken.
 
-With two of three members left, nothing is committed until the third one has its snapshot. So it must not wait for a
-dead source as long as for a slow one; and what still comes must not be begun again.
+With one of three members dead, nothing commits until the lagging member has its snapshot. So a dead source must be
+abandoned quickly, but a transfer that makes progress must not restart. `Bench` is in snapshot_bench.py.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from tests.unit.peer.snapshot_bench import CONFIG, DEADLINE_MS, Bench
 AT_20 = EntryId(1, 20)
 
 
-def test_one_whose_source_sends_nothing_any_more_is_given_up_for_it() -> None:
+def test_a_stalled_fetch_is_abandoned_for_the_new_offer() -> None:
     bench = Bench().fetching()
     first = bench.job
     bench.lose().now_ms += 2 * DEADLINE_MS
@@ -30,7 +30,7 @@ def test_one_whose_source_sends_nothing_any_more_is_given_up_for_it() -> None:
 
 
 @pytest.mark.parametrize("what", ["the last leader", "something came lately", "the disk is slow", "it is whole"])
-def test_others_continue(what: str) -> None:
+def test_a_fetch_continues_unless_it_stalls_and_another_leader_offers(what: str) -> None:
     bench = Bench().fetching()
     bench.now_ms += 2 * DEADLINE_MS - 1
     match what:
@@ -47,7 +47,7 @@ def test_others_continue(what: str) -> None:
     assert not bench.given_up
 
 
-def test_one_of_our_own_gives_way_to_what_we_lack() -> None:
+def test_an_own_snapshot_is_abandoned_for_an_offer() -> None:
     bench = Bench().taking().give()
     own = bench.job
     bench.offered(snapshot(1, 20), source=2)
@@ -58,7 +58,7 @@ def test_one_of_our_own_gives_way_to_what_we_lack() -> None:
     assert [to for to, _, _ in bench.ports.fetched] == [2]
 
 
-def test_an_application_that_fails_does_not_keep_us_from_what_we_lack() -> None:
+def test_a_failed_own_snapshot_does_not_delay_a_fetch() -> None:
     bench = Bench().taking().reject()
     bench.filed(FileStep.ENDED)
     bench.look()
@@ -68,8 +68,8 @@ def test_an_application_that_fails_does_not_keep_us_from_what_we_lack() -> None:
 
 
 @pytest.mark.parametrize("by_hand", [False, True])
-def test_ours_does_not_come_between_two_offers(by_hand: bool) -> None:
-    """Given up for an offer, it would be due again before the next one, and be given up again, for ever."""
+def test_an_own_snapshot_does_not_restart_between_two_offers(by_hand: bool) -> None:
+    """Otherwise each offer would only abandon the own snapshot, and the fetch would never begin."""
     bench = Bench().taking()
     if by_hand:
         bench.manager.want(1, LogIndex(8))
@@ -82,7 +82,7 @@ def test_ours_does_not_come_between_two_offers(by_hand: bool) -> None:
     assert len(bench.asks) == 1
 
 
-def test_what_is_offered_no_more_is_not_waited_for() -> None:
+def test_an_own_snapshot_resumes_when_the_offers_stop() -> None:
     bench = Bench().taking()
     bench.offered(snapshot(1, 20), source=2)
     bench.filed(FileStep.ENDED)
@@ -90,7 +90,7 @@ def test_what_is_offered_no_more_is_not_waited_for() -> None:
     assert len(bench.asks) == 2
 
 
-def test_the_failures_of_one_source_say_nothing_of_another() -> None:
+def test_the_backoff_for_one_source_does_not_apply_to_another() -> None:
     bench = Bench().fetching().reject()
     bench.filed(FileStep.ENDED)
     bench.offered(snapshot(1, 20), source=1)

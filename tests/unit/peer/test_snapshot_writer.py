@@ -1,4 +1,7 @@
-"""The one who writes snapshot files: each order ends in one report, and a job that is over does nothing any more."""
+"""The snapshot writer executes file orders (store a slice, name the file, abandon it) on an in-memory disk.
+
+One snapshot file is one *job*. Each order gets one result, and orders for a finished job do nothing.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from tests.unit.peer.node import genesis
 
 
 class Bench:
-    """A filer on a disk in memory."""
+    """A snapshot writer on an in-memory disk."""
 
     def __init__(self) -> None:
         self.disk = MemoryDisk(directory_id=directory_id(1))
@@ -35,7 +38,7 @@ class Bench:
     def store(
         self, data: bytes, *, job: int = 1, index: int = 5, ends: bool = False, says: Slice | None = None
     ) -> FileOrderResult:
-        """The next slice of a job."""
+        """Stores the next slice of a job."""
         meta = snapshot(1, index)
         slice_ = says or describe(meta.last, self.offset, data, ends=ends)
         self.offset = slice_.end_offset
@@ -60,7 +63,7 @@ def done(step: FileStep, *, job: int = 1, why: str = "") -> FileOrderResult:
 
 
 class TestOneJob:
-    def test_slices_one_behind_the_other_and_then_the_name(self) -> None:
+    def test_the_file_appears_with_all_slices_when_it_is_named(self) -> None:
         bench = Bench()
         assert [bench.store(data) for data in (b"one ", b"two ", b"three")] == [done(FileStep.WRITTEN)] * 3
         assert bench.files == {}
@@ -83,7 +86,7 @@ class TestOneJob:
         assert bench.files == {5: b"all"}
 
     @pytest.mark.parametrize("begun", [True, False])
-    def test_one_that_is_given_up_leaves_nothing(self, begun: bool) -> None:
+    def test_an_abandoned_job_leaves_no_file(self, begun: bool) -> None:
         bench = Bench()
         if begun:
             bench.store(b"one")
@@ -92,10 +95,10 @@ class TestOneJob:
         assert bench.name() == done(FileStep.ENDED)
         assert bench.files == {}
 
-    def test_no_name_without_a_slice(self) -> None:
+    def test_a_job_without_slices_cannot_be_named(self) -> None:
         assert Bench().name() == done(FileStep.ENDED)
 
-    def test_no_second_name(self) -> None:
+    def test_orders_after_naming_do_nothing(self) -> None:
         bench = Bench()
         bench.store(b"one")
         bench.name()
@@ -104,7 +107,7 @@ class TestOneJob:
 
 
 class TestTheNextJob:
-    def test_it_begins_with_its_first_slice(self) -> None:
+    def test_a_job_begins_with_its_first_slice(self) -> None:
         bench = Bench()
         bench.store(b"one", ends=True)
         bench.name()
@@ -112,7 +115,7 @@ class TestTheNextJob:
         assert bench.name(2) == done(FileStep.NAMED, job=2)
         assert bench.files == {5: b"one", 9: b"two"}
 
-    def test_orders_of_the_one_before_do_nothing_to_it(self) -> None:
+    def test_orders_of_the_previous_job_do_not_affect_the_next(self) -> None:
         bench = Bench()
         bench.abandon()
         bench.store(b"two", job=2, index=9)
@@ -121,7 +124,7 @@ class TestTheNextJob:
         bench.name(2)
         assert bench.files == {9: b"two"}
 
-    def test_it_ends_the_one_before(self) -> None:
+    def test_a_new_job_ends_the_previous_one(self) -> None:
         bench = Bench()
         bench.store(b"one")
         bench.store(b"two", job=2)
@@ -131,10 +134,10 @@ class TestTheNextJob:
 
 
 class TestFailures:
-    """One of them ends the job, says why, and leaves nothing; the next job is another beginning."""
+    """A failure ends the job with a reason and leaves no file. The next job is unaffected."""
 
     @pytest.mark.parametrize("at", ["beginning", "writing", "naming"])
-    def test_of_the_disk(self, at: str) -> None:
+    def test_a_disk_error_ends_the_job(self, at: str) -> None:
         bench = Bench()
         if at != "beginning":
             bench.store(b"one")
@@ -147,8 +150,8 @@ class TestFailures:
         assert bench.name() == done(FileStep.ENDED)
         assert bench.store(b"four", job=2) == done(FileStep.WRITTEN, job=2)
 
-    def test_bytes_that_are_not_those_that_were_sent(self) -> None:
-        """C15: what was damaged on its way does not become a file."""
+    def test_a_checksum_mismatch_ends_the_job(self) -> None:
+        """A slice that was damaged in transit must not become a file (bug C15)."""
         bench = Bench()
         bench.store(b"one")
         ended = bench.store(b"twi", says=describe(EntryId(1, 5), 3, b"two", ends=True))
@@ -161,7 +164,7 @@ class TestFailures:
         assert bench.files == {}
 
 
-def test_what_is_under_way_is_abandoned_before_the_storage_is_closed() -> None:
+def test_abandon_ends_the_current_job_and_is_idempotent() -> None:
     bench = Bench()
     bench.store(b"one")
     for _ in range(2):

@@ -1,4 +1,8 @@
-"""When a snapshot is taken or fetched, and what becomes of its slices: the desk alone, no bytes on any way."""
+"""The snapshot manager: when a snapshot starts, and how its slices are requested, retried and timed out.
+
+`Bench` (snapshot_bench.py) drives the manager by hand. `taking()` starts a snapshot of the member's own application,
+and `fetching()` one that a leader offers. `DUE` is the log growth that triggers a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -24,34 +28,34 @@ from tests.support.core.builders import (
 from tests.unit.peer.snapshot_bench import CONFIG, DEADLINE_MS, DUE, PROVENANCE, TEN, Bench
 
 
-class TestWhenOneIsDue:
-    def test_when_half_of_the_size_was_written(self) -> None:
+class TestWhenASnapshotIsDue:
+    def test_a_snapshot_is_due_at_half_of_snapshot_log_bytes(self) -> None:
         bench = Bench()
         bench.log_bytes = DUE - 1
         assert not bench.look().asks
         bench.log_bytes = DUE
         assert bench.look().asks == [(0, True)]
 
-    def test_what_is_asked_for(self) -> None:
+    def test_the_request_carries_slice_size_and_provenance(self) -> None:
         (asked,) = Bench().taking().ports.asked
         assert (asked.bytes_max, asked.provenance) == (CONFIG.snapshot_slice_bytes_max, PROVENANCE)
 
     @pytest.mark.parametrize(("applied", "due"), [(7, True), (8, True), (9, False), (None, False)])
-    def test_only_of_what_is_committed_here(self, applied: int | None, due: bool) -> None:
-        """A peer that restarted may know less than its application: that waits for the leader's word."""
+    def test_the_applied_index_must_be_known_to_be_committed(self, applied: int | None, due: bool) -> None:
+        """After a restart, the peer's commit index may be below its application's applied index."""
         bench = Bench(applied=applied)
         bench.log_bytes = DUE
         assert bool(bench.look().asks) is due
 
     @pytest.mark.parametrize(("applied", "due"), [(5, False), (6, False), (7, True)])
-    def test_only_of_something_new(self, applied: int, due: bool) -> None:
+    def test_the_applied_index_must_be_beyond_the_last_snapshot(self, applied: int, due: bool) -> None:
         peer = follower(log=TEN, commit=8)
         peer.stored(snapshot(1, 6))
         bench = Bench(peer, applied=applied)
         bench.log_bytes = 10 * DUE
         assert bool(bench.look().asks) is due
 
-    def test_not_at_once_after_a_failure_and_later_each_time_up_to_a_minute(self) -> None:
+    def test_retries_after_failures_back_off_up_to_a_minute(self) -> None:
         bench, begun = Bench().taking(), []
         for _ in range(9):
             begun.append(bench.now_ms)
@@ -69,14 +73,14 @@ class TestWhenOneIsDue:
         assert len(bench.look(RETRY_MS[0] - 1).asks) == count
         assert len(bench.look(1).asks) == count + 1, "a success makes the wait short again"
 
-    def test_a_job_of_an_earlier_process_has_none_of_our_numbers(self) -> None:
+    def test_job_numbers_differ_between_starts(self) -> None:
         """The application may still send slices of a state that this peer's predecessor asked for."""
         jobs = {Bench(restored(1, log=TEN, start=start)).fetching().job for start in (1, 2, 3)}
         assert len(jobs) == 3
 
 
-class TestWhoWantsOne:
-    def test_gets_it_however_small_the_log_and_however_lately_one_failed(self) -> None:
+class TestExplicitRequests:
+    def test_a_request_ignores_log_size_and_backoff(self) -> None:
         bench = Bench().taking().fail()
         bench.log_bytes = 0
         bench.manager.want(7, 8)
@@ -87,13 +91,13 @@ class TestWhoWantsOne:
         bench.look(10**6)
         assert len(bench.ports.ended) == 1
 
-    def test_has_it_already_where_nothing_is_new(self) -> None:
+    def test_a_request_that_the_newest_snapshot_covers_is_answered_at_once(self) -> None:
         bench = Bench().taking()
         bench.complete()
         bench.manager.want(7, 8)
         assert bench.ports.ended == [(7, Saved(index=8))]
 
-    def test_waits_for_the_one_after_the_one_under_way_if_that_is_older(self) -> None:
+    def test_a_request_waits_for_another_snapshot_if_the_running_one_is_too_old(self) -> None:
         bench = Bench().taking()
         bench.manager.want(7, 9)
         bench.commits(9).complete()
@@ -102,7 +106,7 @@ class TestWhoWantsOne:
         bench.complete(last=EntryId(1, 9))
         assert bench.ports.ended == [(7, Saved(index=9))]
 
-    def test_waits_until_what_he_was_told_is_known_to_be_applied(self) -> None:
+    def test_a_request_waits_until_its_index_is_applied(self) -> None:
         """A client may have its answer before the peer has the application's."""
         bench = Bench(applied=7)
         bench.manager.want(7, 8)
@@ -111,7 +115,7 @@ class TestWhoWantsOne:
         assert bench.look().asks
 
     @pytest.mark.parametrize("end", ["rejected", "file", "patience", "application"])
-    def test_is_told_why_there_is_none(self, end: str) -> None:
+    def test_a_failed_request_gets_the_reason(self, end: str) -> None:
         bench = Bench()
         bench.manager.want(7, 8)
         bench.manager.want(8, 8)
@@ -130,29 +134,29 @@ class TestWhoWantsOne:
         expected = NotSaved(why=why.get(end, "the application went away"))
         assert [answer for _, answer in bench.ports.ended] == [expected, expected]
 
-    def test_is_told_when_no_application_may_be_asked(self) -> None:
+    def test_a_request_fails_without_an_application(self) -> None:
         bench = Bench(applied=None)
         bench.manager.want(7, 8)
         bench.look()
         assert [(number, type(answer)) for number, answer in bench.ports.ended] == [(7, NotSaved)]
 
-    def test_is_served_by_one_that_was_fetched(self) -> None:
+    def test_a_fetched_snapshot_satisfies_a_request(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.manager.want(7, 9)
         bench.complete(last=EntryId(1, 20))
         assert bench.ports.ended == [(7, Saved(index=20))]
 
-    def test_does_not_hear_of_the_end_of_one_that_was_fetched_for_nothing(self) -> None:
+    def test_a_failed_fetch_does_not_fail_a_request(self) -> None:
         bench = Bench().fetching()
         bench.manager.want(7, 8)
         bench.fail()
         assert bench.ports.ended == []
 
 
-class TestWhatItStandsFor:
-    """A snapshot of ours is of a prefix of the log that is committed here: its first slice says of which."""
+class TestWhatASnapshotCovers:
+    """A snapshot covers a committed prefix of the log. Its first slice names the last entry of that prefix."""
 
-    def test_the_entry_that_the_application_was_at(self) -> None:
+    def test_the_metadata_is_that_of_the_last_applied_entry(self) -> None:
         members = configuration(range(3), [3])
         peer = follower(log=(*log_of(1), entry(1, 2, members, stamp_ms=5), entry(1, 3, stamp_ms=9)), commit=3)
         meta = Bench(peer, applied=2).taking().complete(last=EntryId(1, 3))
@@ -167,13 +171,13 @@ class TestWhatItStandsFor:
             (EntryId(0, 0), "nothing was applied"),
         ],
     )
-    def test_of_another_one_it_is_given_up(self, last: EntryId, why: str) -> None:
+    def test_a_snapshot_that_is_not_at_a_committed_entry_is_abandoned(self, last: EntryId, why: str) -> None:
         bench = Bench().taking().give(last=last)
         assert (bench.stores, bench.given_up) == ([], [bench.job]), why
         assert bench.manager.error == f"the state after {last} is of no use here"
 
     @pytest.mark.parametrize("index", [4, 6])
-    def test_so_it_is_where_a_newer_one_is_there(self, index: int) -> None:
+    def test_a_snapshot_no_newer_than_the_stored_one_is_abandoned(self, index: int) -> None:
         """Also where the log that is left does not say any more which configuration was in force."""
         members = configuration(range(3), [3])
         peer = follower(log=(*log_of(1, 1, 1, 1), entry(1, 5, members), *log_of(1, 1, 1, after=5)), commit=8)
@@ -182,35 +186,35 @@ class TestWhatItStandsFor:
         bench = Bench(peer).taking().give(last=EntryId(1, index))
         assert bench.given_up == [bench.job]
 
-    def test_all_slices_are_of_the_same(self) -> None:
-        """C10: a slice of another snapshot is not put behind those before."""
+    def test_a_slice_with_another_last_entry_ends_the_job(self) -> None:
+        """Slices of two snapshots must not be joined (bug C10)."""
         bench = Bench().taking().give().give(last=EntryId(1, 7))
         assert (len(bench.stores), bench.given_up) == (1, [bench.job])
 
-    def test_an_offered_one_is_what_was_offered(self) -> None:
+    def test_a_fetched_snapshot_must_be_the_one_offered(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         assert bench.complete(last=EntryId(1, 20)) == snapshot(1, 20)
         bench = Bench().fetching(snapshot(1, 20)).give(last=EntryId(1, 19))
         assert (bench.stores, bench.given_up) == ([], [bench.job])
 
     @pytest.mark.parametrize("data", [b"", bytes(9), bytes(11)])
-    def test_bytes_that_are_not_what_the_slice_says_are_not_written(self, data: bytes) -> None:
+    def test_data_that_does_not_match_its_slice_header_is_not_written(self, data: bytes) -> None:
         bench = Bench().taking().give(data=data)
         assert (bench.stores, bench.given_up) == ([], [bench.job])
 
-    def test_an_empty_slice_is_the_last_one_or_it_would_never_end(self) -> None:
+    def test_only_the_last_slice_may_be_empty(self) -> None:
         assert Bench().taking().give(0).given_up
         bench = Bench().taking().give().give(0, ends=True)
         assert (len(bench.stores), bench.given_up) == (2, [])
 
 
 class TestSlices:
-    def test_one_is_written_while_the_next_one_travels(self) -> None:
+    def test_the_next_slice_is_requested_while_one_is_being_written(self) -> None:
         bench = Bench().taking().give(10)
         assert [order.slice_.offset for order in bench.stores] == [0]
         assert bench.asks == [(0, True), (10, True)]
 
-    def test_there_are_never_more_than_two_here(self) -> None:
+    def test_at_most_two_slices_wait_to_be_written(self) -> None:
         bench = Bench().taking()
         for _ in range(SLICES_AHEAD_MAX):
             bench.give()
@@ -221,7 +225,7 @@ class TestSlices:
         assert len(bench.asks) == SLICES_AHEAD_MAX + 1, "one written, one more asked for"
 
     @pytest.mark.parametrize("how", ["twice", "before", "behind", "other job", "next job"])
-    def test_what_was_not_asked_for_changes_nothing(self, how: str) -> None:
+    def test_an_unrequested_slice_is_ignored(self, how: str) -> None:
         bench = Bench().taking().give(10)
         told = (list(bench.orders), list(bench.asks))
         if how in ("twice", "before", "behind"):
@@ -232,16 +236,16 @@ class TestSlices:
         bench.give(10)
         assert [order.slice_.offset for order in bench.stores] == [0, 10]
 
-    def test_nothing_is_asked_for_behind_the_last_one_and_nothing_taken(self) -> None:
+    def test_no_slice_is_requested_or_accepted_after_the_last(self) -> None:
         bench = Bench().taking().give(10, ends=True).give(10, offset=10)
         bench.lose().look(STALL_TIMEOUT_MS).reject()
         assert (len(bench.stores), len(bench.asks), bench.given_up) == (1, 1, [])
 
-    def test_nothing_is_taken_of_one_that_was_given_up(self) -> None:
+    def test_slices_of_an_abandoned_job_are_ignored(self) -> None:
         bench = Bench().taking().reject().give()
         assert (bench.stores, len(bench.asks)) == ([], 1)
 
-    def test_an_offered_one_is_asked_of_who_offered_it(self) -> None:
+    def test_slices_are_fetched_from_the_member_that_offered_them(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.give(10, last=EntryId(1, 20))
         to, _, request = bench.ports.fetched[-1]
@@ -249,21 +253,21 @@ class TestSlices:
         assert (request.term, request.index, request.offset) == (1, 20, 10)
 
 
-class TestWhatIsLost:
-    """C16: a reference is a cache; whoever gets none asks again, for less, without."""
+class TestLostSlices:
+    """A slice in Ray's object store can be lost. It is then requested again, smaller and inline (bug C16)."""
 
-    def test_it_is_asked_for_again_after_a_moment_inline_and_so_are_all_that_follow(self) -> None:
+    def test_after_a_loss_all_slices_are_requested_inline(self) -> None:
         bench = Bench().taking().give(10).written().lose()
         assert len(bench.look(ASK_AGAIN_MS - 1).asks) == 2
         assert bench.look(1).asks[-1] == (10, False)
         assert bench.ports.asked[-1].bytes_max == INLINE_BYTES_MAX
         assert bench.give(10).asks[-1] == (20, False)
 
-    def test_so_is_one_of_another_peer(self) -> None:
+    def test_a_lost_slice_from_another_peer_is_also_requested_inline(self) -> None:
         bench = Bench().fetching().lose().look(ASK_AGAIN_MS)
         assert [(to, request.by_reference) for to, _, request in bench.ports.fetched] == [(1, True), (1, False)]
 
-    def test_a_loss_of_another_job_or_of_one_that_has_come_is_none(self) -> None:
+    def test_a_loss_in_another_job_is_ignored(self) -> None:
         bench = Bench().taking()
         bench.manager.slice_lost(bench.job - 1, bench.now_ms)
         assert len(bench.look(ASK_AGAIN_MS).asks) == 1
@@ -273,15 +277,15 @@ class TestWhatIsLost:
         assert len(bench.look(2 * DEADLINE_MS - 1).asks) == 1
         assert bench.look(1).asks[1:] == [(0, False)]
 
-    def test_the_first_answer_is_still_welcome_then_and_the_second_one_is_late(self) -> None:
+    def test_after_a_repeated_request_the_first_answer_wins(self) -> None:
         bench = Bench().taking().look(2 * DEADLINE_MS)
         bench.give(70_000, offset=0).give(10, offset=0)
         assert [order.slice_.size for order in bench.stores] == [70_000]
         assert bench.asks[-1] == (70_000, False)
 
 
-class TestAfterTheApplicationOrALeader:
-    def test_it_is_patient_only_so_long(self) -> None:
+class TestAbandoningAJob:
+    def test_a_stalled_job_is_abandoned_at_the_timeout(self) -> None:
         bench = Bench().taking()
         for _ in range(STALL_TIMEOUT_MS // 100 - 1):
             bench.look(100)
@@ -289,7 +293,7 @@ class TestAfterTheApplicationOrALeader:
         assert bench.look(100).given_up == [bench.job]
 
     @pytest.mark.parametrize("progress", ["slice", "written"])
-    def test_each_progress_is_a_new_beginning(self, progress: str) -> None:
+    def test_progress_restarts_the_stall_timeout(self, progress: str) -> None:
         bench = Bench().taking().give()
         for _ in range(2):
             bench.look(STALL_TIMEOUT_MS - 1)
@@ -315,8 +319,8 @@ class TestAfterTheApplicationOrALeader:
             bench.lose().look(ASK_AGAIN_MS)
         assert bench.given_up == [bench.job]
 
-    def test_one_that_entries_overtook_is_given_up_and_that_is_no_failure(self) -> None:
-        """C1: while it travelled, another leader brought the entries."""
+    def test_a_fetch_overtaken_by_entries_is_abandoned_without_an_error(self) -> None:
+        """Another leader sent the entries during the transfer (bug C1)."""
         peer = follower(log=TEN, commit=8)
         bench = Bench(peer).fetching(snapshot(1, 9)).give(last=EntryId(1, 9))
         peer.ask(append(1, EntryId(1, 10), commit=10))
@@ -326,8 +330,8 @@ class TestAfterTheApplicationOrALeader:
         assert bench.offered(snapshot(1, 30)) is None
         assert bench.ports.fetched[-1][2].index == 30, "the next one may begin at once"
 
-    def test_one_of_an_application_that_went_away_is_given_up_once(self) -> None:
-        """Its successor attaches before the file is gone; and what the first one rejects comes late."""
+    def test_a_job_is_abandoned_once_when_the_application_goes_away(self) -> None:
+        """A new application attaches before the file is removed, and the old application's rejection arrives late."""
         bench = Bench().taking().give()
         for _ in range(2):
             bench.manager.application_changed(bench.now_ms)
@@ -338,13 +342,13 @@ class TestAfterTheApplicationOrALeader:
         assert len(bench.look(RETRY_MS[0]).given_up) == 1
         assert bench.asks[-1] == (0, True)
 
-    def test_it_does_not_matter_to_what_is_fetched_or_has_come_whole(self) -> None:
+    def test_a_new_application_does_not_affect_a_fetch_or_a_complete_snapshot(self) -> None:
         fetching, whole = Bench().fetching(), Bench().taking().give(ends=True)
         for bench in (fetching, whole):
             bench.manager.application_changed(bench.now_ms)
             assert bench.given_up == []
 
-    def test_progress_is_told(self) -> None:
+    def test_progress_is_reported_as_text(self) -> None:
         bench = Bench()
         assert bench.manager.progress() is None
         bench.taking()

@@ -1,4 +1,7 @@
-"""The standbys' delay with real threads: no heartbeat and no election comes to their help."""
+"""A standby is a follower to which the leader sends entries after a delay. This tests the timer for that delay.
+
+The peers have real threads. Their heartbeat and election timeouts are too long to deliver the entries instead.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Schedule 8: what members computed is compared, copies are not; only who differs from what is agreed fails."""
+"""Members compare state hashes to detect a diverged state machine.
+
+The leader's `HashComparison` collects reports until a majority has *agreed*, and is *in doubt* while reports differ.
+Each member's `OwnHashes` checks its own results against the agreed ones. Only a member that differs from an agreed hash
+fails.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +30,7 @@ def report(
     voters: list[DirectoryId],
     computed_by: DirectoryId | None = None,
 ) -> bool:
-    """By default who reports has computed it."""
+    """Reports a hash, by default computed by the reporter. Returns whether this report completed an agreement."""
     return comparison.report(reporter, checkpoint, voters, computed_by=computed_by or reporter)
 
 
@@ -43,14 +48,14 @@ class TestAgreement:
         assert not report(comparison, FIVE[1], at(1024), FIVE)
         assert report(comparison, FIVE[2], at(1024), FIVE)
 
-    def test_a_directory_that_is_no_voter_counts_nowhere(self) -> None:
+    def test_a_report_from_a_non_voter_is_ignored(self) -> None:
         comparison = HashComparison()
         report(comparison, THREE[0], at(1024), THREE)
         assert not report(comparison, directory(3, wiped=1), at(1024), THREE)
         assert not comparison.in_doubt
 
     def test_an_early_minority_decides_nothing(self) -> None:
-        """8 b: of five, 1 and 2 are wrong and report first; 3, 4 and 5 are right."""
+        """Of five members, two are wrong and report first."""
         comparison = HashComparison()
         assert not report(comparison, FIVE[0], at(1024, WRONG), FIVE)
         assert not report(comparison, FIVE[1], at(1024, WRONG), FIVE)
@@ -62,8 +67,8 @@ class TestAgreement:
 
 
 class TestDoubt:
-    def test_reports_that_differ_with_none_agreed(self) -> None:
-        """8 c: 1 and 2 differ, 3 lags. Nobody fails; the leader waits for 3, who decides."""
+    def test_differing_reports_raise_doubt_until_a_majority_agrees(self) -> None:
+        """Two members differ while the third lags. No member fails until the third decides."""
         comparison = HashComparison()
         report(comparison, THREE[0], at(1024), THREE)
         report(comparison, THREE[1], at(1024, WRONG), THREE)
@@ -71,7 +76,7 @@ class TestDoubt:
         assert report(comparison, THREE[2], at(1024), THREE)
         assert not comparison.in_doubt
 
-    def test_a_missing_report_is_none(self) -> None:
+    def test_a_missing_report_raises_no_doubt(self) -> None:
         comparison = HashComparison()
         report(comparison, THREE[0], at(1024), THREE)
         assert not comparison.in_doubt
@@ -83,14 +88,14 @@ class TestDoubt:
         report(comparison, THREE[2], at(1024, WRONG), THREE)
         assert not comparison.in_doubt
 
-    def test_a_member_that_corrects_itself_after_a_restart_ends_it(self) -> None:
+    def test_a_corrected_report_ends_the_doubt(self) -> None:
         comparison = HashComparison()
         report(comparison, THREE[0], at(1024), THREE)
         report(comparison, THREE[1], at(1024, WRONG), THREE)
         assert report(comparison, THREE[1], at(1024), THREE)
         assert not comparison.in_doubt
 
-    def test_what_is_compared_at_a_time_is_bounded(self) -> None:
+    def test_the_number_of_open_comparisons_is_bounded(self) -> None:
         comparison = HashComparison()
         report(comparison, THREE[0], at(1), THREE)
         report(comparison, THREE[1], at(1, WRONG), THREE)
@@ -100,10 +105,10 @@ class TestDoubt:
 
 
 class TestCopies:
-    """8 a: a state that came with a snapshot was computed by whoever took it."""
+    """A state restored from a snapshot counts as computed by the member that took the snapshot."""
 
     def test_one_wrong_member_and_its_copies_are_no_majority(self) -> None:
-        """1 is wrong at 1,000; 3 continues from its snapshot; 2 is right. Taken literally, 2 would have to fail."""
+        """Member 1 is wrong, and member 3 restored its snapshot. They must not outvote member 2, which is right."""
         comparison = HashComparison()
         assert not report(comparison, THREE[0], at(1024, WRONG), THREE)
         assert not report(comparison, THREE[2], at(1024, WRONG), THREE, computed_by=THREE[0])
@@ -116,7 +121,7 @@ class TestCopies:
         assert not report(comparison, THREE[2], at(1024), THREE, computed_by=THREE[0])
         assert report(comparison, THREE[1], at(1024), THREE)
 
-    def test_where_all_voters_report_equally_nobody_is_outvoted(self) -> None:
+    def test_equal_reports_from_all_voters_agree_even_if_copied(self) -> None:
         """All continued from one snapshot. Without agreement their provenance would stay for ever, and later one wrong
         member would put all in doubt."""
         comparison = HashComparison()
@@ -143,10 +148,10 @@ class NoPorts:
 
 
 class TestACopyThatLags:
-    """It hears of an agreement before its application has reached that index."""
+    """A member with a copied state learns of an agreement before its application reaches that index."""
 
     @pytest.mark.parametrize(("copied_to", "is_own"), [(1000, True), (1024, False)])
-    def test_counts_for_itself_once_it_has_computed_an_agreed_state_hash(self, copied_to: int, is_own: bool) -> None:
+    def test_the_state_becomes_its_own_once_it_computes_an_agreed_hash(self, copied_to: int, is_own: bool) -> None:
         state, origin = restored().state, directory(9)
         watch = HashWatch(state, NoPorts())
         watch.attached(LogIndex(copied_to), Provenance(computed_by=origin, agreed=None))
@@ -161,8 +166,8 @@ class TestACopyThatLags:
         assert watch.provenance().computed_by == (state.directory_id if is_own else origin)
 
 
-class TestOwn:
-    def test_what_is_not_agreed_is_reported_again_and_again(self) -> None:
+class TestOwnHashes:
+    def test_hashes_are_reported_until_they_are_agreed(self) -> None:
         own = OwnHashes()
         assert own.computed(at(1024)) is None
         assert own.computed(at(2048)) is None
@@ -186,19 +191,19 @@ class TestOwn:
         own.agreed(at(1024))
         assert own.open() == (at(2048),)
 
-    def test_what_others_agreed_is_no_result_of_ours(self) -> None:
+    def test_an_agreed_hash_that_was_not_computed_here_is_not_reported(self) -> None:
         own = OwnHashes()
         own.agreed(at(1024))
         own.reopen()
         assert own.open() == ()
 
-    def test_who_computed_something_else_than_what_was_agreed_must_fail(self) -> None:
+    def test_a_mismatch_is_detected_when_the_agreement_arrives(self) -> None:
         own = OwnHashes()
         own.computed(at(1024, WRONG))
         assert not own.agreed(at(1024))
 
-    def test_who_computes_something_else_later_must_fail(self) -> None:
-        """It lagged when the others agreed."""
+    def test_a_mismatch_is_detected_when_the_hash_is_computed_later(self) -> None:
+        """The member lagged when the others agreed."""
         own = OwnHashes()
         assert own.agreed(at(1024))
         assert own.computed(at(1024)) is None
@@ -213,7 +218,7 @@ class TestOwn:
         own.reopen()
         assert own.open() == (at(2048),)
 
-    def test_what_is_kept_is_bounded(self) -> None:
+    def test_the_number_of_kept_hashes_is_bounded(self) -> None:
         own = OwnHashes()
         for index in range(1, KEPT_MAX + 11):
             own.computed(at(index))

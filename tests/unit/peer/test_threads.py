@@ -1,4 +1,8 @@
-"""Daemons that cannot die in silence, waiting that always ends, the one door for threads."""
+"""A peer's threading tools, tested with real threads.
+
+`Daemon` is a named thread that reports its failure. `PendingReplies` lets threads wait for numbered answers. `Inbox`
+runs jobs on the engine one at a time, in the submitting thread if the engine is free.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ def no_failure(name: str, failure: BaseException) -> None:
 
 
 class TestDaemon:
-    def test_it_carries_its_name_and_ends_when_told(self) -> None:
+    def test_a_daemon_has_its_name_and_ends_on_stop(self) -> None:
         names = []
 
         def body(stop: threading.Event) -> None:
@@ -34,7 +38,7 @@ class TestDaemon:
         assert names == ["heartbeats"]
         assert "heartbeats" not in {thread.name for thread in threading.enumerate()}
 
-    def test_what_it_died_of_is_told_at_once_and_raised_at_the_end(self) -> None:
+    def test_an_exception_is_reported_at_once_and_raised_by_stop(self) -> None:
         told: Future[tuple[str, BaseException]] = Future()
 
         def body(stop: threading.Event) -> None:
@@ -49,7 +53,7 @@ class TestDaemon:
                 daemon.stop(LONG_S)
             assert raised.value.__cause__ is failure
 
-    def test_one_that_hangs_is_reported_with_its_name(self) -> None:
+    def test_a_hanging_daemon_is_reported_by_name(self) -> None:
         let_go = threading.Event()
         daemon = Daemon("apply command", lambda stop: assert_true(let_go.wait(LONG_S)), no_failure)
         daemon.start()
@@ -58,10 +62,10 @@ class TestDaemon:
         let_go.set()
         daemon.stop(LONG_S)
 
-    def test_one_that_never_started_has_nothing_to_end(self) -> None:
+    def test_an_unstarted_daemon_can_be_stopped(self) -> None:
         Daemon("engine", lambda stop: None, no_failure).stop(0.0)
 
-    def test_it_may_be_stopped_from_within(self) -> None:
+    def test_a_daemon_can_stop_itself(self) -> None:
         ended = threading.Event()
 
         def body(stop: threading.Event) -> None:
@@ -79,7 +83,7 @@ def assert_true(value: bool) -> None:
     assert value
 
 
-class TestWaiting:
+class TestPendingReplies:
     def test_a_number_gets_its_value(self) -> None:
         waiting = PendingReplies()
         first, second = waiting.begin(), waiting.begin()
@@ -101,7 +105,7 @@ class TestWaiting:
         waiting.resolve(number, "second")
         assert waiting.wait(number, mailbox, 0) == "first"
 
-    def test_deadlines_are_named_once_when_they_pass_also_if_nobody_waits_any_more(self) -> None:
+    def test_an_overdue_number_is_returned_once_even_if_nobody_waits(self) -> None:
         waiting = PendingReplies()
         number, mailbox = waiting.begin(deadline_ms=100)
         waiting.begin(deadline_ms=200)
@@ -110,7 +114,7 @@ class TestWaiting:
         assert waiting.take_overdue(100) == [number]
         assert waiting.take_overdue(100) == []
 
-    def test_who_looks_for_overdue_ones_may_sleep_while_there_are_none(self) -> None:
+    def test_has_deadlines_is_set_only_while_there_is_a_deadline(self) -> None:
         waiting = PendingReplies()
         waiting.begin()
         assert not waiting.has_deadlines.is_set()
@@ -120,13 +124,13 @@ class TestWaiting:
         waiting.take_overdue(100)
         assert not waiting.has_deadlines.is_set()
 
-    def test_what_was_answered_is_not_overdue(self) -> None:
+    def test_an_answered_number_is_not_overdue(self) -> None:
         waiting = PendingReplies()
         number, _ = waiting.begin(deadline_ms=100)
         waiting.resolve(number, "in time")
         assert waiting.take_overdue(200) == []
 
-    def test_at_the_end_everybody_and_whoever_comes_later_is_told_that_nobody_knows(self) -> None:
+    def test_end_all_answers_current_and_later_waiters_with_none(self) -> None:
         waiting = PendingReplies()
         before = waiting.begin(deadline_ms=100)
         waiting.end_all()
@@ -147,13 +151,13 @@ class TestInbox:
         assert order == [0, 1, 2, 3]
         assert len(inbox) == 0
 
-    def test_who_brings_a_job_does_it_while_nobody_is_at_work(self) -> None:
+    def test_the_submitting_thread_runs_its_job_if_the_engine_is_free(self) -> None:
         inbox, _ = an_inbox()
         done_by: list[threading.Thread] = []
         inbox.put_and_work(lambda engine: done_by.append(threading.current_thread()))
         assert done_by == [threading.current_thread()]
 
-    def test_what_is_left_is_done_by_the_owners_thread_which_is_woken(self) -> None:
+    def test_put_wakes_the_waiting_engine_thread(self) -> None:
         inbox, _ = an_inbox()
         done: list[int] = []
 
@@ -167,7 +171,7 @@ class TestInbox:
         owner.join(LONG_S)
         assert done == [1, 2]
 
-    def test_a_job_that_comes_while_another_is_done_is_not_done_beside_it_and_not_forgotten(self) -> None:
+    def test_a_job_submitted_during_another_job_runs_afterwards(self) -> None:
         inbox, _ = an_inbox()
         begun, may_end, order = threading.Event(), threading.Event(), list[int]()
 
@@ -188,7 +192,7 @@ class TestInbox:
         inbox.work(LONG_S, also=lambda engine: order.append(3))
         assert order == [1, 2, 3]
 
-    def test_who_had_the_turn_does_what_follows_it_and_else_the_inbox_does(self) -> None:
+    def test_a_callers_follow_up_replaces_the_default_follow_up(self) -> None:
         done: list[str] = []
         inbox = Inbox(lambda failure: None, lambda: done.append("wakes the disk"))
         inbox.put_and_work(lambda engine: None, lambda: done.append("writes"))
@@ -196,7 +200,7 @@ class TestInbox:
         inbox.work(0.0, also=lambda engine: None)
         assert done == ["writes", "wakes the disk", "wakes the disk"]
 
-    def test_who_works_for_others_does_no_more_than_stood_there(self) -> None:
+    def test_a_submitting_thread_runs_only_the_jobs_already_queued(self) -> None:
         inbox, _ = an_inbox()
         done: list[int] = []
 
@@ -207,7 +211,7 @@ class TestInbox:
         inbox.put_and_work(another)
         assert done == [0]
 
-    def test_many_threads_never_do_two_at_a_time_and_forget_none(self) -> None:
+    def test_jobs_from_many_threads_never_overlap_and_all_run(self) -> None:
         inbox, _ = an_inbox()
         at_work, done, stop = list[int](), list[int](), threading.Event()
 
@@ -237,7 +241,7 @@ class TestInbox:
         owner.join(LONG_S)
         assert len(done) == 6 * 300
 
-    def test_a_job_that_fails_is_the_owners_failure_and_the_last(self) -> None:
+    def test_a_failing_job_is_reported_and_no_later_job_runs(self) -> None:
         inbox, failures = an_inbox()
 
         def broken(engine: PeerEngine) -> None:
@@ -251,7 +255,7 @@ class TestInbox:
         assert done == []
         assert len(inbox) == 0
 
-    def test_nothing_is_done_after_it_was_closed(self) -> None:
+    def test_no_job_runs_after_close(self) -> None:
         inbox, _ = an_inbox()
         done: list[int] = []
         inbox.close(0.0)

@@ -1,4 +1,4 @@
-"""What other peers answer, as Ray hands it over; its futures are played here."""
+"""`RayTransport` calls other peers through Ray. Its actor handles, futures and object references are fakes here."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
 
 
-class TestASliceOfAnotherPeer:
-    """Its actor's answer comes in a future; a reference in it has a future of its own."""
+class TestFetchingASnapshotSlice:
+    """The other peer answers with the bytes, or with an object reference that resolves to them later."""
 
     HEAD = SLICE.encode(describe(EntryId(1, 8), 0, b"bytes", ends=True))
 
@@ -38,13 +38,13 @@ class TestASliceOfAnotherPeer:
         _slice_answered(told.append, answer)  # type: ignore[arg-type]
         return told
 
-    def test_bytes_within_the_answer(self) -> None:
+    def test_inline_bytes_are_delivered(self) -> None:
         assert self.answered((self.HEAD, b"bytes")) == [(self.HEAD, memoryview(b"bytes"))]
 
-    def test_a_snapshot_that_is_gone(self) -> None:
+    def test_an_answer_of_none_means_that_the_snapshot_is_gone(self) -> None:
         assert self.answered(None) == [SliceLost.GONE]
 
-    def test_a_call_that_failed(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_failed_call_means_that_the_slice_is_lost(self, monkeypatch: pytest.MonkeyPatch) -> None:
         looked_up: Queue[str] = Queue()
         greeted = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(None)))
         dead = SimpleNamespace(remote=lambda _: SimpleNamespace(future=lambda: ended(ActorDiedError())))
@@ -58,19 +58,19 @@ class TestASliceOfAnotherPeer:
             assert told.get(timeout=20.0) is SliceLost.LOST
         peers.close()
 
-    def test_bytes_behind_a_reference_come_when_they_come(self) -> None:
+    def test_bytes_are_delivered_when_their_reference_resolves(self) -> None:
         bytes_: Future[object] = Future()
         told = self.answered((self.HEAD, [self.Reference(bytes_)]))
         assert told == []
         bytes_.set_result(bytearray(b"bytes"))
         assert told == [(self.HEAD, memoryview(b"bytes"))]
 
-    def test_a_reference_that_was_lost(self) -> None:
+    def test_a_failed_reference_means_that_the_slice_is_lost(self) -> None:
         told = self.answered((self.HEAD, [self.Reference(ended(RuntimeError("its owner is dead")))]))
         assert told == [SliceLost.LOST]
 
 
-def test_whatever_ray_raises_members_are_found_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lookup_thread_survives_an_exception_from_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     """One thread looks for all of them. If it ended of an error, this peer would never reach anybody again."""
     greeted: Queue[bytes] = Queue()
     hello = SimpleNamespace(remote=lambda data: greeted.put(data) or SimpleNamespace(future=Future))
@@ -90,7 +90,7 @@ def test_whatever_ray_raises_members_are_found_in_the_end(monkeypatch: pytest.Mo
 
 
 def test_no_argument_is_so_large_that_ray_puts_it_into_its_object_store(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where that is full, heartbeats would wait behind it."""
+    """If the object store were full, heartbeats would wait behind that argument."""
     sent: Queue[tuple[bytes, ...]] = Queue()
 
     def remote(*data: bytes) -> object:

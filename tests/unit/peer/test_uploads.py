@@ -1,4 +1,4 @@
-"""Three peers with real threads upload to a folder whose calls can hang or fail. No Ray."""
+"""Archiving from end to end: three peers with real threads upload to a folder whose calls can hang or fail. No Ray."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ OWN_METHODS = ("supersede", "is_restorable", "report_hashes")
 
 
 class Gate:
-    """A bucket, and what its calls meet first."""
+    """Wraps a bucket: records each call, blocks it until `is_open` is set, and raises `failure` if there is one."""
 
     def __init__(self, bucket: Any) -> None:
         self.bucket, self.uri = bucket, bucket.uri
@@ -118,7 +118,7 @@ class Member(Node):
         return started.index
 
     def flush(self) -> None:
-        """As a server does, which repeats its wish."""
+        """Waits until the committed log is uploaded, repeating the request as a server does."""
         index = self.peer.read(int(LONG_S * 1000)).index
         wait_for(lambda: runtime_of(self.peer).want_upload(index) or self.reported.flushed_index >= index)
 
@@ -164,7 +164,7 @@ def unstarted(tmp_path: Path) -> Iterator[Group]:
 
 @pytest.fixture
 def group(unstarted: Group) -> Group:
-    """Its first snapshot is in the archive."""
+    """A running group whose first snapshot is in the archive."""
     for member in unstarted.members.values():
         member.start()
     unstarted.leader().write()
@@ -172,7 +172,7 @@ def group(unstarted: Group) -> Group:
     return unstarted
 
 
-def test_a_leader_whose_keeper_knows_no_earlier_start_finds_it_in_its_own_directory(unstarted: Group) -> None:
+def test_a_leader_reads_earlier_starts_from_its_own_directory(unstarted: Group) -> None:
     group = unstarted
     first = group.options = replace(group.options, about={"cluster": "one"})
     for member in group.members.values():
@@ -255,7 +255,7 @@ def test_a_snapshot_leaves_in_memory_what_the_archive_lacks(group: Group) -> Non
     wait_for(lambda: runtime_of(leader.peer).engine.state.log.base.index == index)
 
 
-def test_after_a_gap_a_snapshot_goes_up(group: Group) -> None:
+def test_a_snapshot_is_uploaded_if_unarchived_entries_were_compacted(group: Group) -> None:
     leader = group.leader()
     for _ in range(2):
         index = leader.write()
@@ -272,7 +272,7 @@ def test_a_drained_leader_uploads_what_it_has_committed(group: Group) -> None:
 
 
 class TestEnd:
-    def test_all_reject_writes_and_the_leader_uploads_its_whole_log_and_marks_the_end(self, group: Group) -> None:
+    def test_end_archive_rejects_writes_uploads_the_log_and_marks_the_end(self, group: Group) -> None:
         leader = group.leader()
         follower = next(member for member in group.members.values() if member is not leader)
         index = leader.write()
@@ -281,7 +281,7 @@ class TestEnd:
         assert (group.archive().newest.last.index, group.archive().heartbeat.ended) == (index, True)
         assert leader.peer.propose(b"") == follower.peer.propose(b"") == ShuttingDown()
 
-    def test_it_fails_with_the_cause_and_lapses(self, group: Group) -> None:
+    def test_a_failed_end_archive_names_the_cause_and_writes_resume(self, group: Group) -> None:
         leader, group.gate.failure = group.leader(), BucketError("403 Forbidden")
         runtime_of(leader.peer).want_upload(leader.write())
         wait_for(lambda: leader.reported.error)
@@ -290,7 +290,7 @@ class TestEnd:
         wait_for(lambda: isinstance(leader.peer.propose(join_batches([])), Started))
 
 
-class TestAPendingGeneration:
+class TestAwaitingTheFirstSnapshot:
     @staticmethod
     def start(group: Group, pending_id: str, *numbers: int) -> None:
         group.options = replace(group.options, pending_id=pending_id)
@@ -299,7 +299,7 @@ class TestAPendingGeneration:
         for number in numbers:
             group.members[number].start()
 
-    def test_is_served_by_no_leader_until_it_counts_and_then_needs_no_bucket(self, unstarted: Group) -> None:
+    def test_the_group_serves_only_after_its_first_snapshot_and_remembers_that(self, unstarted: Group) -> None:
         group, (first, second, late) = unstarted, unstarted.members.values()
         group.gate.failure = BucketError("403 Forbidden")
         for _ in range(2):
@@ -319,9 +319,7 @@ class TestAPendingGeneration:
         self.start(group, "b", 1)
         assert isinstance(first.reported.rejection, AwaitingFirstSnapshot), "the file is of another start"
 
-    def test_counts_although_its_first_snapshot_could_not_be_read(
-        self, unstarted: Group, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_an_unreadable_first_snapshot_is_retried(self, unstarted: Group, monkeypatch: pytest.MonkeyPatch) -> None:
         """The next snapshot needs another entry, and no caller can write one."""
         next_object, failures = _SnapshotUpload.next_object, [OSError("bad sector")]
 
@@ -337,7 +335,7 @@ class TestAPendingGeneration:
 
 
 class TestSuperseded:
-    def test_every_member_learns_it_and_remembers_it_without_the_bucket(self, group: Group) -> None:
+    def test_every_member_learns_and_remembers_that_it_is_superseded(self, group: Group) -> None:
         leader = group.leader()
         absent = next(member for member in group.members.values() if member is not leader)
         absent.kill()

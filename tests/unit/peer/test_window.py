@@ -1,4 +1,8 @@
-"""Slots of calls to other peers: freed by the call's end or a new incarnation, never by a deadline."""
+"""`CallWindow` limits a peer's open calls to each other peer.
+
+A call keeps its slot until it ends or its target restarts, even past its deadline. If all slots are overdue, one extra
+call (a *probe*) is allowed each second.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +27,13 @@ def admit(window: CallWindow, number: int, now_ms: int, *, to: MemberId = TWO, k
 
 
 class TestSlots:
-    def test_a_target_has_so_many_for_each_kind(self) -> None:
+    def test_slots_are_limited_per_target_and_kind(self) -> None:
         window = window_with(OPEN_MAX)
         assert not admit(window, 10, 0)
         assert admit(window, 11, 0, kind=CallKind.APPEND)
         assert admit(window, 12, 0, to=THREE)
 
-    def test_the_end_of_a_call_frees_one(self) -> None:
+    def test_the_end_of_a_call_frees_its_slot(self) -> None:
         window = window_with(OPEN_MAX)
         assert window.ended(RpcId(2))
         assert admit(window, 10, 0)
@@ -40,13 +44,13 @@ class TestSlots:
         assert window.ended(RpcId(1))
         assert not window.ended(RpcId(1))
 
-    def test_a_new_incarnation_of_the_target_frees_all_of_its_own(self) -> None:
+    def test_a_restart_of_the_target_frees_only_its_slots(self) -> None:
         window = window_with(OPEN_MAX)
         admit(window, 10, 0, to=THREE)
         assert window.target_restarted(TWO) == [RpcId(1), RpcId(2), RpcId(3)]
         assert (window.open_to(TWO), window.open_to(THREE)) == (0, 1)
 
-    def test_a_passed_deadline_frees_none(self) -> None:
+    def test_a_passed_deadline_frees_no_slot(self) -> None:
         window = window_with(OPEN_MAX)
         window.take_overdue(DEADLINE_MS)
         assert window.open_to(TWO) == OPEN_MAX
@@ -71,8 +75,8 @@ class TestProbes:
         assert not admit(window, 12, DEADLINE_MS + PROBE_INTERVAL_MS - 1)
         assert admit(window, 13, DEADLINE_MS + PROBE_INTERVAL_MS)
 
-    def test_a_target_that_answers_them_is_not_held_to_one_call_a_second(self) -> None:
-        """Lost calls keep their slots for ever, and a heartbeat a second is less than a follower waits for."""
+    def test_an_answered_probe_allows_the_next_at_once(self) -> None:
+        """Lost calls keep their slots forever, and one heartbeat a second would let the follower start an election."""
         window = window_with(OPEN_MAX)
         window.take_overdue(DEADLINE_MS)
         for number in range(10, 20):
@@ -80,19 +84,19 @@ class TestProbes:
             assert not admit(window, 99, DEADLINE_MS + number), "one at a time"
             window.ended(RpcId(number))
 
-    def test_they_stay_a_second_apart_where_deadlines_are_shorter(self) -> None:
+    def test_probes_stay_a_second_apart_with_short_deadlines(self) -> None:
         window = CallWindow(open_max=1, pending_max=PENDING_MAX, deadline_ms=10)
         admitted = [now_ms for now_ms in range(2500) if admit(window, now_ms, now_ms)]
         assert admitted == [0, 10, 10 + PROBE_INTERVAL_MS, 10 + 2 * PROBE_INTERVAL_MS]
 
-    def test_none_goes_out_while_one_may_still_be_answered_in_time(self) -> None:
+    def test_no_probe_is_sent_while_a_call_is_within_its_deadline(self) -> None:
         window = window_with(OPEN_MAX - 1)
         admit(window, 10, 1)
         window.take_overdue(DEADLINE_MS)
         assert not admit(window, 11, DEADLINE_MS)
 
     @pytest.mark.parametrize("hours", [1, 10])
-    def test_a_target_that_is_stopped_for_hours_collects_a_bounded_number(self, hours: int) -> None:
+    def test_open_calls_stay_bounded_if_the_target_is_paused_for_hours(self, hours: int) -> None:
         window = window_with(OPEN_MAX)
         for second in range(1, hours * 3600, 60):
             now_ms = second * 1000 + DEADLINE_MS

@@ -1,4 +1,7 @@
-"""Jobs are done in order, one at a time: by the daemon, or by the owner while nobody waits."""
+"""`WorkQueue` runs jobs in order, one at a time, in a daemon thread.
+
+With `direct=True` the calling thread runs the job itself, if no other work is waiting.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ LONG_S = 10.0
 
 
 class Failures:
-    """What was told, by whom."""
+    """Records each reported failure with the daemon's name."""
 
     def __init__(self) -> None:
         self.told: list[tuple[str, BaseException]] = []
@@ -19,34 +22,34 @@ class Failures:
         self.told.append((name, failure))
 
 
-def a_lane(inbox: Inbox | None = None) -> tuple[WorkQueue, Failures]:
+def make_queue(inbox: Inbox | None = None) -> tuple[WorkQueue, Failures]:
     failures = Failures()
     return WorkQueue("apply command", inbox or Inbox(lambda failure: None), failures), failures
 
 
-class TestWhoDoesIt:
-    def test_the_owner_does_a_small_job_itself_while_nobody_waits(self) -> None:
-        lane, _ = a_lane()
+class TestWhichThreadRunsAJob:
+    def test_the_caller_runs_a_direct_job_if_nothing_is_waiting(self) -> None:
+        work_queue, _ = make_queue()
         done: list[threading.Thread] = []
-        lane.put(lambda: done.append(threading.current_thread()), direct=True)
+        work_queue.put(lambda: done.append(threading.current_thread()), direct=True)
         assert done == [threading.current_thread()]
 
-    def test_a_large_job_is_the_daemons(self) -> None:
-        lane, _ = a_lane()
+    def test_other_jobs_are_left_to_the_daemon(self) -> None:
+        work_queue, _ = make_queue()
         done: list[int] = []
-        lane.put(lambda: done.append(1))
+        work_queue.put(lambda: done.append(1))
         assert done == [], "nobody runs the daemon here"
 
-    def test_with_work_in_the_owners_inbox_the_daemon_does_it(self) -> None:
+    def test_a_direct_job_is_left_to_the_daemon_if_the_inbox_has_work(self) -> None:
         inbox = Inbox(lambda failure: None)
         inbox.put(lambda engine: None)
-        lane, _ = a_lane(inbox)
+        work_queue, _ = make_queue(inbox)
         done: list[int] = []
-        lane.put(lambda: done.append(1), direct=True)
+        work_queue.put(lambda: done.append(1), direct=True)
         assert done == []
 
     def test_a_job_never_overtakes_one_that_the_daemon_has(self) -> None:
-        lane, _ = a_lane()
+        work_queue, _ = make_queue()
         done: list[int] = []
         begun, may_end, stop = threading.Event(), threading.Event(), threading.Event()
 
@@ -55,28 +58,28 @@ class TestWhoDoesIt:
             assert may_end.wait(LONG_S)
             done.append(1)
 
-        daemon = threading.Thread(target=lane.run, args=(stop,))
+        daemon = threading.Thread(target=work_queue.run, args=(stop,))
         daemon.start()
-        lane.put(slow)
+        work_queue.put(slow)
         assert begun.wait(LONG_S)
         both = threading.Event()
-        lane.put(lambda: (done.append(2), both.set()), direct=True)
+        work_queue.put(lambda: (done.append(2), both.set()), direct=True)
         assert done == [], "the first one is still being done, although the queue was empty"
         may_end.set()
         assert both.wait(LONG_S)
         stop.set()
-        lane.wake()
+        work_queue.wake()
         daemon.join(LONG_S)
         assert done == [1, 2]
 
 
 class TestFailure:
-    def test_in_the_owners_hands_it_is_told_under_the_daemons_name(self) -> None:
-        lane, failures = a_lane()
+    def test_a_failed_direct_job_is_reported_under_the_daemons_name(self) -> None:
+        work_queue, failures = make_queue()
         failure = ValueError("no route")
 
         def fail() -> None:
             raise failure
 
-        lane.put(fail, direct=True)
+        work_queue.put(fail, direct=True)
         assert failures.told == [("apply command", failure)]

@@ -1,4 +1,7 @@
-"""Every promise of the `Storage` protocol, as tests. A subclass only says how to open one."""
+"""The guarantees of the `Storage` interface, as a base class of tests.
+
+test_contract.py runs it on each implementation.
+"""
 
 from __future__ import annotations
 
@@ -29,13 +32,13 @@ from tests.support.storage.logs import (
 
 
 class StorageContract:
-    """One object of the test class is one disk."""
+    """A subclass implements `open`, `crash` and `break_disk`. Each test gets a fresh disk."""
 
     def open(self, *, group: str = GROUP, member_id: int = MEMBER) -> Storage:
         raise NotImplementedError
 
     def crash(self, storage: Storage) -> None:
-        """End without closing."""
+        """Drops the storage without closing it, as a crash would."""
         raise NotImplementedError
 
     def break_disk(self) -> None:
@@ -45,11 +48,11 @@ class StorageContract:
     def repair_disk(self) -> None:
         raise NotImplementedError
 
-    def again(self, storage: Storage) -> Storage:
+    def crash_and_reopen(self, storage: Storage) -> Storage:
         self.crash(storage)
         return self.open()
 
-    # -- what a new one is
+    # -- a new directory
 
     def test_a_new_directory_is_empty_and_in_its_first_start(self):
         found = self.open().recovered
@@ -67,19 +70,19 @@ class StorageContract:
         first = storage.recovered.incarnation
         counts = []
         for _ in range(3):
-            storage = self.again(storage)
+            storage = self.crash_and_reopen(storage)
             assert storage.recovered.incarnation.directory_id == first.directory_id
             counts.append(storage.recovered.incarnation.start_count)
         assert counts == [2, 3, 4]
 
-    # -- what a write promises
+    # -- durability of writes
 
     def test_what_was_written_is_there_after_a_crash(self):
         storage = self.open()
         storage.write_genesis(GENESIS)
         storage.write([vote(1, OTHER), append(entry(1, 1), command(1, 2))])
         storage.write([append(entry(1, 3, CONFIGURATION))])
-        found = self.again(storage).recovered
+        found = self.crash_and_reopen(storage).recovered
         assert found.genesis == GENESIS
         assert found.hard_state == vote(1, OTHER)
         assert found.entries == (entry(1, 1), command(1, 2), entry(1, 3, CONFIGURATION))
@@ -90,22 +93,22 @@ class StorageContract:
         storage.write([vote(3)])
         storage.write([vote(3, OTHER)])
         storage.write([vote(7)])
-        assert self.again(storage).recovered.hard_state == vote(7)
+        assert self.crash_and_reopen(storage).recovered.hard_state == vote(7)
 
     def test_truncation_forgets_the_suffix_for_ever(self):
         storage = self.open()
         storage.write([append(*(command(1, index) for index in range(1, 6)))])
         storage.write([truncate(3), append(command(2, 3))])
-        storage = self.again(storage)
+        storage = self.crash_and_reopen(storage)
         assert storage.recovered.entries == (command(1, 1), command(1, 2), command(2, 3))
         storage.write([truncate(1)])
-        assert self.again(storage).recovered.entries == ()
+        assert self.crash_and_reopen(storage).recovered.entries == ()
 
     def test_writing_continues_after_a_start(self):
         storage = self.open()
         for index in range(1, 6):
             storage.write([append(command(index, index))])
-            storage = self.again(storage)
+            storage = self.crash_and_reopen(storage)
         assert [each.index for each in storage.recovered.entries] == [1, 2, 3, 4, 5]
 
     def test_what_open_found_does_not_change_with_later_writes(self):
@@ -125,16 +128,16 @@ class StorageContract:
         bytes_before = storage.log_bytes
         storage.write_genesis(GENESIS)
         assert storage.log_bytes == bytes_before
-        assert self.again(storage).recovered.genesis == GENESIS
+        assert self.crash_and_reopen(storage).recovered.genesis == GENESIS
 
-    def test_a_mark_changes_nothing_and_twice_writes_once(self):
+    def test_mark_synced_keeps_the_entries_and_is_idempotent(self):
         storage = self.open()
         storage.write([append(command(1, 1))])
         storage.mark_synced()
         bytes_before = storage.log_bytes
         storage.mark_synced()
         assert storage.log_bytes == bytes_before
-        assert self.again(storage).recovered.entries == (command(1, 1),)
+        assert self.crash_and_reopen(storage).recovered.entries == (command(1, 1),)
 
     # -- snapshots (ADR 10)
 
@@ -151,7 +154,7 @@ class StorageContract:
         storage = self.with_entries(9)
         take_snapshot(storage, 1, 3)
         take_snapshot(storage, 1, 7)
-        storage = self.again(storage)
+        storage = self.crash_and_reopen(storage)
         assert storage.recovered.snapshot == meta(1, 7)
         assert read_snapshot(storage, 7) == state_at(7)
         assert len(storage.recovered.entries) == 9, "what a snapshot covers stays until it is compacted"
@@ -159,7 +162,7 @@ class StorageContract:
     def test_a_snapshot_that_was_not_committed_is_not_there(self):
         storage = self.with_entries(9)
         storage.begin_snapshot(meta(1, 3)).write(b"half")
-        storage = self.again(storage)
+        storage = self.crash_and_reopen(storage)
         assert storage.recovered.snapshot is None
         with pytest.raises(SnapshotDamaged):
             storage.open_snapshot(LogIndex(3))
@@ -168,9 +171,9 @@ class StorageContract:
         sink.abandon()
         sink.abandon()
         take_snapshot(storage, 1, 3)
-        assert self.again(storage).recovered.snapshot == meta(1, 3)
+        assert self.crash_and_reopen(storage).recovered.snapshot == meta(1, 3)
 
-    def test_a_process_that_has_ended_writes_no_snapshot(self):
+    def test_a_snapshot_cannot_be_committed_after_close(self):
         storage = self.with_entries(9)
         sink = storage.begin_snapshot(meta(1, 3))
         sink.write(b"half")
@@ -178,9 +181,9 @@ class StorageContract:
         storage = self.open()
         with pytest.raises((AssertionError, SnapshotFailed)):
             sink.commit()
-        assert self.again(storage).recovered.snapshot is None
+        assert self.crash_and_reopen(storage).recovered.snapshot is None
 
-    def test_who_reads_a_snapshot_is_not_disturbed(self):
+    def test_an_open_snapshot_stays_readable_after_its_removal(self):
         storage = self.with_entries(9)
         take_snapshot(storage, 1, 3)
         source = storage.open_snapshot(LogIndex(3))
@@ -200,7 +203,7 @@ class StorageContract:
         storage.compact(LogIndex(30))
         assert storage.log_bytes < bytes_before / 2
         for _ in range(2):
-            storage = self.again(storage)
+            storage = self.crash_and_reopen(storage)
             found = storage.recovered
             assert 0 < found.base.index <= 30
             assert found.entries == tuple(command(1, index, 100) for index in range(found.base.index + 1, 41))
@@ -208,7 +211,7 @@ class StorageContract:
             assert found.genesis == GENESIS
             assert found.snapshot == meta(1, 30)
         storage.write([append(command(4, 41))])
-        assert self.again(storage).recovered.entries[-1] == command(4, 41)
+        assert self.crash_and_reopen(storage).recovered.entries[-1] == command(4, 41)
 
     def test_compaction_of_everything_leaves_nothing_of_a_large_last_group(self):
         storage = self.with_entries(0)
@@ -217,24 +220,24 @@ class StorageContract:
         storage.compact(LogIndex(40))
         assert storage.log_bytes < 300
         for _ in range(2):
-            storage = self.again(storage)
+            storage = self.crash_and_reopen(storage)
             found = storage.recovered
             assert (found.base.index, found.entries, found.hard_state) == (40, (), vote(4, OTHER))
             assert found.genesis == GENESIS
         storage.write([append(command(4, 41))])
-        assert self.again(storage).recovered.entries == (command(4, 41),)
+        assert self.crash_and_reopen(storage).recovered.entries == (command(4, 41),)
 
     @pytest.mark.parametrize(
         "discard", [[reset(2, 5)], [truncate(5), append(command(2, 5))]], ids=["reset", "truncate"]
     )
     def test_compaction_of_everything_leaves_nothing_of_a_discarded_tail(self, discard):
-        storage = self.again(self.with_entries(40))  # the last file begins behind entry 40, and has room
+        storage = self.crash_and_reopen(self.with_entries(40))  # the last file begins behind entry 40, and has room
         storage.write([vote(2)])
         take_snapshot(storage, 2, 5)
         storage.write(discard)
         storage.compact(LogIndex(5))
         assert storage.log_bytes < 300
-        found = self.again(storage).recovered
+        found = self.crash_and_reopen(storage).recovered
         assert (found.base, found.entries) == (EntryId(Term(2), LogIndex(5)), ())
 
     def test_compaction_again_and_again_leaves_a_log_of_bounded_size(self):
@@ -254,32 +257,32 @@ class StorageContract:
         storage.write([reset(3, 50), vote(3)])
         storage.write([append(command(3, 51))])
         storage.compact(LogIndex(50))
-        storage = self.again(storage)
+        storage = self.crash_and_reopen(storage)
         assert storage.recovered.base == EntryId(Term(3), LogIndex(50))
         assert storage.recovered.entries == (command(3, 51),)
         storage.write([truncate(51), append(command(4, 51))])
-        assert self.again(storage).recovered.entries == (command(4, 51),)
+        assert self.crash_and_reopen(storage).recovered.entries == (command(4, 51),)
 
     @pytest.mark.parametrize(("term", "index"), [(1, 6), (3, 50), (3, 4)], ids=["next", "far behind", "differs"])
     def test_a_log_that_does_not_hold_the_snapshots_last_entry_is_reset_by_the_start(self, term, index):
-        """The snapshot is durable, the reset was not: or the state was applied before the log was (schedule 5 b)."""
+        """A crash came between the snapshot and the log's reset, or before the log had the entries (schedule 5 b)."""
         storage = self.with_entries(5)
         storage.write([vote(3)])
         take_snapshot(storage, term, index)
         for _ in range(2):
-            storage = self.again(storage)
+            storage = self.crash_and_reopen(storage)
             assert storage.recovered.base == EntryId(Term(term), LogIndex(index))
             assert storage.recovered.entries == ()
         storage.write([append(command(3, index + 1))])
-        storage = self.again(storage)
+        storage = self.crash_and_reopen(storage)
         assert storage.recovered.entries == (command(3, index + 1),)
         assert storage.recovered.snapshot == meta(term, index)
 
-    def test_what_was_acknowledged_behind_a_snapshot_stays(self):
+    def test_entries_after_a_snapshot_survive_a_restart(self):
         """The log holds (index, term): no reset (schedule 5 a)."""
         storage = self.with_entries(9)
         take_snapshot(storage, 1, 5)
-        assert len(self.again(storage).recovered.entries) == 9
+        assert len(self.crash_and_reopen(storage).recovered.entries) == 9
 
     def test_the_same_state_can_be_written_after_a_failure(self):
         storage = self.with_entries(5)
@@ -290,13 +293,13 @@ class StorageContract:
         self.repair_disk()
         take_snapshot(storage, 1, 3)
         storage.write([append(command(1, 6))])
-        found = self.again(storage).recovered
+        found = self.crash_and_reopen(storage).recovered
         assert found.snapshot == meta(1, 3)
         assert found.entries[-1] == command(1, 6), "a snapshot that fails does not stop the log"
 
-    # -- own bugs
+    # -- misuse by the caller
 
-    def test_what_would_lose_a_snapshot_is_a_bug(self):
+    def test_calls_that_would_lose_a_snapshot_fail_an_assertion(self):
         storage = self.with_entries(9)
         sink = storage.begin_snapshot(meta(1, 5))
         with pytest.raises(AssertionError):
@@ -347,12 +350,12 @@ class StorageContract:
             "group of nothing",
         ],
     )
-    def test_what_cannot_follow_is_a_bug_and_is_not_written(self, records):
+    def test_inconsistent_records_fail_an_assertion_and_are_not_written(self, records):
         storage = self.open()
         storage.write([vote(2, OTHER), append(command(1, 1), command(1, 2))])
         with pytest.raises(AssertionError):
             storage.write(records)
-        found = self.again(storage).recovered
+        found = self.crash_and_reopen(storage).recovered
         assert found.entries == (command(1, 1), command(1, 2))
         assert found.hard_state == vote(2, OTHER)
 
@@ -362,9 +365,9 @@ class StorageContract:
         with pytest.raises(AssertionError):
             storage.write_genesis(type(GENESIS)(**{**_fields(GENESIS), "settings": b"others"}))
 
-    # -- who may use it
+    # -- exclusive use
 
-    def test_two_at_a_time_are_rejected(self):
+    def test_a_second_open_is_rejected_until_close(self):
         storage = self.open()
         with pytest.raises(DirectoryLocked):
             self.open()

@@ -1,7 +1,6 @@
-"""Backup files: what was saved is read again, anything else is rejected with the reason; a file is whole or not there.
+"""`BackupWriter` and `BackupReader` on real files: a backup is written atomically, and any damage is rejected.
 
-`RAFT_GOLDEN_REWRITE=1 pytest tests/unit/storage/test_backups.py` writes the golden file again
-(docs/internals/formats.md).
+`RAFT_GOLDEN_REWRITE=1 pytest tests/unit/storage/test_backups.py` rewrites the golden file (docs/internals/formats.md).
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def rejection(path: Path) -> BackupError:
-    """Why nothing is restored from it; all of it was looked at."""
+    """Verifies the file, and returns the `BackupError` that this must raise."""
     with pytest.raises(BackupError) as caught:
         BackupReader(str(path)).verify()
     assert str(path) in str(caught.value)
@@ -58,20 +57,20 @@ def rejection(path: Path) -> BackupError:
 
 
 class TestWhatIsSaved:
-    def test_can_be_read_and_is_nobody_elses_to_read(self, file: Path) -> None:
+    def test_a_backup_reads_back_and_is_private_to_its_owner(self, file: Path) -> None:
         reader = BackupReader(str(file))
         assert (reader.snapshot_header, tuple(reader.chunks()), reader.verify()) == (HEADER, CHUNKS, 24)
         reader.close()
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
         assert [path.name for path in file.parent.iterdir()] == [file.name]
 
-    def test_is_as_it_ever_was(self, file: Path) -> None:
+    def test_the_bytes_equal_the_golden_file(self, file: Path) -> None:
         if os.environ.get("RAFT_GOLDEN_REWRITE"):
             GOLDEN.parent.mkdir(exist_ok=True)
             GOLDEN.write_bytes(file.read_bytes())
         assert GOLDEN.read_bytes() == file.read_bytes()
 
-    def test_is_said_by_a_member_as_the_file_begins(self, file: Path) -> None:
+    def test_the_header_can_be_encoded_and_decoded_alone(self, file: Path) -> None:
         record = encode_header(HEADER)[0]
         assert file.read_bytes().startswith(record)
         assert header_of(record) == HEADER
@@ -79,12 +78,12 @@ class TestWhatIsSaved:
             with error_cases.BACKUP_FOREIGN.raises():
                 header_of(broken)
 
-    def test_keeps_the_time_that_read_leases_may_still_run(self) -> None:
+    def test_the_header_keeps_the_remaining_read_lease_time(self) -> None:
         header = dataclasses.replace(HEADER, meta=dataclasses.replace(HEADER.meta, read_lease_ms=500))
         assert header_of(encode_header(header)[0]) == header
 
-    def test_is_what_a_snapshot_file_of_a_member_holds(self, tmp_path: Path) -> None:
-        """Of a member that is lost, its newest one is as good."""
+    def test_a_members_snapshot_file_is_a_valid_backup(self, tmp_path: Path) -> None:
+        """So a store can be restored from the disk of a lost member."""
         storage = FileStorage.open(
             str(tmp_path / "0"), group=GROUP, member_id=MEMBER, segment_bytes_max=600, allow_unsafe_data_dir=True
         )
@@ -102,7 +101,7 @@ class TestWhatIsSaved:
 
 class TestWhatIsRejected:
     @pytest.mark.slow
-    def test_every_cut(self, file: Path) -> None:
+    def test_every_truncation_is_rejected(self, file: Path) -> None:
         whole = file.read_bytes()
         for size in range(len(whole)):
             file.write_bytes(whole[:size])
@@ -112,7 +111,7 @@ class TestWhatIsRejected:
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_every_bit_that_changed(self, file: Path) -> None:
+    def test_every_flipped_bit_is_rejected(self, file: Path) -> None:
         whole = file.read_bytes()
         for at in range(len(whole)):
             for bit in range(8):
@@ -134,11 +133,11 @@ class TestWhatIsRejected:
         ],
         ids=["longer", "twice", "moved", "zeros"],
     )
-    def test_what_was_added_or_moved(self, file: Path, change: Callable[[bytes], bytes]) -> None:
+    def test_added_or_moved_bytes_are_rejected(self, file: Path, change: Callable[[bytes], bytes]) -> None:
         file.write_bytes(change(file.read_bytes()))
         rejection(file)
 
-    def test_a_newer_one(self, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_newer_format_is_rejected(self, file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         with monkeypatch.context() as later:
             later.setattr(records, "FORMAT_VERSION", records.FORMAT_VERSION + 1)
             data, _ = encode_frame(SNAPSHOT_HEADER, EntryId(Term(1), LogIndex(1)), b"nobody knows", 0)
@@ -148,7 +147,7 @@ class TestWhatIsRejected:
         assert f"has format {records.FORMAT_VERSION + 1}" in str(said)
         assert "upgrade raft-actors" in str(said)
 
-    def test_another_file_of_ours_and_one_of_anybody_else(self, file: Path) -> None:
+    def test_a_file_that_is_not_a_backup_is_rejected(self, file: Path) -> None:
         file.write_bytes(encode_frame(SEGMENT_HEADER, EntryId(Term(1), LogIndex(1)), b"a log", 0)[0])
         assert error_cases.BACKUP_FOREIGN.matches(rejection(file))
         file.write_bytes(b"key,value\na,1\n")
@@ -157,16 +156,16 @@ class TestWhatIsRejected:
         file.write_bytes(b"")
         assert "the file ends at byte 0" in str(rejection(file))
 
-    def test_what_is_no_file(self, tmp_path: Path) -> None:
+    def test_a_missing_path_a_folder_and_a_pipe_are_rejected(self, tmp_path: Path) -> None:
         os.mkfifo(tmp_path / "pipe")
         for path in (tmp_path / "none", tmp_path, tmp_path / "pipe"):
             assert "cannot be read" in str(rejection(path))
 
 
-class TestTheName:
+class TestAtomicCommit:
     """A file is there when all of it is on the disk, and what was there before stays until then."""
 
-    def test_of_another_file_is_not_taken(self, file: Path) -> None:
+    def test_an_existing_file_is_replaced_only_on_request(self, file: Path) -> None:
         before = file.read_bytes()
         with pytest.raises(AlreadyExists, match=r"exists: give another name, or --force"):
             write(file)
@@ -175,7 +174,7 @@ class TestTheName:
         assert [path.name for path in file.parent.iterdir()] == [file.name]
 
     @pytest.mark.parametrize("links", [True, False])
-    def test_of_a_file_that_came_meanwhile_is_not_taken(
+    def test_a_file_created_during_the_write_is_not_replaced(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, links: bool
     ) -> None:
         if not links:
@@ -187,14 +186,14 @@ class TestTheName:
             writer.commit()
         assert [each.read_bytes() for each in tmp_path.iterdir()] == [b"another's"]
 
-    def test_is_given_where_there_are_no_links(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_commit_works_without_hard_links(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(os, "link", failing(errno.EPERM))
         write(tmp_path / "saved")
         assert [path.name for path in tmp_path.iterdir()] == ["saved"]
         assert BackupReader(str(tmp_path / "saved")).verify() == 24
 
     @pytest.mark.parametrize("call", ["pwrite", "fsync", "rename"])
-    def test_is_not_given_when_the_disk_rejects(self, file: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    def test_a_full_disk_leaves_the_old_file(self, file: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
         before = file.read_bytes()
         with monkeypatch.context() as full:
             full.setattr(os, call, failing(errno.ENOSPC))
@@ -203,18 +202,18 @@ class TestTheName:
         assert [path.name for path in file.parent.iterdir()] == [file.name]
         assert file.read_bytes() == before
 
-    def test_in_a_folder_that_is_not_there(self, tmp_path: Path) -> None:
+    def test_a_missing_folder_is_reported(self, tmp_path: Path) -> None:
         with pytest.raises(BackupError, match="No such file"):
             BackupWriter(str(tmp_path / "none" / "saved"), HEADER, replace=False)
 
-    def test_of_what_was_abandoned_is_free(self, tmp_path: Path) -> None:
+    def test_an_abandoned_backup_leaves_no_file(self, tmp_path: Path) -> None:
         writer = BackupWriter(str(tmp_path / "saved"), HEADER, replace=False)
         writer.write(b"half")
         writer.abandon()
         writer.abandon()
         assert not list(tmp_path.iterdir())
 
-    def test_comes_after_the_sync_of_the_bytes_and_is_synced_itself(
+    def test_commit_syncs_the_file_then_names_it_then_syncs_the_folder(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         calls: list[str] = []
@@ -247,7 +246,7 @@ def failing(code: int) -> Callable[..., Any]:
     [AlreadyExists, BackupError],
     ids=lambda c: c.__name__,
 )
-def test_rejections_travel(cls: type[RaftActorsError]) -> None:
+def test_backup_errors_survive_pickling(cls: type[RaftActorsError]) -> None:
     error = cls("what to do", path="f")
     copy = pickle.loads(pickle.dumps(error))
     assert (type(copy), str(copy), copy.details) == (cls, "what to do", {"path": "f"})

@@ -1,4 +1,4 @@
-"""The storage contract, kept by the files on this machine's disk, by the files on the faulty one, and by the fake."""
+"""Runs the `Storage` contract (contract.py) on real files, on the simulated file system, and on the in-memory fake."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ TMPFS, RAMFS = 0x01021994, 0x858458F6
 
 
 class BreakableOsFiles(Files):
-    """This machine, with a disk that can be told to fail its syncs."""
+    """Real files whose syncs can be made to fail."""
 
     broken = False
 
@@ -36,7 +36,7 @@ class BreakableOsFiles(Files):
 
 
 class TestFileStorage(StorageContract):
-    """On a real disk; one that forgets would hide what these tests are for."""
+    """`FileStorage` on a real disk."""
 
     @pytest.fixture(autouse=True)
     def _disk(self, tmp_path):
@@ -70,7 +70,7 @@ class TestFileStorage(StorageContract):
 
 
 class TestFileStorageOnFaultyFiles(StorageContract):
-    """The same code over the file system that the crash tests use: so that one is held to the contract too."""
+    """`FileStorage` on the simulated file system that the crash tests use."""
 
     @pytest.fixture(autouse=True)
     def _disk(self):
@@ -91,7 +91,7 @@ class TestFileStorageOnFaultyFiles(StorageContract):
 
 
 class TestMemoryStorage(StorageContract):
-    """The fake earns its place by passing the real one's tests."""
+    """The in-memory fake that other tests rely on."""
 
     @pytest.fixture(autouse=True)
     def _disk(self):

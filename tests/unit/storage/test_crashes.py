@@ -1,7 +1,7 @@
-"""Stop at every call, keep any part of what was not synced, and start again: nothing acknowledged is ever lost.
+"""`FileStorage` loses no acknowledged write, at whichever system call the machine crashes or the disk fails.
 
-The oracle is the list of groups that the workload wrote. After a crash the log is what all acknowledged groups add up
-to, or that and the one group that was being written. Nothing else exists.
+A fixed workload runs on `FaultyFiles`, a simulated file system in which a power cut keeps any part of the unsynced
+data. After the restart the log must hold all acknowledged write groups, plus at most the one in flight.
 """
 
 from __future__ import annotations
@@ -66,15 +66,15 @@ WORKLOAD: list[object] = [
 
 @dataclass
 class Oracle:
-    """What was promised to whom."""
+    """The write groups that were acknowledged, and the one in flight."""
 
     acknowledged: list[tuple[LogRecord, ...]] = field(default_factory=list)
     in_flight: list[tuple[LogRecord, ...]] = field(default_factory=list)
     start_count_told: int = 0
     directory_id_told: bytes | None = None
 
-    def told(self, found: Recovered) -> None:
-        """`open` returned: from here on all of it may be known to others."""
+    def check_recovered(self, found: Recovered) -> None:
+        """Checks what `open` recovered. All of it counts as acknowledged from now on."""
         assert found.incarnation.start_count > self.start_count_told, "a start counter was told twice"
         assert self.directory_id_told in (None, found.incarnation.directory_id), "the directory changed its id"
         self.start_count_told = found.incarnation.start_count
@@ -101,7 +101,7 @@ class Oracle:
 
 def start(files: FaultyFiles, oracle: Oracle) -> FileStorage:
     storage = FileStorage.open(PATH, group=GROUP, member_id=MEMBER, segment_bytes_max=600, files=files)
-    oracle.told(storage.recovered)
+    oracle.check_recovered(storage.recovered)
     return storage
 
 
@@ -148,7 +148,7 @@ def stopped_at(number: int) -> tuple[FaultyFiles, Oracle]:
 
 
 def kept_parts(files: FaultyFiles, rng: random.Random, random_count: int) -> list[Keep]:
-    """Every prefix of what was not synced, and some of anything."""
+    """Returns choices of what a power cut keeps: every prefix of the unsynced data, and random subsets."""
     prefixes = [first(count) for count in range(1, len(files.changes))]
     return [nothing, everything, only_sizes, *prefixes, *(some(rng) for _ in range(random_count))]
 
@@ -158,7 +158,7 @@ def fork(files: FaultyFiles, oracle: Oracle) -> tuple[FaultyFiles, Oracle]:
     return files.copy(), fresh
 
 
-def test_the_workload_reaches_what_it_is_for():
+def test_the_workload_creates_and_deletes_log_segments():
     files = FaultyFiles()
     work(files, Oracle())
     created = {call for call in files.calls if call.startswith("create log-")}
@@ -170,8 +170,6 @@ def test_the_workload_reaches_what_it_is_for():
 @pytest.mark.long
 @pytest.mark.slow
 class TestPowerCutAtEveryCall:
-    """A crash at every call."""
-
     def test_acknowledged_groups_are_there_and_recovery_is_idempotent(self):
         for number in range(CALLS):
             files, oracle = stopped_at(number)
@@ -184,7 +182,7 @@ class TestPowerCutAtEveryCall:
                 assert (again.entries, again.hard_state) == (found.entries, found.hard_state)
                 assert again.torn_bytes == 0, "what was torn is dropped once"
 
-    def test_what_was_answered_after_a_kill_survives_a_power_cut(self):
+    def test_data_recovered_after_a_kill_survives_a_power_cut(self):
         """Bytes read back from the page cache are not durable (schedule 4)."""
         for number in range(CALLS):
             files, oracle = stopped_at(number)

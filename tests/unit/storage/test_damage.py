@@ -1,7 +1,7 @@
-"""Every bit flipped, every length cut, sectors zeroed and swapped: the same data, a precise rejection, or a lost tail.
+"""`FileStorage` opens a damaged log: flipped bits, truncated files, misplaced records. The file system is simulated.
 
-The log holds every type of record, in three segments; its last group is followed by a mark or not. Damage before a mark
-is always told (bug F1); only the last group, without its mark, may be taken for torn (docs/internals/divergence.md).
+A *mark* is a record which says that everything before it was synced. Damage before a mark must raise `LogDamaged`,
+unless no data is affected. Only an unmarked last write group may be dropped as torn (docs/internals/divergence.md).
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ def content(found: Recovered) -> tuple[object, ...]:
 
 
 def opened(files: FaultyFiles, change: Callable[[FaultyFiles], None]) -> Recovered | StorageError:
-    """What a start says of a copy of the log after the change; any other exception fails the test."""
+    """Applies `change` to a copy of the files, opens it, and returns the recovered data or the storage error."""
     world = files.copy()
     change(world)
     try:
@@ -100,7 +100,7 @@ def test_the_log_has_three_segments_and_all_its_groups():
 class TestEveryBit:
     """No silent loss, no changed data, no other exception than the declared one."""
 
-    def test_before_a_mark_every_flip_is_told(self):
+    def test_no_flipped_bit_before_a_mark_changes_data_silently(self):
         files = log(marked=True)
         told = 0
         for name in log_files(files):
@@ -115,7 +115,7 @@ class TestEveryBit:
                     assert content(outcome) == WHOLE, f"{name} byte {at}: lost or changed in silence"
         assert told > 500
 
-    def test_without_a_mark_only_the_last_group_may_go(self):
+    def test_without_a_mark_only_the_last_group_may_be_dropped(self):
         files = log(marked=False)
         lost = 0
         last = log_files(files)[-1]
@@ -141,7 +141,7 @@ class TestEveryLength:
     """A file cut short is what a power cut leaves, or damage; never something else."""
 
     @pytest.mark.parametrize("marked", [True, False])
-    def test_the_last_file_cut_leaves_a_prefix_of_whole_groups_and_a_new_start_counter(self, marked):
+    def test_a_truncated_last_file_leaves_whole_groups_and_a_new_start_count(self, marked):
         files = log(marked=marked)
         name = log_files(files)[-1]
         for size in range(len(files.cached_names[name].cache)):
@@ -150,14 +150,14 @@ class TestEveryLength:
             assert content(outcome) in (WHOLE, WITHOUT_LAST)
             assert outcome.incarnation.start_count >= 3, "a counter that was told never comes again"
 
-    def test_an_earlier_file_cut_where_it_counts_is_told(self):
+    def test_a_truncated_earlier_file_loses_no_data_silently(self):
         files = log(marked=True)
         for name in log_files(files)[:-1]:
             for size in range(len(files.cached_names[name].cache)):
                 outcome = opened(files, cut(name, size))
                 assert isinstance(outcome, LogDamaged) or content(outcome) == WHOLE
 
-    def test_a_missing_earlier_file_is_told(self):
+    def test_a_missing_earlier_file_is_reported(self):
         files = log(marked=True)
         for name in [*log_files(files)[:-1], "IDENTITY"]:
             assert isinstance(opened(files, lambda world, name=name: world.cached_names.pop(name)), LogDamaged)
@@ -184,14 +184,14 @@ class TestInterruptedStart:
         assert len(set(files.cached_names) - before) == 1
         return files, log_files(files)[-2]
 
-    def test_it_changes_nothing_but_the_start_counter(self):
+    def test_an_interrupted_start_changes_only_the_start_count(self):
         files, _ = self.interrupted()
         outcome = opened(files, lambda world: None)
         assert [each.index for each in outcome.entries] == [1, 2]
         assert outcome.incarnation.start_count == 3
 
     @pytest.mark.slow
-    def test_the_file_before_it_cut_short_is_told(self):
+    def test_truncation_of_the_previous_file_is_reported(self):
         files, name = self.interrupted()
         sizes = len(files.cached_names[name].cache)
         outcomes = [opened(files, cut(name, size)) for size in range(sizes)]
@@ -201,16 +201,16 @@ class TestInterruptedStart:
             "only the unmarked group may go"
         )
 
-    def test_the_file_before_it_missing_is_told(self):
+    def test_loss_of_the_previous_file_is_reported(self):
         files, name = self.interrupted()
         assert isinstance(opened(files, lambda world: world.cached_names.pop(name)), LogDamaged)
 
 
-class TestWholeFragments:
+class TestMisplacedData:
     """Records and files in the wrong place (bugs F8, F12, F13)."""
 
     @pytest.mark.parametrize("fill", [0, 0xFF])
-    def test_space_without_content_behind_the_end_is_torn(self, fill):
+    def test_filler_bytes_after_the_end_count_as_torn(self, fill):
         files = log(marked=True)
 
         def fill_up(world: FaultyFiles) -> None:
@@ -258,7 +258,7 @@ class TestWholeFragments:
         assert outcome.hard_state == vote(2)
         assert outcome.torn_bytes > 0
 
-    def test_files_that_changed_names_are_told(self):
+    def test_swapped_files_are_reported(self):
         def swap(world: FaultyFiles) -> None:
             first, second, _ = log_files(world)
             names = world.cached_names

@@ -1,4 +1,7 @@
-"""Who may use a data directory, and what a rejection leaves behind: a sentence that says what to do, and no change."""
+"""A member's data directory on the real file system: safe locations, permissions, locking, identity and marker files.
+
+The helper `rejected` checks that opening raises the expected error and changes nothing on the disk.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +69,7 @@ def rejected(path: Path, error: error_cases.Expected, *, root: Path, **options) 
 
 
 class PretendingFiles(Files):
-    """This machine, lying about one thing."""
+    """Real files with a faked user, file owner or file system type."""
 
     def __init__(
         self, *, filesystem: int | None = None, user: int | None = None, of_others: Path | None = None
@@ -90,8 +93,8 @@ class PretendingFiles(Files):
         return super().user() if self._user is None else self._user
 
 
-class TestPlace:
-    """Where data is not safe, none is put."""
+class TestLocation:
+    """An unsafe location for data is rejected."""
 
     def test_missing_directories_are_made(self, tmp_path):
         open_at(tmp_path / "a" / "b" / "0").close()
@@ -114,14 +117,14 @@ class TestPlace:
             tmp_path / "0", error_cases.UNSAFE_DIRECTORY, root=tmp_path, files=PretendingFiles(user=4242), allow=True
         )
 
-    def test_a_volume_whose_root_is_open_to_all_is_as_good_as_another(self, tmp_path):
-        """An emptyDir's root has mode 0777 and no sticky bit, and who uses it cannot change that."""
+    def test_a_world_writable_volume_root_is_accepted(self, tmp_path):
+        """The root of a Kubernetes emptyDir has mode 0777 without the sticky bit, and its user cannot change that."""
         (tmp_path / "volume").mkdir()
         (tmp_path / "volume").chmod(0o777)
         open_at(tmp_path / "volume" / "group" / "0").close()
         assert stat.S_IMODE((tmp_path / "volume" / "group").stat().st_mode) == 0o700
 
-    def test_what_others_put_in_our_way_there_is_rejected_unless_allowed(self, tmp_path):
+    def test_another_users_folder_in_such_a_volume_is_rejected_unless_allowed(self, tmp_path):
         (tmp_path / "volume" / "group").mkdir(parents=True)
         theirs = PretendingFiles(of_others=tmp_path / "volume" / "group")
         (tmp_path / "volume").chmod(0o777)
@@ -135,7 +138,7 @@ class TestPlace:
         open_at(tmp_path / "volume" / "group" / "1", files=theirs).close()
 
     @pytest.mark.parametrize("kind", [0x01021994, 0x858458F6, 0x6969, 0xFF534D42, 0x65735546])
-    def test_file_systems_that_forget_or_share_are_rejected_unless_allowed(self, tmp_path, kind):
+    def test_volatile_or_shared_file_systems_are_rejected_unless_allowed(self, tmp_path, kind):
         files = PretendingFiles(filesystem=kind)
         assert "allow_unsafe_data_dir" in str(
             rejected(tmp_path / "0", error_cases.UNSAFE_DIRECTORY, root=tmp_path, files=files)
@@ -150,7 +153,7 @@ class TestPlace:
         finally:
             os.close(descriptor)
 
-    def test_what_the_system_forbids_is_a_named_error(self, tmp_path):
+    def test_a_permission_error_becomes_directory_not_writable(self, tmp_path):
         class Forbidding(Files):
             def make_directory(self, path):
                 raise PermissionError(13, "Permission denied")
@@ -161,7 +164,7 @@ class TestPlace:
 
 
 class TestModes:
-    """Directories 0700, files 0600, whatever the umask (security point 5)."""
+    """Directories get mode 0700 and files 0600, whatever the umask."""
 
     @pytest.mark.parametrize("umask", [0o000, 0o022, 0o077, 0o777])
     def test_modes_do_not_depend_on_the_umask(self, tmp_path, umask):
@@ -186,7 +189,7 @@ class TestModes:
             open_at(tmp_path / "0")
 
     @pytest.mark.parametrize("name", ["LOCK", "IDENTITY", "log-00000001.seg"])
-    def test_a_pipe_in_the_place_of_a_file_does_not_hold_us(self, tmp_path, name):
+    def test_a_pipe_in_the_place_of_a_file_is_rejected_without_blocking(self, tmp_path, name):
         open_at(tmp_path / "0").close()
         (tmp_path / "0" / name).unlink()
         os.mkfifo(tmp_path / "0" / name, 0o600)
@@ -205,7 +208,7 @@ def modes_in(path: Path) -> set[int]:
 
 
 class TestModesWidenedFromOutside:
-    """Closed again where all of it is ours, in one start; what others can have put there is rejected."""
+    """Opening tightens the modes again, unless another user may have put something in the directory."""
 
     @pytest.fixture
     def place(self, tmp_path: Path) -> Path:
@@ -219,7 +222,7 @@ class TestModesWidenedFromOutside:
         write_stopped(str(path), "why")
         return path
 
-    def test_all_are_closed_by_one_start_that_says_so_once(self, place, caplog):
+    def test_one_start_tightens_all_modes_and_logs_once(self, place, caplog):
         widen(place)
         assert read_stopped(str(place)) == "why", "it is read before the directory is opened"
         with closing(open_at(place)) as storage:
@@ -229,12 +232,12 @@ class TestModesWidenedFromOutside:
         assert f"{place} was open to other users (mode 2770, and 5 open files in it)" in line
 
     @pytest.mark.parametrize("name", ["", "LOCK", "log-00000002.seg"])
-    def test_one_alone_is_enough(self, place, name):
+    def test_a_single_widened_mode_is_tightened(self, place, name):
         (place / name).chmod(0o777)
         open_at(place).close()
         assert modes_in(place) == {0o700, 0o600}
 
-    def test_while_a_member_runs(self, place):
+    def test_modes_widened_while_a_member_runs_are_tightened(self, place):
         directory = open_data_directory(
             str(place), group=GROUP, member_id=MEMBER, allow_unsafe_data_dir=False, files=Files()
         )
@@ -243,7 +246,7 @@ class TestModesWidenedFromOutside:
             os.close(directory.open("log-00000001.seg", os.O_RDONLY))
             assert modes_in(place) == {0o700, 0o600}
 
-    def test_of_a_first_start_that_was_cut_off(self, tmp_path):
+    def test_the_directory_of_an_interrupted_first_start_is_tightened(self, tmp_path):
         """It has no IDENTITY yet, and holds nothing."""
         (tmp_path / "0").mkdir()
         (tmp_path / "0" / "LOCK").touch()
@@ -251,21 +254,21 @@ class TestModesWidenedFromOutside:
         open_at(tmp_path / "0").close()
         assert modes_in(tmp_path / "0") == {0o700, 0o600}
 
-    def test_a_directory_that_is_no_members_is_left_as_it_is(self, tmp_path):
+    def test_an_unrelated_directory_is_rejected_and_left_unchanged(self, tmp_path):
         (tmp_path / "0").mkdir()
         (tmp_path / "0" / "thesis.tex").touch()
         widen(tmp_path / "0")
         assert "chmod 700 it" in str(rejected(tmp_path / "0", error_cases.UNSAFE_DIRECTORY, root=tmp_path, allow=True))
 
-    def test_a_file_of_others_is_rejected(self, place):
+    def test_another_users_file_is_rejected(self, place):
         (place / "log-00000009.seg").touch()
         widen(place)
         theirs = PretendingFiles(of_others=place / "log-00000009.seg")
         assert "belongs to user 4242" in str(rejected(place, error_cases.UNSAFE_DIRECTORY, root=place, files=theirs))
 
     @pytest.mark.parametrize("name", ["LOCK", "log-00000009.seg"])
-    def test_a_second_name_of_another_file_of_ours_is_rejected(self, place, name):
-        """Who may write to our directory may give any file there a name; a start would write to LOCK."""
+    def test_a_hard_link_to_a_file_outside_is_rejected(self, place, name):
+        """Anyone with write access could link one of our other files as LOCK, which a start would overwrite."""
         mine = place.parent / "mine"
         mine.write_text("of no concern to a member")
         (place / name).unlink(missing_ok=True)
@@ -273,7 +276,7 @@ class TestModesWidenedFromOutside:
         widen(place)
         assert "a hard link outside" in str(rejected(place, error_cases.UNSAFE_DIRECTORY, root=place.parent))
 
-    def test_two_names_in_the_directory_are_ours(self, place):
+    def test_hard_links_within_the_directory_are_accepted(self, place):
         """A start that was cut off leaves the newest snapshot under its old and its new name."""
         os.link(place / "log-00000001.seg", place / "log-00000001.seg.new")
         widen(place)
@@ -298,7 +301,7 @@ class TestLock:
         open_at(tmp_path / "0").close()
 
     @pytest.mark.slow
-    def test_a_killed_process_gives_it_free(self, tmp_path):
+    def test_the_lock_of_a_killed_process_is_released(self, tmp_path):
         program = (
             "import sys; from raft_actors.storage.wal import FileStorage;"
             f"s = FileStorage.open({str(tmp_path / '0')!r}, group={GROUP!r}, member_id=0, segment_bytes_max=9999);"
@@ -321,15 +324,15 @@ class TestLock:
 
 
 class TestIdentity:
-    """A directory knows whose it is; the question comes before the lock, and changes nothing."""
+    """The IDENTITY file names the group and member. It is checked before the lock is taken."""
 
-    def test_of_another_group_or_member(self, tmp_path):
+    def test_the_directory_of_another_group_or_member_is_rejected(self, tmp_path):
         open_at(tmp_path / "0").close()
         text = str(rejected(tmp_path / "0", error_cases.FOREIGN_DIRECTORY, root=tmp_path, group="other"))
         assert "member 0 of group 'test'" in text
         rejected(tmp_path / "0", error_cases.FOREIGN_DIRECTORY, root=tmp_path, member_id=1)
 
-    def test_of_a_newer_version(self, tmp_path, monkeypatch):
+    def test_a_newer_format_is_rejected(self, tmp_path, monkeypatch):
         monkeypatch.setattr(records, "FORMAT_VERSION", records.FORMAT_VERSION + 1)
         open_at(tmp_path / "0").close()
         monkeypatch.undo()
@@ -344,13 +347,13 @@ class TestIdentity:
         segment.write_bytes(newer + crc32(newer).to_bytes(4, "little"))
         rejected(tmp_path / "0", error_cases.NEWER_FORMAT, root=tmp_path)
 
-    def test_missing_beside_a_log_is_damage(self, tmp_path):
+    def test_a_log_without_an_identity_file_is_damage(self, tmp_path):
         open_at(tmp_path / "0").close()
         (tmp_path / "0" / "IDENTITY").unlink()
         with pytest.raises(LogDamaged, match="IDENTITY is missing"):
             open_at(tmp_path / "0")
 
-    def test_who_lost_the_whole_log_is_somebody_else(self, tmp_path):
+    def test_a_directory_that_lost_its_whole_log_gets_a_new_id(self, tmp_path):
         """Under the old id it would vote again in a term in which it has voted."""
         storage = open_at(tmp_path / "0")
         storage.write_genesis(GENESIS)
@@ -362,7 +365,7 @@ class TestIdentity:
             assert again.recovered.genesis is None
             assert again.recovered.incarnation.directory_id != storage.recovered.incarnation.directory_id
 
-    def test_every_directory_draws_its_own(self, tmp_path):
+    def test_every_directory_gets_a_different_id(self, tmp_path):
         drawn = set()
         for number in range(5):
             storage = open_at(tmp_path / str(number))
@@ -371,10 +374,10 @@ class TestIdentity:
         assert len(drawn) == 5
 
 
-class TestStopped:
-    """Why a member stopped, for whoever looks next."""
+class TestMarkerFiles:
+    """Small files beside the log, such as STOPPED, which records why a member stopped."""
 
-    def test_written_read_and_cleared(self, tmp_path):
+    def test_a_stop_reason_is_written_read_and_cleared(self, tmp_path):
         path = str(tmp_path)
         assert read_stopped(path) is None
         write_stopped(path, "log-00000001.seg is damaged")
@@ -395,29 +398,29 @@ class TestStopped:
         ],
         ids=["same generation", "path not read", "owner again", "another path", "no path"],
     )
-    def test_a_superseded_file_counts_until_a_start_knows_better(self, tmp_path, now, counts):
+    def test_the_superseded_file_holds_until_a_start_outdates_it(self, tmp_path, now, counts):
         write_superseded(str(tmp_path), ("s3://b", "7"), "owner 8")
         for generation in (now, ("s3://b", "7")):
             assert settle_superseded(str(tmp_path), generation) == ("owner 8" if counts else None)
 
-    def test_the_counts_file_has_the_latest_id(self, tmp_path):
+    def test_the_restorable_mark_holds_the_latest_id(self, tmp_path):
         assert read_restorable_mark(str(tmp_path)) is read_restorable_mark(str(tmp_path / "none")) is None
         for pending_id in ("first", "next"):
             write_restorable_mark(str(tmp_path), pending_id)
             assert read_restorable_mark(str(tmp_path)) == pending_id
 
-    def test_a_start_learns_the_path_of_the_last_ones_archive(self, tmp_path):
+    def test_a_start_learns_the_previous_archive_path(self, tmp_path):
         paths = [None, "s3://b", "s3://b", "s3://c", None, None]
         assert [exchange_archive_path(str(tmp_path), uri) for uri in paths] == [None, *paths[:-1]]
 
-    def test_no_directory_no_reason(self, tmp_path):
+    def test_a_missing_directory_has_no_stop_reason(self, tmp_path):
         assert read_stopped(str(tmp_path / "none")) is None
 
     def test_a_long_reason_is_cut(self, tmp_path):
         write_stopped(str(tmp_path), "x" * 1_000_000)
         assert len(read_stopped(str(tmp_path)) or "") == 64 * 1024
 
-    def test_it_may_be_written_while_the_directory_is_locked_and_does_not_stop_an_open(self, tmp_path):
+    def test_the_stopped_file_needs_no_lock_and_does_not_prevent_opening(self, tmp_path):
         storage = open_at(tmp_path / "0")
         write_stopped(str(tmp_path / "0"), "why")
         storage.close()
@@ -426,7 +429,7 @@ class TestStopped:
 
 
 class TestNothingStaysOpen:
-    def test_neither_after_a_close_nor_after_a_rejection(self, tmp_path):
+    def test_no_descriptor_leaks_after_close_or_rejection(self, tmp_path):
         def descriptors() -> int:
             return len(os.listdir("/proc/self/fd"))
 
@@ -448,7 +451,7 @@ class TestNothingStaysOpen:
 
 
 class TestNoPickle:
-    """Nothing persisted is a pickle, and nothing persisted is ever unpickled (security point 1)."""
+    """Nothing persisted is a pickle, and nothing persisted is ever unpickled."""
 
     def test_replaying_unpickles_nothing(self, tmp_path, monkeypatch):
         def never(*_args, **_options):
@@ -474,7 +477,7 @@ class TestNoPickle:
 
 
 class TestDiskFull:
-    def test_a_full_disk_while_opening_is_worth_another_try(self, tmp_path):
+    def test_opening_can_be_retried_after_a_full_disk(self, tmp_path):
         class Full(Files):
             full = True
 
@@ -490,7 +493,7 @@ class TestDiskFull:
         open_at(tmp_path / "0", files=files).close()
 
 
-def test_a_status_is_what_stat_says(tmp_path):
+def test_lstat_returns_size_and_owner(tmp_path):
     (tmp_path / "file").write_bytes(b"12345")
     found = Files().lstat(str(tmp_path / "file"))
     assert isinstance(found, FileStatus)

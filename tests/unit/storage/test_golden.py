@@ -46,7 +46,7 @@ def start(files: FaultyFiles) -> FileStorage:
 
 
 def whole() -> FaultyFiles:
-    """Two starts, a full file, a snapshot."""
+    """Returns a directory with two starts, a full log segment and a snapshot."""
     files = FaultyFiles(seed=1)
     storage = start(files)
     storage.write_genesis(GENESIS)
@@ -61,7 +61,7 @@ def whole() -> FaultyFiles:
 
 
 def compacted() -> FaultyFiles:
-    """The same later: its first files are gone, and a snapshot was received."""
+    """Returns the directory of `whole` after a compaction and a received snapshot."""
     files = whole()
     storage = start(files)
     storage.compact(LogIndex(4))
@@ -76,7 +76,7 @@ DIRECTORIES = {"whole": whole, "compacted": compacted}
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-def test_what_is_written_is_as_it_ever_was(name):
+def test_the_bytes_written_equal_the_golden_files(name):
     files = DIRECTORIES[name]()
     written = {each: bytes(inode.cache) for each, inode in files.cached_names.items() if each != "LOCK"}
     if os.environ.get("RAFT_GOLDEN_REWRITE"):
@@ -133,7 +133,7 @@ def test_a_compacted_log_can_be_read(name):
 
 
 @pytest.mark.parametrize("kind", range(1, 14))
-def test_every_type_of_record_is_there(kind):
+def test_the_golden_files_contain_every_record_type(kind):
     marker = b"\xd7R" + bytes([FORMAT_VERSION, kind])
     assert any(marker in path.read_bytes() for path in GOLDEN.glob("*/*") if path.is_file())
 

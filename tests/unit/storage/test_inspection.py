@@ -1,4 +1,7 @@
-"""A data directory seen from outside its peer: whose it is, and its end, for which its lock is needed."""
+"""Operations on a data directory from outside its peer: deleting, identifying and quarantining it.
+
+The files are real.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ def place(tmp_path: Path) -> Path:
 
 
 class TestDeletion:
-    def test_is_rejected_while_a_process_of_the_member_lives_and_takes_nothing(self, place: Path) -> None:
+    def test_a_directory_in_use_is_not_deleted(self, place: Path) -> None:
         storage = open_at(place)
         storage.write([append(command(1, 1))])
         with pytest.raises(DirectoryLocked):
@@ -51,29 +54,29 @@ class TestDeletion:
         assert again.recovered.entries == (command(1, 1), command(1, 2))
         again.close()
 
-    def test_leaves_nothing(self, place: Path) -> None:
+    def test_deletion_leaves_nothing(self, place: Path) -> None:
         open_at(place).close()
         assert delete(place)
         assert not place.parent.exists()
         assert not delete(place)
 
     @pytest.mark.parametrize(("group", "member_id"), [("other", MEMBER), (GROUP, MemberId(1))])
-    def test_is_of_ones_own_directory_only(self, place: Path, group: str, member_id: MemberId) -> None:
+    def test_another_members_directory_is_not_deleted(self, place: Path, group: str, member_id: MemberId) -> None:
         open_at(place).close()
         assert not delete(place, group=group, member_id=member_id)
         assert peek_identity(str(place), group=GROUP, member_id=MEMBER) is not None
 
 
 class TestPeeking:
-    def test_says_whose_it_is_while_it_is_in_use(self, place: Path) -> None:
+    def test_peek_identity_works_while_the_directory_is_in_use(self, place: Path) -> None:
         assert peek_identity(str(place), group=GROUP, member_id=MEMBER) is None
         storage = open_at(place)
         assert peek_identity(str(place), group=GROUP, member_id=MEMBER) == storage.recovered.incarnation.directory_id
         assert peek_identity(str(place), group="other", member_id=MEMBER) is None
         storage.close()
 
-    def test_does_not_depend_on_modes(self, place: Path) -> None:
-        """A node that comes back with wider ones still is where its member's data lies, and its data can be deleted."""
+    def test_peek_and_delete_work_with_widened_modes(self, place: Path) -> None:
+        """A volume may be remounted with wider modes. The member's data must still be found."""
         open_at(place).close()
         known = peek_identity(str(place), group=GROUP, member_id=MEMBER)
         for each in (place, *place.iterdir()):
@@ -82,10 +85,12 @@ class TestPeeking:
         assert delete(place)
 
 
-class TestWhichOneItIs:
-    """Two nodes of one machine see the same directory; a copy has the same id, and is another one."""
+class TestInodeOf:
+    """The inode tells a directory that two nodes of one machine both see from a copy with the same directory id."""
 
-    def test_by_whatever_way_it_is_reached(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_inode_is_the_same_through_a_link_and_differs_for_a_copy(
+        self, place: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         open_at(place).close()
         monkeypatch.setattr(Files, "filesystem_type", lambda *_: 0xEF53)
         shutil.copytree(place, place.with_name("copy"))
@@ -95,16 +100,16 @@ class TestWhichOneItIs:
         assert inode_of(str(place.parent.with_name("link") / place.name)) == numbers
         assert inode_of(str(place.with_name("copy"))) != numbers
 
-    def test_not_where_other_machines_may_see_it_too(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_there_is_no_inode_on_a_shared_file_system(self, place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         open_at(place).close()
         monkeypatch.setattr(Files, "filesystem_type", lambda *_: 0x6969)  # NFS
         assert inode_of(str(place)) is None
 
 
-class TestWhetherItIsEmpty:
-    """What was never promised anything may be taken for an empty slot, and need not be quarantined (ADR 13)."""
+class TestHoldsAnything:
+    """A directory without records counts as empty, and need not be quarantined (ADR 13)."""
 
-    def test_starts_alone_are_nothing(self, place: Path) -> None:
+    def test_a_directory_that_was_only_opened_is_empty(self, place: Path) -> None:
         for _ in range(3):
             open_at(place).close()
         assert not holds_anything(str(place))
@@ -112,7 +117,7 @@ class TestWhetherItIsEmpty:
     @pytest.mark.parametrize(
         "record", [append(command(1, 1)), HardState(term=1, voted_for=None)], ids=["an entry", "a term"]
     )
-    def test_a_record_is_something_while_it_is_being_written_and_afterwards(self, place: Path, record: Record) -> None:
+    def test_a_directory_with_a_record_is_not_empty(self, place: Path, record: Record) -> None:
         storage = open_at(place)
         storage.write([record])
         assert holds_anything(str(place))
@@ -120,16 +125,16 @@ class TestWhetherItIsEmpty:
         open_at(place).close()
         assert holds_anything(str(place))
 
-    def test_so_is_a_snapshot(self, place: Path) -> None:
+    def test_a_directory_with_a_snapshot_is_not_empty(self, place: Path) -> None:
         open_at(place).close()
         (place / "snap-00000000000000000001-00000001.snap").write_bytes(b"")
         assert holds_anything(str(place))
 
 
 class TestQuarantine:
-    """ADR 13: what lies in an empty slot gets another name, and only if it is what was seen there."""
+    """`quarantine` renames a directory that must not be used again, if it has the expected id (ADR 13)."""
 
-    def test_makes_room_for_an_empty_one_and_keeps_what_was_there(self, place: Path) -> None:
+    def test_quarantine_frees_the_path_and_keeps_the_data(self, place: Path) -> None:
         storage = open_at(place)
         storage.write([append(command(1, 1))])
         storage.close()
@@ -144,14 +149,14 @@ class TestQuarantine:
         assert old.recovered.entries == (command(1, 1),)
         old.close()
 
-    def test_is_of_the_directory_that_was_named_alone(self, place: Path) -> None:
+    def test_a_directory_with_another_id_is_not_quarantined(self, place: Path) -> None:
         open_at(place).close()
         before = peek_identity(str(place), group=GROUP, member_id=MEMBER)
         for other in (DirectoryId(b"another director"), None):
             assert quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=other) is None
         assert peek_identity(str(place), group=GROUP, member_id=MEMBER) == before
 
-    def test_one_that_does_not_say_whose_it_is(self, place: Path) -> None:
+    def test_a_directory_with_a_damaged_identity_can_be_quarantined(self, place: Path) -> None:
         open_at(place).close()
         (place / "IDENTITY").write_bytes(b"rot")
         assert quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=None) is not None
@@ -159,7 +164,7 @@ class TestQuarantine:
         assert quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=None) is None
 
     def test_a_zombie_does_its_successor_no_harm_and_acknowledges_nothing(self, place: Path) -> None:
-        """Its lock is not in the way, what it writes lies aside, and it learns that before it could tell anybody."""
+        """The old process still holds the renamed directory, and its next write fails before it is acknowledged."""
         zombie = open_at(place)
         mine = zombie.recovered.incarnation.directory_id
         assert quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=mine) is not None
@@ -174,9 +179,7 @@ class TestQuarantine:
         again.close()
 
     @pytest.mark.parametrize("taken_away", [shutil.rmtree, lambda path: path.rename(path.with_name("elsewhere"))])
-    def test_a_directory_that_is_taken_away_holds_nothing(
-        self, place: Path, taken_away: Callable[[Path], object]
-    ) -> None:
+    def test_writes_fail_once_the_directory_is_removed(self, place: Path, taken_away: Callable[[Path], object]) -> None:
         """A sync into a removed directory succeeds, and no start will find what was written."""
         storage = open_at(place)
         storage.write([append(command(1, 1))])
@@ -187,7 +190,7 @@ class TestQuarantine:
             storage.write([append(command(1, 2))])
         storage.close()
 
-    def test_there_is_one_at_most(self, place: Path) -> None:
+    def test_only_one_quarantined_directory_is_kept(self, place: Path) -> None:
         for _ in range(3):
             storage = open_at(place)
             storage.close()

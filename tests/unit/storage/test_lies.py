@@ -1,4 +1,4 @@
-"""What the fuzz of the decoders has found (campaigns/fuzz.py), each as one test."""
+"""The decoders reject impossible contents even if the checksum is valid. Each case was found by campaigns/fuzz.py."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ NESTED = (b"\xdd" + (20_000).to_bytes(4, "big")) * 1_020 + b"\xc0" * 20_000
 """A list of 20,000 elements, the first of which is such a list, and so on: 25 kB that ask for 80 MB."""
 
 
-class TestAListInAListInAList:
-    """msgpack makes room for what a list announces before it reads the elements (bug F13)."""
+class TestNestedLists:
+    """msgpack allocates a list's announced length before it reads the elements (bug F13)."""
 
     @pytest.mark.parametrize(
         ("decode", "rejection"),
@@ -53,7 +53,7 @@ class TestAListInAListInAList:
         ],
         ids=["message", "fragments", "value", "list", "tuple", "limits"],
     )
-    def test_is_rejected_before_room_is_made_for_it(
+    def test_oversized_nested_lists_are_rejected_before_allocation(
         self, decode: Callable[[], Any], rejection: type[Exception]
     ) -> None:
         def rejected() -> None:
@@ -70,10 +70,10 @@ class TestAListInAListInAList:
 
 
 class TestLimits:
-    """A machine version of another kind than a number is no version."""
+    """`decode_limits` checks the types of its fields."""
 
     @pytest.mark.parametrize("field", ["machine_version", "key_bytes_max"])
-    def test_a_deeply_nested_one_is_rejected(self, field: str) -> None:
+    def test_a_deeply_nested_value_in_place_of_a_number_is_rejected(self, field: str) -> None:
         knobs = {**msgpack.unpackb(encode_limits(Limits())), field: 7}
         deep = b"\x91" * 1_000 + b"\xc0"
         data = msgpack.packb(knobs).replace(msgpack.packb(field) + b"\x07", msgpack.packb(field) + deep)
@@ -82,7 +82,7 @@ class TestLimits:
 
 
 def frame(kind: int, body: bytes, *, index: int = 0, term: int = 0) -> RecordFrame:
-    """As it was read, its checksum being right."""
+    """Returns a frame with a valid checksum around the given body."""
     data, _ = records.encode_frame(kind, EntryId(Term(term), LogIndex(index)), body, 0)
     read = records.read_frame(data, 0, len(data), 0)
     assert read is not None
@@ -103,7 +103,7 @@ def header(**changes: Any) -> bytes:
 
 
 class TestRecordsThatNoVersionWrote:
-    """Their checksum is right, so it was no accident: they are rejected, not read as something near."""
+    """A record with a valid checksum and impossible contents raises `ImpossibleRecord`."""
 
     @pytest.mark.parametrize(
         "lie",
@@ -124,7 +124,7 @@ class TestRecordsThatNoVersionWrote:
             "genesis with a term",
         ],
     )
-    def test_of_a_group(self, lie: RecordFrame) -> None:
+    def test_an_impossible_log_record(self, lie: RecordFrame) -> None:
         with pytest.raises(ImpossibleRecord):
             records.decode_record(lie)
 
@@ -133,7 +133,7 @@ class TestRecordsThatNoVersionWrote:
         [(HEAD_BYTES + 40, 0), (HEAD_BYTES + 40, 2)],
         ids=["no vote, for somebody", "two votes"],
     )
-    def test_a_segment_header_s_vote(self, at: int, byte: int) -> None:
+    def test_an_impossible_vote_in_a_segment_header(self, at: int, byte: int) -> None:
         body = bytearray(header()[HEAD_BYTES:-4])
         body[at - HEAD_BYTES] = byte
         with pytest.raises(ImpossibleRecord):
@@ -151,20 +151,20 @@ class TestRecordsThatNoVersionWrote:
         ],
         ids=str,
     )
-    def test_a_segment_header_s_numbers(self, changes: dict[str, Any]) -> None:
-        """The last ones made a start fail an assertion, or number its own file beyond what a field holds."""
+    def test_impossible_numbers_in_a_segment_header(self, changes: dict[str, Any]) -> None:
+        """Unchecked, some of these fail an assertion at startup, or overflow the number of the next segment."""
         data = header(**changes)
         with pytest.raises(ImpossibleRecord):
             records.decode_segment_header(frame(records.SEGMENT_HEADER, data[HEAD_BYTES:-4], index=9, term=5))
 
     @pytest.mark.parametrize(("index", "term"), [(1, 0), (0, 1)])
-    def test_an_identity_with_a_place_in_the_log(self, index: int, term: int) -> None:
+    def test_an_identity_record_with_an_index_or_term(self, index: int, term: int) -> None:
         body = records.encode_identity(IDENTITY)[HEAD_BYTES:-4]
         with pytest.raises(ImpossibleRecord):
             records.decode_identity(frame(records.IDENTITY, body, index=index, term=term))
 
     @pytest.mark.parametrize("version", [0, records.FORMAT_VERSION + 1])
-    def test_of_a_version_that_is_not_known(self, version: int) -> None:
+    def test_an_unknown_format_version(self, version: int) -> None:
         body = records.encode_identity(IDENTITY)[HEAD_BYTES:-4]
         with pytest.raises(ImpossibleRecord, match="format"):
             records.decode_identity(frame(records.IDENTITY, body)._replace(version=version))
@@ -183,10 +183,10 @@ class TestRecordsThatNoVersionWrote:
 
 
 class TestAStart:
-    """Whatever a file of the log says, a start says `LogDamaged`, or starts."""
+    """Whatever a log file contains, a start either succeeds or raises `LogDamaged`."""
 
     @pytest.mark.parametrize("at", [60, 61, 62, 63], ids=lambda at: f"byte {at}")
-    def test_a_file_that_continues_one_that_cannot_be(self, at: int) -> None:
+    def test_a_segment_with_an_impossible_predecessor_is_damage(self, at: int) -> None:
         name = [each for each in names() if each.endswith(SEGMENT_SUFFIX)][-1]
         data = bytearray(directory().cached_names[name].cache)
         # The number of the continued file stands behind ids, counters, term and vote.
@@ -196,7 +196,7 @@ class TestAStart:
         with pytest.raises(LogDamaged):
             recover(sealed(bytes(data), directory_id=directory_id, segment=int(name[4:12])), name=name)
 
-    def test_a_file_of_the_number_0_is_none_of_ours(self) -> None:
+    def test_a_segment_numbered_0_is_ignored(self) -> None:
         files = directory().copy()
         files.cached_names["log-00000000.seg"] = Inode(cache=bytearray(b"anything"))
         open_storage(files, SEGMENT_BYTES_MAX)

@@ -1,4 +1,4 @@
-"""What a directory goes with, by tables of mounts as they are in containers. (proc(5))"""
+"""Detects from a mount table (proc(5)) whether a path is ephemeral: lost with its container or with its pod."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ POD = r"""
         ("/tmp/ray/default", "pod"),
     ],
 )
-def test_what_lies_there_goes_with(path: str, end: str | None) -> None:
+def test_each_path_of_a_pod_has_the_expected_scope(path: str, end: str | None) -> None:
     assert goes_with(path, POD) == end
 
 

@@ -1,4 +1,7 @@
-"""The reserve: a log continues when another program has filled its disk, and a sync is still never retried."""
+"""The reserve is disk space that a member allocates in advance, so that its log continues when the disk fills up.
+
+Most tests use `FaultyFiles`, a simulated file system with a size limit.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A directory restored from a state (ADR 14): whole or not there, whenever the process or the machine stops."""
+"""A restore or recovery writes a new data directory atomically (ADR 14): after a crash it is complete or absent.
+
+`RestoreWriter` writes a staging directory, which is then renamed into place. Power cuts are tested on the simulated
+`FaultyFiles`, and the rest on real files.
+"""
 
 from __future__ import annotations
 
@@ -63,20 +67,22 @@ from tests.support.storage.logs import (
 from tests.unit.cluster.options import options_of
 
 PLACES = tuple(MemberId(number) for number in range(3))
-BEHIND = (command(2, 4, 300), entry(3, 5, CONFIGURATION), command(3, 6, 500))
+LATER_ENTRIES = (command(2, 4, 300), entry(3, 5, CONFIGURATION), command(3, 6, 500))
 FIRST = Command(data=b"first of the new cluster")
 KEPT = (command(2, 4, 300), entry(3, 5), command(3, 6, 500), replace(entry(7, 7, FIRST), stamp_ms=60))
 
 
-class Beside(RestoreTarget):
-    """The one directory of the file system that fails."""
+class SimulatedTarget(RestoreTarget):
+    """A target whose staging directory is the only directory of the simulated file system."""
 
     @property
     def beside(self) -> str:
         return PATH
 
 
-FAULTY = Beside(path=PATH + ".place", group=GROUP, member_id=MEMBER, segment_bytes_max=600, allow_unsafe_data_dir=False)
+FAULTY = SimulatedTarget(
+    path=PATH + ".place", group=GROUP, member_id=MEMBER, segment_bytes_max=600, allow_unsafe_data_dir=False
+)
 
 
 def place_at(folder: Path) -> RestoreTarget:
@@ -89,17 +95,17 @@ def place_at(folder: Path) -> RestoreTarget:
     )
 
 
-def found(place: RestoreTarget, files: FaultyFiles | None = None) -> RestoreWriter:
-    """Not as a context: a machine that has stopped does nothing more."""
+def write_restored(place: RestoreTarget, files: FaultyFiles | None = None) -> RestoreWriter:
+    """Writes a staging directory. Uses no `with`, because a crashed machine does not clean up."""
     restoring = RestoreWriter(place, GENESIS, PLACES, meta(2, 3), files=files)
     for chunk in state_at(3):
         restoring.write(chunk)
-    restoring.finish(BEHIND, Term(7), FIRST)
+    restoring.finish(LATER_ENTRIES, Term(7), FIRST)
     return restoring
 
 
 def check_whole(storage: FileStorage) -> None:
-    """All of it, as `found` wrote it, and the peer can begin with it."""
+    """Asserts that the storage holds all that `write_restored` wrote, and that a peer can start from it."""
     held = storage.recovered
     assert held.genesis is not None
     assert (held.hard_state, held.base, held.entries) == (vote(7), EntryId(Term(2), LogIndex(3)), KEPT)
@@ -130,7 +136,7 @@ def begin(held: Recovered) -> State:
 
 def call_count() -> int:
     files = FaultyFiles()
-    found(FAULTY, files)
+    write_restored(FAULTY, files)
     return len(files.calls)
 
 
@@ -146,14 +152,14 @@ class TestCrashesWhileItIsWritten:
     """The term comes last, so a directory that has one has everything."""
 
     @pytest.mark.parametrize("number", range(CALLS + 1))
-    def test_what_a_stop_leaves_is_no_restored_directory_or_a_whole_one(self, number: int) -> None:
+    def test_a_crash_leaves_a_complete_restored_directory_or_none(self, number: int) -> None:
         files = FaultyFiles(seed=number)
         files.stop_at = number
         if number < CALLS:
             with pytest.raises(MachineStopped):
-                found(FAULTY, files)
+                write_restored(FAULTY, files)
         else:
-            found(FAULTY, files)
+            write_restored(FAULTY, files)
         seeded = 0
         for keep in keeps(random.Random(number)):
             after = files.copy()
@@ -173,11 +179,11 @@ class TestCrashesWhileItIsWritten:
         return True
 
     @pytest.mark.parametrize("number", range(CALLS))
-    def test_an_error_of_the_disk_is_no_end(self, number: int) -> None:
+    def test_a_disk_error_is_raised_and_never_leaves_a_partial_restore(self, number: int) -> None:
         files = FaultyFiles(seed=number)
         files.fail_at = number
         try:
-            found(FAULTY, files)
+            write_restored(FAULTY, files)
         except (StorageError, OSError):
             files.power_cut(everything)
             self.look(files)
@@ -188,10 +194,10 @@ class TestCrashesWhileItIsWritten:
 # -- on the disk ------------------------------------------------------------------------------------------------------
 
 
-class TestADirectory:
-    def test_belongs_to_another_cluster_of_one_voter_and_empty_slots(self, tmp_path: Path) -> None:
+class TestRestoredDirectory:
+    def test_the_genesis_is_of_a_new_cluster_with_one_voter_and_empty_slots(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
-        restoring = found(place)
+        restoring = write_restored(place)
         assert not os.path.lexists(place.path)
         settle(place)
         storage = place.open(place.path)
@@ -210,7 +216,7 @@ class TestADirectory:
         assert begin(storage.recovered).configurations.in_force == genesis.configuration
         storage.close()
 
-    def test_without_a_snapshot_begins_with_the_first_entry(self, tmp_path: Path) -> None:
+    def test_without_a_snapshot_the_log_begins_with_the_first_entry(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         with RestoreWriter(place, GENESIS, PLACES[:1], None) as restoring:
             restoring.finish((), Term(0))
@@ -223,8 +229,8 @@ class TestADirectory:
         storage.close()
 
     @pytest.mark.parametrize("snapshot", [meta(2, 3), None], ids=["snapshot", "no snapshot"])
-    @pytest.mark.parametrize("behind", [BEHIND, ()], ids=["entries behind", "nothing behind"])
-    def test_ends_with_what_the_new_cluster_begins_with(
+    @pytest.mark.parametrize("behind", [LATER_ENTRIES, ()], ids=["entries behind", "nothing behind"])
+    def test_the_log_ends_with_the_new_clusters_first_command(
         self, tmp_path: Path, snapshot: SnapshotMeta | None, behind: tuple[Entry, ...]
     ) -> None:
         place = place_at(tmp_path)
@@ -244,18 +250,18 @@ class TestADirectory:
         begin(storage.recovered)
         storage.close()
 
-    def test_comes_only_to_an_empty_place(self, tmp_path: Path) -> None:
+    def test_an_existing_directory_is_not_replaced(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
-        found(place)
+        write_restored(place)
         os.mkdir(place.path)
         with pytest.raises(FileExistsError):
             settle(place)
         assert os.listdir(place.path) == []
 
-    def test_has_its_name_permanently(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_rename_is_synced(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         """Both names stand in the directory above, which is synced after the change."""
         place = place_at(tmp_path)
-        found(place)
+        write_restored(place)
         calls: list[str] = []
         rename, sync = Files.rename, Files.sync
 
@@ -272,19 +278,19 @@ class TestADirectory:
         settle(place)
         assert calls == ["0.founding to 0", f"sync {os.path.dirname(place.path)}"]
 
-    def test_that_came_to_no_end_leaves_nothing(self, tmp_path: Path) -> None:
+    def test_a_failed_restore_leaves_nothing(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         with pytest.raises(KeyError), RestoreWriter(place, GENESIS, PLACES, meta(2, 3)):
             raise KeyError
         assert list((tmp_path / GROUP).iterdir()) == []
 
-    def test_two_have_different_clusters(self, tmp_path: Path) -> None:
-        ids = {found(place_at(tmp_path / str(number))).genesis.cluster_id for number in range(3)}
+    def test_each_restore_gets_a_new_cluster_id(self, tmp_path: Path) -> None:
+        ids = {write_restored(place_at(tmp_path / str(number))).genesis.cluster_id for number in range(3)}
         assert len(ids) == 3
 
 
 def old_directory(place: RestoreTarget) -> DirectoryId:
-    """One with a snapshot, entries behind it, a change of membership, and a term above them; its id."""
+    """Creates a directory with a snapshot, later entries, a membership change and a higher term. Returns its id."""
     storage = place.open(place.path)
     storage.write_genesis(GENESIS)
     storage.write([vote(2), append(entry(1, 1), command(1, 2), command(2, 3))])
@@ -315,8 +321,8 @@ def recover(place: RestoreTarget) -> Genesis:
             restorer._old.close()
 
 
-class TestInPlaceOfAnotherOne:
-    def test_continues_with_all_that_the_other_held(self, tmp_path: Path) -> None:
+class TestRecoveryInPlace:
+    def test_the_new_directory_holds_all_data_of_the_old_one(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         before = old_directory(place)
         genesis = recover(place)
@@ -335,7 +341,7 @@ class TestInPlaceOfAnotherOne:
         new.close()
         old.close()
 
-    def test_one_that_is_empty_or_was_removed_is_rejected_and_stays(self, tmp_path: Path) -> None:
+    def test_an_empty_or_removed_member_is_rejected_and_left_unchanged(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         with pytest.raises(RecoveryRejected, match="has no data directory at"):
             recover(place)
@@ -351,7 +357,7 @@ class TestInPlaceOfAnotherOne:
             recover(place)
         assert os.listdir(tmp_path / GROUP) == ["0"]
 
-    def test_what_it_holds_can_be_looked_at_before(self, tmp_path: Path) -> None:
+    def test_the_old_directory_can_be_inspected_without_changing_it(self, tmp_path: Path) -> None:
         place = place_at(tmp_path)
         old_directory(place)
         names = {path.name: path.read_bytes() for path in Path(place.path).iterdir() if path.name != "LOCK"}
@@ -365,7 +371,7 @@ CHANGES = ("make_directory", "write", "sync", "sync_data", "rename", "link", "un
 
 
 class Steps:
-    """Stops this process's disk permanently at one of its changes."""
+    """Real files that stop working permanently at step `stop_at`."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -396,7 +402,7 @@ class Steps:
 @pytest.mark.slow
 class TestKilledAtEachStep:
     @pytest.mark.long
-    def test_the_old_directory_or_the_new_one_and_another_attempt_ends_it(
+    def test_a_killed_recovery_loses_no_data_and_can_be_repeated(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         number, between = 0, 0
@@ -438,7 +444,7 @@ class TestKilledAtEachStep:
         assert between >= 1
 
     @pytest.mark.long
-    def test_of_what_comes_from_a_file_nothing_is_there_or_all(
+    def test_a_killed_restore_leaves_a_complete_directory_or_none(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         number = 0
@@ -448,13 +454,13 @@ class TestKilledAtEachStep:
             steps.stop_at = number
             with steps.watched(monkeypatch):
                 try:
-                    found(place)
+                    write_restored(place)
                     settle(place)
                     break
                 except MachineStopped:
                     pass
             if not os.path.exists(place.path):
-                found(place)
+                write_restored(place)
                 settle(place)
             storage = place.open(place.path)
             check_whole(storage)
@@ -464,9 +470,9 @@ class TestKilledAtEachStep:
         assert number > 20
 
 
-def test_a_successor_is_seen_by_whoever_has_both_records(tmp_path: Path) -> None:
-    genesis = found(place_at(tmp_path)).genesis
-    later = found_in_cluster_of(genesis.cluster_id, tmp_path)
+def test_a_genesis_supersedes_only_its_direct_predecessor(tmp_path: Path) -> None:
+    genesis = write_restored(place_at(tmp_path)).genesis
+    later = restore_from_cluster(genesis.cluster_id, tmp_path)
     assert supersedes(genesis, GENESIS)
     assert supersedes(later, genesis)
     assert not supersedes(GENESIS, genesis)
@@ -474,7 +480,7 @@ def test_a_successor_is_seen_by_whoever_has_both_records(tmp_path: Path) -> None
     assert not supersedes(later, GENESIS), "only the next one is told"
 
 
-def found_in_cluster_of(cluster_id: bytes, folder: Path) -> Any:
+def restore_from_cluster(cluster_id: bytes, folder: Path) -> Any:
     with RestoreWriter(place_at(folder / "later"), replace(GENESIS, cluster_id=cluster_id), PLACES, None) as restoring:
         restoring.finish((), Term(1))
     members = restoring.genesis.configuration.members

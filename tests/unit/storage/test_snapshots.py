@@ -1,4 +1,7 @@
-"""Snapshot files beside the log: what falls back, what is rejected, and which files of the log go (ADR 10)."""
+"""Snapshot files in `FileStorage` (ADR 10): falling back from a damaged one, deleting covered files, failed writes.
+
+The tests run on `FaultyFiles`, a simulated file system. `start(files)` kills the process and reopens the storage.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ def log_names(files: FaultyFiles) -> list[str]:
 class TestADamagedSnapshot:
     """Bug C15, schedule 5 c."""
 
-    def test_costs_nothing_where_the_one_before_it_and_the_log_are_enough(self):
+    def test_a_start_falls_back_to_the_previous_snapshot_and_the_log(self):
         files = FaultyFiles()
         compacted(files)
         bytes_of(files, 20)[-40] ^= 1
@@ -87,7 +90,7 @@ class TestADamagedSnapshot:
         (said,) = found.damaged_snapshots
         assert file_of(files, 20) in said
 
-    def test_is_replaced_by_the_next_of_the_same_index(self):
+    def test_a_new_snapshot_at_the_same_index_replaces_the_damaged_one(self):
         files = FaultyFiles()
         compacted(files)
         bytes_of(files, 20)[-40] ^= 1
@@ -97,7 +100,7 @@ class TestADamagedSnapshot:
         assert storage.recovered.snapshot == meta(1, 20)
         assert read_snapshot(storage, 20) == state_at(20)
 
-    def test_is_rejected_when_the_log_begins_there(self):
+    def test_a_start_fails_if_the_log_begins_at_the_damaged_snapshot(self):
         files = FaultyFiles()
         storage = compacted(files)
         take_snapshot(storage, 2, 100)
@@ -111,8 +114,8 @@ class TestADamagedSnapshot:
         assert rejection.value.file.endswith(file_of(files, 100))
         assert not files.descriptors, "a rejection holds nothing open"
 
-    def test_is_rejected_when_the_reset_to_it_is_in_the_log_and_older_ones_are_good(self):
-        """Else what was acknowledged behind it were dropped in silence, and the member voted."""
+    def test_a_start_does_not_fall_back_past_a_log_reset(self):
+        """Otherwise acknowledged entries after the reset would be dropped silently, and the member would still vote."""
         files = FaultyFiles()
         storage = compacted(files)
         take_snapshot(storage, 2, 100)
@@ -122,7 +125,7 @@ class TestADamagedSnapshot:
         with pytest.raises(LogDamaged, match="no good snapshot"):
             start(files)
 
-    def test_that_was_the_only_one_costs_nothing_as_long_as_the_log_is_whole(self):
+    def test_a_start_falls_back_to_the_complete_log(self):
         files = FaultyFiles()
         take_snapshot(with_entries(files, 5), 1, 3)
         bytes_of(files, 3)[0] ^= 1
@@ -130,7 +133,7 @@ class TestADamagedSnapshot:
         assert found.snapshot is None
         assert len(found.entries) == 5
 
-    def test_both_gone_is_damage(self):
+    def test_losing_both_snapshots_is_damage(self):
         files = FaultyFiles()
         compacted(files)
         for each in (10, 20):
@@ -138,7 +141,7 @@ class TestADamagedSnapshot:
         with pytest.raises(LogDamaged):
             start(files)
 
-    def test_is_told_while_it_is_read(self):
+    def test_damage_found_while_reading_raises(self):
         files = FaultyFiles()
         storage = compacted(files)
         source = storage.open_snapshot(LogIndex(10))
@@ -147,13 +150,13 @@ class TestADamagedSnapshot:
             list(source.chunks())
         source.close()
 
-    def test_bytes_behind_the_end_are_damage(self):
+    def test_trailing_bytes_are_damage(self):
         files = FaultyFiles()
         compacted(files)
         bytes_of(files, 20).extend(b"\0")
         assert start(files).recovered.snapshot == meta(1, 10)
 
-    def test_under_the_name_of_another_is_damage(self):
+    def test_a_snapshot_under_the_wrong_file_name_is_damage(self):
         files = FaultyFiles()
         compacted(files)
         name = newest_names(files.cached_names)[LogIndex(20)]
@@ -163,7 +166,7 @@ class TestADamagedSnapshot:
         assert "another name" in found.damaged_snapshots[0]
 
     def test_fragments_out_of_order_are_damage(self):
-        """A chunk says which one it is, however good its checksum."""
+        """Each chunk carries its number, so a valid checksum is not enough."""
         files = FaultyFiles()
         take_snapshot(with_entries(files, 5), 1, 3)
         data = bytes_of(files, 3)
@@ -176,7 +179,7 @@ class TestADamagedSnapshot:
 
 
 class BadSector(FaultyFiles):
-    """One file has a sector that the disk does not give any more."""
+    """A file system on which reading one file fails."""
 
     bad: Inode | None = None
 
@@ -186,8 +189,8 @@ class BadSector(FaultyFiles):
         return super().read(descriptor, size, offset)
 
 
-def test_a_snapshot_that_the_disk_does_not_give_is_no_damage_and_can_be_moved_away():
-    """Rot shows as a read error more often than as a wrong checksum, but an error may go away."""
+def test_a_read_error_fails_the_start_until_the_file_is_moved_away():
+    """A failing disk gives read errors more often than wrong checksums, but a read error may be temporary."""
     files = BadSector()
     compacted(files)
     name = file_of(files, 20)
@@ -200,7 +203,7 @@ def test_a_snapshot_that_the_disk_does_not_give_is_no_damage_and_can_be_moved_aw
     assert (found.snapshot, found.entries[-1]) == (meta(1, 10), command(1, 25, 100))
 
 
-class TestWhoseItIs:
+class TestForeignSnapshots:
     def test_a_snapshot_of_another_directory_is_rejected(self):
         files, others = FaultyFiles(seed=1), FaultyFiles(seed=2)
         compacted(files)
@@ -236,9 +239,9 @@ def sealed(data: bytes) -> bytes:
     return data[:-4] + crc32(data[:-4]).to_bytes(4, "little")
 
 
-class TestWhatGoes:
-    def test_a_file_that_truncates_from_before_its_beginning_may_be_the_first(self):
-        """It was written before what it truncates was covered; read from there on, it truncates what is not there."""
+class TestDeletingFiles:
+    def test_the_first_remaining_segment_may_truncate_compacted_entries(self):
+        """Its truncation record refers to entries in a segment that has been deleted since."""
         files = FaultyFiles()
         storage = with_entries(files, 30)
         while storage._end.offset < 700:  # the next group begins a file
@@ -261,7 +264,7 @@ class TestWhatGoes:
             assert found.entries[-1:] in ((command(term, 60),), ())
             assert [each.index for each in found.entries] == list(range(found.base.index + 1, 61))
 
-    def test_files_that_come_back_make_no_difference(self):
+    def test_deleted_files_that_reappear_after_a_crash_change_nothing(self):
         rng = random.Random(3)
         for _ in range(60):
             files = FaultyFiles()
@@ -283,7 +286,7 @@ class TestWhatGoes:
             )
             assert found.hard_state == vote(2)
 
-    def test_stopped_anywhere_the_log_is_whole(self):
+    def test_a_crash_at_any_step_of_a_compaction_leaves_a_valid_log(self):
         for keep in (nothing, everything):
             done = 0
             while True:
@@ -302,8 +305,8 @@ class TestWhatGoes:
                 done += 1
             assert done > 3
 
-    def test_a_start_removes_what_was_never_finished_before_it_needs_room(self):
-        """A disk that is full of half a snapshot has none for the header of a segment."""
+    def test_a_start_first_removes_unfinished_snapshots(self):
+        """A half-written snapshot may fill the disk, leaving no space for a new segment."""
         files = FaultyFiles()
         with_entries(files, 5).begin_snapshot(meta(1, 3)).write(b"half")
         assert any(name.endswith(".snap.new") for name in files.cached_names)
@@ -324,7 +327,7 @@ class TestWhatGoes:
             assert any(call.startswith("link") for call in files.calls), "what this test is for"
         assert sum(".snap" in name for name in files.cached_names) == 1
 
-    def test_a_file_that_cannot_be_removed_keeps_no_other(self):
+    def test_one_failed_deletion_does_not_prevent_the_others(self):
         files = FaultyFiles()
         storage = with_entries(files, 40)
         take_snapshot(storage, 1, 10)
@@ -349,8 +352,8 @@ class TestAWriter:
             (Space(free=MIB // 4, total=32 * MIB), False),
         ],
     )
-    def test_it_leaves_room_for_the_log(self, space: Space, fits: bool) -> None:
-        """One that took the last byte would end the process with the log's next write, again and again."""
+    def test_a_snapshot_leaves_free_space_for_the_log(self, space: Space, fits: bool) -> None:
+        """Otherwise the log's next write would end the process, after every restart."""
         files = FaultyFiles()
         storage = with_entries(files, 5)
         files.space_left = space
@@ -388,7 +391,7 @@ class TestAWriter:
             number += 1
         assert number > 5
 
-    def test_the_state_is_synced_bit_by_bit(self):
+    def test_a_large_snapshot_is_synced_in_parts(self):
         files = FaultyFiles()
         storage = with_entries(files, 5)
         done = len(files.calls)
@@ -398,7 +401,7 @@ class TestAWriter:
         sink.commit()
         assert sum("sync" in call for call in files.calls[done:]) == 5
 
-    def test_closing_the_storage_abandons_it(self):
+    def test_close_abandons_an_unfinished_snapshot(self):
         files = FaultyFiles()
         storage = with_entries(files, 5)
         sink = storage.begin_snapshot(meta(1, 3))

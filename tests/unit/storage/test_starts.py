@@ -1,4 +1,7 @@
-"""The STARTS file remembers where the log ended after each start (ADR 44)."""
+"""The STARTS file in a data directory maps each start of the group to the last log entry of that start (ADR 44).
+
+The archive uses it to tell a store from a clone of its disks. A start without a `storage_path` has the id None.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ def at(index: int) -> EntryId:
     return EntryId(Term(1), LogIndex(index))
 
 
-def test_a_start_ends_where_the_next_one_finds_the_log_also_if_that_has_no_path(tmp_path: Path) -> None:
+def test_a_start_ends_at_the_entry_that_the_next_start_finds(tmp_path: Path) -> None:
     for start_id, index in [("a", 0), ("a", 5), (None, 10), (None, 20), ("b", 30)]:
         record_start(str(tmp_path), start_id, at(index), {})
     assert read_starts(str(tmp_path), at(40)) == {UNNAMED_STARTS: at(0), "a": at(10), "b": at(40)}

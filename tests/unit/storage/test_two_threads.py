@@ -1,4 +1,4 @@
-"""Two threads with one storage: the log's, and the one that writes snapshots, on this machine's file system."""
+"""The log's thread and the snapshot thread use one `FileStorage` at the same time. Threads and files are real."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.storage.logs import GENESIS, GROUP, MEMBER, append, command, 
 
 
 class WatchedFiles(Files):
-    """This machine; tells when the directory or a file is about to be synced."""
+    """Real files, with a hook that runs before each sync."""
 
     before_sync: Callable[[], None] | None = None
 
@@ -34,8 +34,11 @@ class TestTwoThreads:
         storage.write([append(*(command(1, index) for index in range(1, 9)))])
         return storage, files
 
-    def test_none_syncs_the_names_of_the_other(self, tmp_path):
-        """Else a sync that fails for the one says ok to the other, whose file is gone after a power cut."""
+    def test_one_thread_does_not_sync_the_others_directory_changes(self, tmp_path):
+        """A failed sync is reported only once.
+
+        The other thread's sync would succeed, although its file is not durable.
+        """
         storage, files = self.open(tmp_path)
         sink = storage.begin_snapshot(meta(1, 3))
         committed = threading.Thread(target=sink.commit, daemon=True)
@@ -51,7 +54,7 @@ class TestTwoThreads:
         assert sink.committed
         storage.close()
 
-    def test_looking_for_names_disturbs_nobody_who_does(self, tmp_path):
+    def test_concurrent_directory_listings_do_not_disturb_each_other(self, tmp_path):
         storage, _ = self.open(tmp_path)
         take_snapshot(storage, 1, 3)
         stop = threading.Event()

@@ -1,12 +1,8 @@
-"""A dumb twin of recovery: docs/internals/formats.md and the rules of recovery.py read once more, slowly, on random
-files.
+"""A differential test of log recovery: `FileStorage.open` must agree with `Twin` on random, torn and damaged logs.
 
-Here:   `Twin`, which knows nothing of the product but its values and its codec of entries; random directories, intact,
-        torn and damaged.
-Never:  what a process does (campaigns/workload.py draws it).
-
-The twin takes a file apart byte by byte, keeps every record that it ever saw in plain lists, and decides by asking,
-for every place, "does anything behind it say that it was synced?". It repeats no line of the product.
+`Twin` is a slow, independent implementation of docs/internals/formats.md, which shares only value types and the entry
+codec with the product. Invalid bytes are damage if a later record says that they were synced, and otherwise a torn
+write.
 """
 
 from __future__ import annotations
@@ -36,7 +32,7 @@ Files: TypeAlias = dict[str, bytes]
 
 
 class Damaged(Exception):
-    """Something says that these bytes were synced, and they are not what they were."""
+    """Bytes that were synced are invalid."""
 
 
 @dataclass
@@ -80,12 +76,12 @@ class File:
 
     @property
     def end(self) -> int:
-        """How far it holds together."""
+        """The offset at which the valid part ends."""
         return self.parts[-1].end if self.parts else (self.header.end if self.header else 0)
 
     @property
     def end_crc(self) -> int:
-        """The checksum of the record before that place."""
+        """The checksum of the last valid record."""
         last = self.parts[-1] if self.parts else self.header
         return (last.records[-1] if isinstance(last, Group) else last).crc if last is not None else 0
 
@@ -103,7 +99,7 @@ def record_at(data: bytes, at: int, chain: int) -> Record | None:
 
 
 def mark_at(data: bytes, at: int, directory_id: bytes, number: int) -> Record | None:
-    """A group header or a synced mark, which can be told without what is before it."""
+    """Returns the group header or synced mark at this offset. Both can be verified without the preceding records."""
     found = record_at(data, at, crc32(directory_id + struct.pack("<IQ", number, at)))
     return found if found is not None and found.kind in (2, 4) and len(found.body) == 4 else None
 
@@ -121,7 +117,7 @@ def group_at(data: bytes, header: Record) -> Group | None:
 
 
 class Twin:
-    """What a start finds in these files. Slow."""
+    """The reference implementation of recovery."""
 
     def __init__(self, files: Files) -> None:
         self.directory_id = record_at(files["IDENTITY"], 0, 0).body[:16]  # type: ignore[union-attr]
@@ -155,12 +151,12 @@ class Twin:
         return file
 
     def _says_synced(self, file: File, at: int) -> bool:
-        """Whether a mark stands anywhere in the file from here on, however far from anything that holds together."""
+        """Whether there is a mark at any offset from `at` on."""
         places = range(at, len(file.data))
         return any(mark_at(file.data, place, self.directory_id, file.number) is not None for place in places)
 
     def _breaks_at(self, file: File, at: int, chain: int, limit: int) -> int:
-        """From a place to which all is well: the first byte that does not hold together with what is before it."""
+        """Returns the offset of the first invalid byte after a valid position."""
         data = file.data[:limit]
         header = mark_at(data, at, self.directory_id, file.number)
         if header is None or header.kind != 2 or int.from_bytes(header.body, "little") != chain:
@@ -171,7 +167,10 @@ class Twin:
         return last.end
 
     def _counts(self, file: File) -> bool:
-        """Header and opening are whole; else nothing behind what broke may be."""
+        """Whether the file's header and opening group are complete.
+
+        Raises `Damaged` if not, although a mark follows.
+        """
         if file.header is None:
             broken_at = 0
         else:
@@ -246,8 +245,8 @@ class Twin:
 # -- both, side by side -----------------------------------------------------------------------------------------------
 
 
-def left_behind(seed: int, step_count: int, stopped: bool) -> FaultyFiles:
-    """What a drawn process leaves when it is killed, or when its machine stops in the middle of a call."""
+def crashed_directory(seed: int, step_count: int, stopped: bool) -> FaultyFiles:
+    """Runs a random workload, and returns its files after a kill, or after a power cut during a call."""
     rng = random.Random(seed)
     files = FaultyFiles(seed=seed)
     player = Player(files, draw(rng, step_count, snapshots=False), rng=rng)
@@ -297,7 +296,7 @@ def damage(files: FaultyFiles, number: int, kind: str, place: float, value: int)
                 cache[at] ^= 1
 
 
-def said_by_the_product(files: FaultyFiles) -> tuple[Model, int] | None:
+def recovered_by_product(files: FaultyFiles) -> tuple[Model, int] | None:
     image = files.copy()
     image.kill()
     try:
@@ -307,7 +306,7 @@ def said_by_the_product(files: FaultyFiles) -> tuple[Model, int] | None:
     return Model.of(found), found.torn_bytes
 
 
-def said_by_the_twin(files: FaultyFiles) -> tuple[Model, int] | None:
+def recovered_by_twin(files: FaultyFiles) -> tuple[Model, int] | None:
     try:
         return Twin({name: bytes(inode.cache) for name, inode in files.cached_names.items()}).start()
     except Damaged:
@@ -328,28 +327,27 @@ changes = st.tuples(
 )
 @example(1, 12, False, [])
 @example(2, 12, True, [])
-def test_a_start_finds_what_its_dumb_twin_finds(
+def test_recovery_agrees_with_the_twin(
     seed: int, steps: int, stopped: bool, damages: list[tuple[int, str, float, int]]
 ) -> None:
-    files = left_behind(seed, steps, stopped)
+    files = crashed_directory(seed, steps, stopped)
     if "IDENTITY" not in files.cached_names:
-        return  # it never came to a log
+        return  # the crash came before the log existed
     for each in damages:
         damage(files, *each)
     if any(name.endswith(".seg") for name in files.cached_names):
-        assert said_by_the_product(files) == said_by_the_twin(files)
+        assert recovered_by_product(files) == recovered_by_twin(files)
 
 
-def test_the_twin_has_something_to_say() -> None:
-    """All three answers come up, and so does the twin's own fault when one is planted."""
+def test_the_random_logs_include_damaged_torn_and_intact_ones() -> None:
     answers = {"damaged": 0, "torn": 0, "intact": 0}
     for seed in range(60):
-        files = left_behind(seed, 8, stopped=seed % 2 == 0)
+        files = crashed_directory(seed, 8, stopped=seed % 2 == 0)
         if seed % 3 == 0:
             damage(files, seed, "flip", 0.5, seed)
         if not any(name.endswith(".seg") for name in files.cached_names):
             continue
-        said = said_by_the_twin(files)
+        said = recovered_by_twin(files)
         answers["damaged" if said is None else "torn" if said[1] else "intact"] += 1
     assert min(answers.values()) > 3, answers
 
@@ -358,7 +356,7 @@ def test_a_product_that_takes_damage_for_a_tear_differs_from_its_twin(monkeypatc
     monkeypatch.setattr("raft_actors.storage.recovery._require_no_mark_after", lambda *_: None)
     differ = 0
     for seed in range(30):
-        files = left_behind(seed, 8, stopped=False)
+        files = crashed_directory(seed, 8, stopped=False)
         damage(files, 10**6 + seed, "flip", 0.5, seed)
-        differ += said_by_the_product(files) != said_by_the_twin(files)
+        differ += recovered_by_product(files) != recovered_by_twin(files)
     assert differ > 0
