@@ -94,7 +94,7 @@ def test_each_call_names_the_error_and_no_credential(
         with s3.fault(fault), pytest.raises(error, match=words) as caught:
             complete(call(bucket))
         assert s3.uri in str(caught.value)
-        shown = f"{all_of(caught.value)} {caplog.text} {capfd.readouterr()}"
+        shown = f"{exposed_text(caught.value)} {caplog.text} {capfd.readouterr()}"
         assert [secret for secret in (TOKEN, *CREDENTIALS.values()) if secret in shown] == []
 
 

@@ -77,7 +77,7 @@ class Scenario:
     def go_on(self) -> None:
         rng, group, rig = self.rng, self.group, self.rng.choice(self.rigs)
         match rng.choice(
-            ("ask", "ask", "ask", "block", "block", "elect", "wait", "reject", "deliver", "copy", "suffer")
+            ("ask", "ask", "ask", "block", "block", "elect", "wait", "reject", "deliver", "copy", "randomise_faults")
         ):
             case "ask":
                 for _ in range(rng.choice((1, 1, 3, 12))):

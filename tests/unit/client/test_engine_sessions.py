@@ -409,7 +409,7 @@ class TestAnExpiredSession:
         assert old != later[0]
 
     def test_a_delayed_opening_command_does_not_reopen_the_session(self) -> None:
-        """A paused server holds the first attempt, a retry succeeds, the session expires, and then the server resumes."""
+        """A paused server holds the first attempt, a retry succeeds, the session expires, and the server resumes."""
         rig = Rig()
         rig.effect = lambda call: "hold" if len(submits(rig)) == 1 and call.kind is OperationKind.COMMAND else "deliver"
         number = rig.submit(b"once")

@@ -1,4 +1,4 @@
-"""Stress tests of `FaultyWire`: under changing fault rules and concurrent senders, each call gets exactly one outcome."""
+"""Stress tests of `FaultyWire`: with changing rules and concurrent senders, each call gets exactly one outcome."""
 
 from __future__ import annotations
 
