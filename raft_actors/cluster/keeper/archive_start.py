@@ -45,7 +45,8 @@ from raft_actors.cluster.nodes import (
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore import probing
-from raft_actors.cluster.restore.restorer import Decision, RayRestorer, about_this_cluster
+from raft_actors.cluster.restore.decision import Decision
+from raft_actors.cluster.restore.restorer import RayRestorer, about_this_cluster
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member

@@ -6,6 +6,7 @@ See also: the steps that are the same for all sources (restorer.py), the layout 
 
 from __future__ import annotations
 
+import queue
 import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
@@ -16,6 +17,7 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
 from raft_actors.cluster.compatibility import judge_archive
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.restore.attempt import POLL_S, Attempt
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
 from raft_actors.storage.backups import header_of
@@ -28,6 +30,8 @@ T = TypeVar("T")
 LOCK_WAIT_S: Final = 15.0
 """Seconds to wait for an exiting process to release its lock on a data directory."""
 LOCK_POLL_S: Final = 0.1
+CHUNKS_AHEAD_MAX: Final = 2
+"""Chunks of a backup that may wait to be written, so that one chunk travels while the previous one is written."""
 
 
 def archive_source(options: GroupOptions, reader: PointReader) -> RestoreSource:
@@ -36,6 +40,31 @@ def archive_source(options: GroupOptions, reader: PointReader) -> RestoreSource:
     count = judge_archive(options, header.genesis.settings, header.meta.configuration)
     entries = chain.from_iterable(_blocking(reader.entries()))
     return RestoreSource(header.genesis, _slots(count), header.meta, _blocking(reader.chunks()), entries)
+
+
+class BackupChunks:
+    """Passes a backup's chunks from the thread that receives them to the thread that writes the directory."""
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._abandoned = attempt.abandoned
+        self._chunks: queue.Queue[bytes | None] = queue.Queue(CHUNKS_AHEAD_MAX)
+
+    def put(self, chunk: bytes | None) -> bool:
+        """Adds the next chunk, or None after the last one. Returns False if the restore was abandoned."""
+        while not self._abandoned.is_set():
+            with suppress(queue.Full):
+                self._chunks.put(chunk, timeout=POLL_S)
+                return True
+        return False
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._next_chunk, None)
+
+    def _next_chunk(self) -> bytes | None:
+        while not self._abandoned.is_set():
+            with suppress(queue.Empty):
+                return self._chunks.get(timeout=POLL_S)
+        raise RecoveryRejected("the restore was abandoned before the whole backup had arrived: try again")
 
 
 def backup_source(options: GroupOptions, header: bytes, chunks: Iterable[bytes]) -> RestoreSource:

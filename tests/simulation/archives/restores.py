@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.starting import Action, LocalData, StartPlan
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.restore.restorer import Decision, Restorer
+from raft_actors.cluster.restore.decision import Decision
+from raft_actors.cluster.restore.own_archive import OwnArchive
+from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.core.entries import Configuration, Entry
 from raft_actors.storage.restoring import RestoreSource, member_source
 from tests.simulation.archives.history import History, replay
@@ -19,13 +21,15 @@ if TYPE_CHECKING:
 
 
 class ObservedRestorer(Restorer):
+    _own: OwnArchive
+
     def __init__(self, options: GroupOptions, cluster: Cluster) -> None:
         super().__init__(options)
         assert options.archive is not None
         self._cluster, self._checks = cluster, cluster.world.checks
         self._local: Sequence[LocalData] = ()
         self._checks.starts[options.archive.start_id] = cluster.stores
-        cluster.world.at_end.callback(lambda: self._old and self._old.close())
+        cluster.world.at_end.callback(lambda: self._directory._old and self._directory._old.close())
 
     def preview(self, local: Sequence[LocalData], *others: Any, **keywords: Any) -> Decision:
         self._local = local
@@ -39,14 +43,13 @@ class ObservedRestorer(Restorer):
 
     def stage(self) -> bytes:
         cluster_id = super().stage()
-        cluster, plan, store = self._cluster, self._plan, self._cluster.store_of(cluster_id)
-        assert plan is not None
+        cluster, plan, store = self._cluster, self._own.plan, self._cluster.store_of(cluster_id)
         assert plan.survey is not None
         if self._source is None:
             self._checks.restored(store, *plan.restored(), self._staged_history())
         else:
             self._checks.recovered(store, cluster.stores[self._source.genesis.cluster_id], self._staged_history())
-        if self._is_recovery:
+        if self._own.is_recovery:
             cluster.note(f"the keeper recovers from the {'survivor' if plan.survivor else 'archive'}")
         for data in () if cluster.request.point else self._local:
             cluster.note("local data quarantined" if data.has_majority else "minority quarantined")
@@ -55,17 +58,16 @@ class ObservedRestorer(Restorer):
         return cluster_id
 
     def begin(self, cluster_id: bytes) -> None:
-        assert self._plan is not None
         request, store = self._cluster.request, self._cluster.store_of(cluster_id)
-        found, checks = self._plan.survey, self._checks
+        found, checks = self._own.plan.survey, self._checks
         assert found is not None
-        assert self._archive is not None
+        assert self._options.archive is not None
         goes_back = request.point is not None and not (
-            found.generation and found.own.start_id == self._archive.start_id
+            found.generation and found.own.start_id == self._options.archive.start_id
         )
-        replaces = request.take_over and self._plan.action is Action.ADOPT and not checks.knows(store)
-        if replaces or (goes_back and self._plan.action is Action.RESTORE and not self._is_recovery):
-            store.replaces_before = self._owner_number
+        replaces = request.take_over and self._own.plan.action is Action.ADOPT and not checks.knows(store)
+        if replaces or (goes_back and self._own.plan.action is Action.RESTORE and not self._own.is_recovery):
+            store.replaces_before = self._own.owner.generation.number
         super().begin(cluster_id)
 
     def _open_point(self, bucket: Bucket, plan: StartPlan) -> RestoreSource:
@@ -77,6 +79,7 @@ class ObservedRestorer(Restorer):
         return source._replace(entries=map(counted, source.entries))
 
     def _staged_history(self) -> History:
-        with closing(self._target.open(self._target.beside)) as storage:
-            staged = member_source(self._target, storage)
+        target = self._directory.target
+        with closing(target.open(target.beside)) as storage:
+            staged = member_source(target, storage)
             return replay([bytes(chunk) for chunk in staged.chunks] or None, list(staged.entries))

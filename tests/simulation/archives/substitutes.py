@@ -24,7 +24,16 @@ from raft_actors.archive.reading import PointReader
 from raft_actors.cluster import nodes
 from raft_actors.cluster.keeper import actor, archive_start, reconciler, records
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.cluster.restore import probing, restorer, sources
+from raft_actors.cluster.restore import (
+    attempt,
+    decision,
+    directory,
+    other_archive,
+    own_archive,
+    probing,
+    restorer,
+    sources,
+)
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BucketError
 from raft_actors.failures import Failures
@@ -39,7 +48,8 @@ from tests.simulation.archives.ray_cluster import ListedActors, Machine, RayClus
 if TYPE_CHECKING:
     from tests.simulation.archives.world import World
 
-MODULES: Final = (actor, archive_start, reconciler, records, nodes, probing, restorer, sources, network, inspection)
+RESTORE_MODULES: Final = (attempt, decision, directory, other_archive, own_archive, probing, restorer, sources)
+MODULES: Final = (actor, archive_start, reconciler, records, nodes, network, inspection, *RESTORE_MODULES)
 PROBE_TRIES: Final = 3
 IDLE_S: Final = 60.0
 """Seconds between two checks of an idle keeper. The world wakes the keeper when a node comes or goes."""
@@ -88,7 +98,7 @@ def _ray_calls() -> dict[str, object]:
         "write_to_head": lambda key, value: _ray().record(key, value),
         "runtime_context": lambda: SimpleNamespace(get_actor_id=lambda: _ray().keeper_id),
         "was_restarted": lambda: _ray().was_keeper_restarted,
-        "about_this_cluster": lambda: {restorer.SESSION: _ray().session},
+        "about_this_cluster": lambda: {own_archive.SESSION: _ray().session},
         "live_nodes": lambda: _ray().nodes,
         "draining_nodes": dict,
         "this_node_id": lambda: getattr(current_process().machine, "node_id", None),

@@ -21,7 +21,8 @@ from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore import restorer
-from raft_actors.cluster.restore.restorer import SESSION, Restorer
+from raft_actors.cluster.restore.own_archive import SESSION
+from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import MemberId
@@ -72,8 +73,9 @@ class Site:
 
     def generation(self, options: GroupOptions) -> Restorer:
         generation = Restorer(options)
-        generation._other_bucket = self.source.bucket
-        generation._bucket, generation.probe = self.path.bucket, self.probe
+        generation._other.bucket, generation.probe = self.source.bucket, self.probe
+        if generation._own is not None:
+            generation._own.bucket = self.path.bucket
         return generation
 
     def probe(self, probed: Sequence[RayNode]) -> None:
@@ -165,9 +167,9 @@ class InProcess(ArchiveStart):
             self._end_restorer()
 
     def _end_restorer(self) -> None:
-        self._restorer._ended.set()
-        if self._restorer._old is not None:  # the end of its process frees the lock
-            self._restorer._old.close()
+        self._restorer._attempt.abandoned.set()
+        if self._restorer._directory._old is not None:  # the end of its process frees the lock
+            self._restorer._directory._old.close()
         self._restorer = None
 
     def _wait_for_nodes(self, reports: list[NodeReport], until_s: float, *, is_excused: bool) -> None:

@@ -20,8 +20,9 @@ from raft_actors.cluster.keeper.archive_start import STALLED_S, Excuses, local_s
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory
 from raft_actors.cluster.options import NEWEST
-from raft_actors.cluster.restore import probing, restorer
-from raft_actors.cluster.restore.restorer import Decision, Restorer
+from raft_actors.cluster.restore import attempt, probing, restorer
+from raft_actors.cluster.restore.decision import Decision
+from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
@@ -181,7 +182,7 @@ class TestARestore:
             await real(*arguments)
             raise BucketUnreachable("503")
 
-        monkeypatch.setattr(restorer, "POLL_S", 0.01)
+        monkeypatch.setattr(attempt, "POLL_S", 0.01)
         monkeypatch.setattr(site.path.bucket, call, once)
         assert site.start().restored
         assert site.owner_of_the_directory() == 2
@@ -198,7 +199,7 @@ class TestARestore:
                 site.path.bucket.before = None
                 raise failure("no")
 
-        monkeypatch.setattr(restorer, "POLL_S", 0.01)
+        monkeypatch.setattr(attempt, "POLL_S", 0.01)
         site.path.bucket.before = once
         options = site.start().for_peers()
         assert (site.owner_of_the_directory(), options.generation is None) == (owner, owner == 2)

@@ -19,8 +19,8 @@ from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin, spread_before_the_loss
 from raft_actors.cluster.keeper.state import Check, KeeperState, Stage
 from raft_actors.cluster.nodes import ActorState, pin_to_address
-from raft_actors.cluster.restore import restorer
-from raft_actors.cluster.restore.restorer import SESSION
+from raft_actors.cluster.restore import attempt, own_archive
+from raft_actors.cluster.restore.own_archive import SESSION
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.effects import Append, HardState
 from raft_actors.core.entries import Genesis
@@ -153,15 +153,15 @@ class TestTheSteps:
     def test_wait_for_lost_members_but_not_for_another_cluster(
         self, site: Site, monkeypatch: pytest.MonkeyPatch, session: str, error: Any
     ) -> None:
-        site.session, wait = session, restorer.Restorer._repeated
+        site.session, wait = session, attempt.Attempt.with_retries
 
-        def while_the_owner_runs(self: restorer.Restorer, step: Any) -> Any:
+        def while_the_owner_runs(self: attempt.Attempt, step: Any) -> Any:
             site.old.run(8)
             return wait(self, step)
 
-        monkeypatch.setattr(restorer, "POLL_S", 0.0)
-        monkeypatch.setattr(restorer, "time", SimpleNamespace(monotonic=lambda: site.path.now_s))
-        monkeypatch.setattr(restorer.Restorer, "_repeated", while_the_owner_runs)
+        monkeypatch.setattr(attempt, "POLL_S", 0.0)
+        monkeypatch.setattr(own_archive, "time", SimpleNamespace(monotonic=lambda: site.path.now_s))
+        monkeypatch.setattr(attempt.Attempt, "with_retries", while_the_owner_runs)
         with pytest.raises(error):
             self.recover(site)
         assert site.old.flush(1)

@@ -317,8 +317,8 @@ def recover(place: RestoreTarget) -> Genesis:
         restorer.open_member(place.member_id)
         return restorer.restore()
     finally:
-        if restorer._old is not None:  # as the end of the restorer's process would
-            restorer._old.close()
+        if restorer._directory._old is not None:  # as the end of the restorer's process would
+            restorer._directory._old.close()
 
 
 class TestRecoveryInPlace:

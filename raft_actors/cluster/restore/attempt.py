@@ -1,0 +1,50 @@
+"""One attempt at a restore: what it is doing now, whether it was abandoned, and its retries during a bucket outage."""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from raft_actors.config import MIB
+from raft_actors.errors import BucketUnreachable
+
+T = TypeVar("T")
+
+POLL_S: Final = 1.0
+REPEAT_S: Final = 60.0
+"""Seconds for which a step is retried after the bucket first fails to answer."""
+
+
+class Attempt:
+    """Lets the restorer's creator watch and abandon a step that blocks in another thread."""
+
+    def __init__(self) -> None:
+        self.activity: str | None = None
+        """What the current step is doing, for the user who waits: "downloading s3://bucket/store: 3.0 of 8.0 MiB"."""
+        self.abandoned = threading.Event()
+        self._repeat_s = REPEAT_S
+
+    def report_bytes(self, activity: str, read_bytes: int, total_bytes: int) -> None:
+        self.activity = f"{activity}: {read_bytes / MIB:.1f} of {total_bytes / MIB:.1f} MiB"
+
+    def pause(self) -> bool:
+        """Sleeps between two polls. Returns False, at once, if the attempt is abandoned."""
+        return not self.abandoned.wait(POLL_S)
+
+    def with_retries(self, step: Callable[[], T]) -> T:
+        """Runs `step`, and retries while the bucket is unreachable. The probe has just passed, so the outage is new."""
+        until_s = math.inf
+        while True:
+            try:
+                return step()
+            except BucketUnreachable as failure:
+                until_s = min(until_s, time.monotonic() + self._repeat_s)
+                self.activity = f"trying again: {failure}"
+                if time.monotonic() >= until_s or not self.pause():
+                    raise
+
+    def disable_retries(self) -> None:
+        self._repeat_s = 0

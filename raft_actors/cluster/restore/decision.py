@@ -1,0 +1,94 @@
+"""The restorer's answer to the keeper: whether the group is created, resumed or restored, and from what.
+
+archive/starting.py makes the choice, as a `StartPlan`. A plan holds an open bucket and cannot leave the restorer's
+process, so the keeper gets this summary.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from raft_actors.archive.bucket import Bucket
+from raft_actors.archive.reading import PointReader
+from raft_actors.archive.starting import Action, StartPlan, Survivor
+from raft_actors.archive.times import format_time
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.restore.sources import archive_source
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Decision:
+    """The parts of a `StartPlan` that the keeper needs."""
+
+    action: Action
+    cluster_id: bytes | None
+    """The id of the cluster whose local data is resumed."""
+    is_checked: bool
+    """False if the archive could not be read."""
+    generation: str | None
+    """None if the members start without ownership of the archive."""
+    needs_flush: bool
+    warnings: tuple[str, ...]
+    members: int
+    """The number of member slots in a restored group."""
+    is_new: bool = False
+    """Whether the group has neither local data nor an archive of its own. It begins empty, or from `restore_from`."""
+    survivor: Survivor | None = None
+    """The directory that a recovery restores instead of the archive, if any."""
+    source_cluster_id: bytes | None = None
+    loss: str | None = None
+    """`source_cluster_id` and `loss` are set if a recovery restores the group: the cluster whose state it continues,
+    and a sentence on what may be lost."""
+
+
+def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> Decision:
+    """Summarizes the plan for the group's own archive. If a restore point is restored, apply `with_point` too."""
+    members = options.members
+    if plan.survivor is not None and options.placement is None:
+        members = plan.survivor.members
+    source_cluster_id = loss = None
+    if is_recovery and plan.action is Action.RESTORE and plan.survey is not None:
+        source_cluster_id, loss = (plan.survivor or plan.survey).cluster_id, _loss(plan)
+    return Decision(
+        action=plan.action,
+        cluster_id=plan.cluster_id,
+        is_checked=plan.survey is not None,
+        generation=None if plan.ownership is None else str(plan.ownership.owner.generation),
+        needs_flush=plan.needs_flush,
+        warnings=plan.warnings,
+        members=members,
+        is_new=plan.action is Action.CREATE,
+        survivor=plan.survivor,
+        source_cluster_id=source_cluster_id,
+        loss=loss,
+    )
+
+
+def with_point(decision: Decision, options: GroupOptions, bucket: Bucket, plan: StartPlan) -> Decision:
+    """Returns the decision to restore the plan's restore point, whose header gives the number of members.
+
+    Raises the errors of `archive_source`.
+    """
+    found, point = plan.restored()
+    members = len(archive_source(options, PointReader(bucket, found, point)).slots)
+    written = format_time(found.written_us(point))
+    warnings = (*plan.warnings, f"restored from {found.uri}: the point {point.name}, written at {written}")
+    return replace(decision, action=Action.RESTORE, members=members, warnings=warnings)
+
+
+def _loss(plan: StartPlan) -> str:
+    """Says what a recovery by this plan continues from, and what it may lose."""
+    found, survivor = plan.survey, plan.survivor
+    assert found is not None, "a recovery restores only after it has read the archive"
+    newest = found.newest
+    archived = newest and f"log entry {newest.last.index}, uploaded at {format_time(found.written_us(newest))}"
+    if survivor is None:
+        return (
+            f"the group is recovered from its archive at {found.uri}, which ends at {archived}: all flushed writes are "
+            "kept, and any write that was acknowledged after that entry is lost"
+        )
+    return (
+        f"the group is recovered from the data of member {survivor.member_id}, which ends at log entry "
+        f"{survivor.last.index}{f' (the archive ends at {archived})' if archived else ''}: all flushed writes are "
+        "kept, any write that only the lost members held is lost, and writes with an unknown outcome may take effect"
+    )

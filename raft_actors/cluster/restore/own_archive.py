@@ -1,0 +1,186 @@
+"""Acquires and holds ownership of the group's own archive (its `storage_path`) while a start or a restore runs.
+
+The order is `preview`, `acquire_ownership`, `begin_generation`. archive/starting.py makes the decisions; this file adds
+the waiting, the retries and the heartbeat thread.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from functools import cached_property, partial
+from random import Random
+from typing import Final
+
+from raft_actors.application.machine import Succession
+from raft_actors.archive.bucket import Bucket, complete
+from raft_actors.archive.calls import TIMEOUT_S
+from raft_actors.archive.formats import Owner
+from raft_actors.archive.owners import Ownership, Waiting, read_owner
+from raft_actors.archive.real_bucket import open_bucket
+from raft_actors.archive.starting import Action, LocalData, Origin, RecoveryStarter, Starter, StartPlan, Survivor
+from raft_actors.archive.survey import Survey, survey
+from raft_actors.cluster.nodes import RayNode
+from raft_actors.cluster.options import NEWEST, GroupOptions
+from raft_actors.cluster.restore.attempt import Attempt
+from raft_actors.cluster.restore.probing import CALL_S, probe_from
+from raft_actors.config import ArchiveOptions
+from raft_actors.errors import BucketError, BucketUnreachable
+
+COUNTDOWN_S: Final = 5
+"""The remaining wait for the archive's current owner is reported in multiples of this many seconds."""
+SESSION: Final = "Ray session"
+"""The key under which an ownership marker names the owner's Ray cluster."""
+
+
+class OwnArchive:
+    def __init__(
+        self, options: GroupOptions, archive: ArchiveOptions, attempt: Attempt, wall_clock_us: Callable[[], int]
+    ) -> None:
+        self._options, self._archive, self._attempt, self._wall_clock_us = options, archive, attempt, wall_clock_us
+        self._call_s = TIMEOUT_S
+        self._starter: Starter | None = None
+        """Set by `preview`."""
+        self._plan: StartPlan | None = None
+        """Set by `acquire_ownership`."""
+        self._heartbeat_lock = threading.Lock()
+
+    @cached_property
+    def bucket(self) -> Bucket:
+        """Opened on first use, because Ray would wrap an error raised by the restorer's constructor."""
+        return open_bucket(
+            self._archive.uri(self._options.group), self._archive.storage_options, timeout_s=self._call_s
+        )
+
+    @property
+    def plan(self) -> StartPlan:
+        assert self._plan is not None, "the plan was used before acquire_ownership"
+        return self._plan
+
+    @property
+    def owner(self) -> Owner:
+        assert self.plan.ownership is not None, "a new cluster requires ownership of the archive"
+        return self.plan.ownership.owner
+
+    @property
+    def is_recovery(self) -> bool:
+        return isinstance(self._starter, RecoveryStarter)
+
+    def probe(self, nodes: Sequence[RayNode]) -> None:
+        """Checks that all `nodes` can use the archive. Must run on the first of them. Raises `BucketError`."""
+        # The caller of the start could not resolve links, `~` and variables as this node does.
+        self._options.reject_restore_from_own_archive(
+            lambda path: os.path.realpath(os.path.expanduser(os.path.expandvars(path)))
+        )
+        try:
+            probe_from(nodes[0], nodes[1:], self._archive, self._options.group)
+        except BucketUnreachable:
+            self._call_s = CALL_S  # a hanging bucket must not delay resuming local data for long
+            self._attempt.disable_retries()
+            raise
+
+    def preview(
+        self, local: Sequence[LocalData], survivors: Sequence[Survivor] | None, replaces: Origin | None
+    ) -> StartPlan:
+        """Compares the local data with the archive, and changes neither. See `Restorer.preview` for the arguments."""
+        point = None if self._has_restored(local) else self._options.own_point
+        if point == NEWEST:
+            local, point = (), None
+        kind = Starter if survivors is None else partial(RecoveryStarter, survivors=survivors)
+        self._starter = starter = kind(
+            self.bucket,
+            self._archive,
+            clock=time.monotonic,
+            wall_clock_us=self._wall_clock_us,
+            rng=Random(),
+            local=local,
+            take_over=self._options.take_over,
+            point=point,
+            replaces=replaces,
+            on_progress=partial(self._attempt.report_bytes, f"verifying {self.bucket.uri}"),
+        )
+        try:
+            return self._attempt.with_retries(lambda: complete(starter.preview()))
+        except BucketError as error:
+            return starter.without_ownership(error)
+
+    def _has_restored(self, local: Sequence[LocalData]) -> bool:
+        """Whether this keeper already restored its `restore_point` before Ray restarted it, and so must not again."""
+        if self._options.own_point is None or not local:
+            return False
+        listing = complete(survey(self.bucket)).listing
+        records = filter(None, (listing.generation_of(data.cluster_id) for data in local if data.has_majority))
+        owners = (complete(read_owner(self.bucket, each.generation.number)) for each in records)
+        return any(owner.start_id == self._archive.start_id for owner in owners)
+
+    def acquire_ownership(self) -> StartPlan:
+        """Waits until the archive's current owner has stopped, acquires ownership, and returns the final plan.
+
+        If local data is resumed, the generation's record is written at once. If the archive cannot be written, local
+        data is resumed without ownership.
+        """
+        starter = self._starter
+        assert starter is not None, "acquire_ownership was called before preview"
+        try:
+            self._plan = plan = self._wait_for_ownership(starter)
+            if plan.ownership is not None and plan.action is Action.RESUME and plan.cluster_id is not None:
+                self.begin_generation(plan.cluster_id)
+        except BucketError as error:
+            self._plan = plan = starter.without_ownership(error)
+        if plan.ownership is not None:
+            threading.Thread(target=self._keep_alive, args=(plan.ownership,), name="heartbeats", daemon=True).start()
+        return plan
+
+    def _wait_for_ownership(self, starter: Starter) -> StartPlan:
+        while isinstance(plan := self._attempt.with_retries(lambda: complete(starter.poll())), Waiting):
+            left_s = COUNTDOWN_S * math.ceil(plan.left_s / COUNTDOWN_S)
+            self._attempt.activity = (
+                f"{self.bucket.uri} belongs to {plan.owner}; waiting up to {left_s} s to see whether that owner "
+                "still runs"
+            )
+            self._attempt.pause()
+        return plan
+
+    def _keep_alive(self, ownership: Ownership) -> None:
+        while self._attempt.pause():
+            with self._heartbeat_lock:
+                if not self._attempt.abandoned.is_set():
+                    complete(ownership.keep_alive())
+
+    def begin_generation(self, cluster_id: bytes) -> None:
+        self._attempt.with_retries(lambda: complete(self.plan.begin_generation(cluster_id)))
+
+    def release(self) -> None:
+        """Releases ownership, if held. The attempt must be abandoned first, which stops the heartbeats."""
+        with self._heartbeat_lock:  # a later heartbeat would overwrite the record of the release
+            if self._plan is not None and self._plan.ownership is not None:
+                complete(self._plan.ownership.release())
+
+    # -- what the restored application is told about the generations before it ----------------------------------------
+
+    def succession_of_cluster(self, cluster_id: bytes) -> Succession | None:
+        """For a state that comes from a backup or a member of this cluster. None if the archive could not be read."""
+        if self.plan.survey is None:
+            return None
+        record = self.plan.survey.listing.generation_of(cluster_id)
+        generations = 1 if record is None else self.owner.generation.number - record.generation.number
+        return Succession(floor_us=self.owner.floor_us, generations=generations, has_survivors=True)
+
+    def succession_of_point(self) -> Succession:
+        """For a state that comes from the plan's restore point."""
+        found, point = self.plan.restored()
+        generations = self.owner.generation.number - point.generation.number
+        return Succession(
+            floor_us=self.owner.floor_us, generations=generations, has_survivors=self._has_survivors(found)
+        )
+
+    def _has_survivors(self, found: Survey) -> bool:
+        """Whether lock holders of the previous generation may still be running. They stop with their Ray cluster."""
+        options = self._options
+        if self.is_recovery or options.take_over or options.own_point is not None or found.generation is None:
+            return True
+        previous = complete(read_owner(self.bucket, found.generation.number))
+        return previous.about.get(SESSION) == self._archive.about[SESSION]
