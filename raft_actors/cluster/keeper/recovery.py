@@ -1,6 +1,6 @@
 """Decides when the keeper recovers a group whose majority is lost (docs/internals/adr/0051). Does no I/O.
 
-See also: the steps of a recovery (machine.py), the choice of its source (archive/starting.py).
+See also: the steps of a recovery (stages/recovering.py), the choice of its source (archive/starting.py).
 """
 
 from __future__ import annotations

@@ -8,9 +8,11 @@ its probes have found nothing for a while. A node that joins or returns has a ne
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
 from raft_actors.cluster.nodes import NodeReport, RayNode
+from raft_actors.core.types import MemberId
 
 EAGER_S: Final = 60.0
 """Seconds for which every survey probes a node, because a volume may be mounted after its node has joined."""
@@ -24,6 +26,27 @@ class Miss(NamedTuple):
     report: NodeReport
     first_s: float
     last_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surveys:
+    """What the keeper remembers of its earlier surveys (stages/surveying.py)."""
+
+    target: object = None
+    """What the repeated surveys are looking for."""
+    reason: object = None
+    """The last survey's target and nodes."""
+    began_s: float = float("-inf")
+    misses: Mapping[str, Miss] = field(default_factory=dict)
+    """By node id: the nodes without a member on which the surveys for `target` have found nothing."""
+    delayed_since_s: Mapping[MemberId, float] = field(default_factory=dict)
+    """For each member whose start is delayed by nodes that do not answer, the time at which the delay began."""
+
+    def expired(self) -> Surveys:
+        return replace(self, reason=None, began_s=float("-inf"))
+
+    def without_misses(self) -> Surveys:
+        return replace(self, misses={})
 
 
 def reusable(misses: Mapping[str, Miss], now_s: float) -> tuple[NodeReport, ...]:

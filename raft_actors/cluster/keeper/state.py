@@ -8,21 +8,18 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any
 
 from raft_actors.cluster import phases
 from raft_actors.cluster.descriptions import Descriptions
-from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed
+from raft_actors.cluster.keeper.observations import ActorsListed
 from raft_actors.cluster.keeper.records import RecoveryRecord
-from raft_actors.cluster.keeper.searching import Miss
+from raft_actors.cluster.keeper.searching import Surveys
 from raft_actors.cluster.nodes import ActorState, NodeReport
 from raft_actors.cluster.options import Began, GroupOptions
-from raft_actors.cluster.placement import Held
-from raft_actors.core.entries import Configuration, Member
+from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError
-
-NEVER: Final[tuple[object, float]] = None, float("-inf")
 
 
 class Stage(Enum):
@@ -61,6 +58,12 @@ class Stage(Enum):
     REJECTING = auto()
 
 
+class Notes:
+    """What one file in stages/ remembers between its question and the answer. Each file defines its own subclass."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Check:
     """What one check has learned so far. Every check begins with none of it."""
@@ -70,23 +73,8 @@ class Check:
     actor_states: Mapping[MemberId, ActorState | None] = field(default_factory=dict)
     reports: Sequence[NodeReport] = ()
     """The survey that members are placed by."""
-    candidate: ArchiveReviewed | None = None
-    """The start that is being admitted. Without an archive, it consists of the whole survey."""
-    restored: GroupOptions | None = None
-    """The options of the group, if this check has restored it and is to create all of its members."""
-    newest: Mapping[MemberId, Held] = field(default_factory=dict)
-    """For members with several directories: the directory with the newest log."""
-    acknowledged: Mapping[DirectoryId, int] = field(default_factory=dict)
-    lines: Sequence[Member] = ()
-    """The members whose directories are still to be verified, beginning with the current one."""
-    record: bytes = b""
-    """The genesis record that is being sent."""
-    recipients: Sequence[MemberId] = ()
-    """The members that are still to receive `record`, beginning with the current one."""
+    notes: Notes | None = None
     rejection: RaftActorsError | None = None
-    recovery_reason: str = ""
-    has_outdated_data: bool = False
-    """Whether directories of another cluster than the recorded one were removed from `reports`."""
     created: Mapping[MemberId, Mapping[str, Any]] = field(default_factory=dict)
     """The pin of each member that this check has asked to be created."""
 
@@ -144,14 +132,7 @@ class KeeperState:
     excused_s: float = 0.0
     """The part of the wait for the lost nodes that does not count towards a start's timeout."""
 
-    surveyed: tuple[object, float] = NEVER
-    """The last survey's reason (members and nodes) and time."""
-    search_target: object = None
-    """What the repeated surveys are looking for."""
-    misses: Mapping[str, Miss] = field(default_factory=dict)
-    """By node id: the nodes without a member on which those surveys have found nothing."""
-    doubted: Mapping[MemberId, float] = field(default_factory=dict)
-    """For each member whose start is delayed by nodes that do not answer, the time at which the delay began."""
+    surveys: Surveys = field(default_factory=Surveys)
     not_found: frozenset[DirectoryId] = frozenset()
     """The members' directories that the last survey looked for, and found on no node."""
     has_silent_node: bool = False
@@ -200,4 +181,4 @@ class KeeperState:
         """The members that should be running."""
         if self.configuration is None:
             return [MemberId(number) for number in range(self.options.members)]
-        return [line.member_id for line in self.configuration.served()]
+        return [member.member_id for member in self.configuration.served()]

@@ -14,9 +14,9 @@ from raft_actors.cluster import phases
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper.machine import has_lost_restored_member
 from raft_actors.cluster.keeper.records import RecoveryRecord, SettingsRecord
 from raft_actors.cluster.keeper.recovery import NODES_WAIT_S
+from raft_actors.cluster.keeper.stages.queries import has_lost_restored_member
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import BucketUnreachable

@@ -14,9 +14,10 @@ import pytest
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import Succession
 from raft_actors.cluster import nodes
-from raft_actors.cluster.keeper import archive_start, machine
+from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
 from raft_actors.cluster.keeper.observations import ActorsListed
+from raft_actors.cluster.keeper.stages.queries import has_lost_restored_member
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
@@ -151,7 +152,7 @@ class InProcess(ArchiveStart):
         state = KeeperState(
             options=self._options, actors=actors, configuration=configuration, is_pending=self.is_pending
         )
-        return machine.has_lost_restored_member(replace(state, is_restoring=self.restored is not None))
+        return has_lost_restored_member(replace(state, is_restoring=self.restored is not None))
 
     def _new_restorer(self, node: RayNode) -> Any:
         return self.site.generation(self._options)

@@ -20,6 +20,7 @@ from raft_actors.cluster.keeper.observations import (
     Surveyed,
 )
 from raft_actors.cluster.keeper.plan import NOT_CREATED
+from raft_actors.cluster.keeper.stages.first_members import Choice
 from raft_actors.cluster.keeper.state import Check, KeeperState, Stage
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
@@ -43,7 +44,7 @@ ARCHIVED = KeeperState(
 def test_a_silent_node_ends_the_check_while_no_data_is_found(stage: Stage) -> None:
     silent = NodeReport(node=OTHER, found=(), problem="node b did not answer", answered=False)
     reports = [NodeReport(node=NODE, found=(), problem=None), silent]
-    state = replace(ARCHIVED, stage=stage, check=Check(descriptions={FIRST: EMPTY}, reports=reports))
+    state = replace(ARCHIVED, stage=stage, check=Check(descriptions={FIRST: EMPTY}, reports=reports, notes=Choice()))
     state, actions = step(state, Surveyed(reports), 0.0)
     assert (state.stage, state.problem) == (Stage.IDLE, silent.problem)
     assert actions == [do.Warn("node b did not answer"), do.FinishCheck()]
@@ -88,7 +89,7 @@ def test_the_phase_follows_the_start() -> None:
 
 def test_a_member_is_said_to_wait_for_ray_only_once_it_has_been_created() -> None:
     survey = Surveyed([NodeReport(node=NODE, found=(), problem=None)])
-    state = replace(PLAIN, stage=Stage.SEARCHING_AGAIN, check=Check(reports=survey.reports))
+    state = replace(PLAIN, stage=Stage.SEARCHING_AGAIN, check=Check(reports=survey.reports, notes=Choice()))
     state, (create,) = step(replace(state, waiting_for={FIRST: NOT_CREATED}), survey, 0.0)
     assert isinstance(create, do.CreateMember)
     assert step(state, Failed(OSError("not created")), 0.0)[0].waiting_for == {FIRST: NOT_CREATED}

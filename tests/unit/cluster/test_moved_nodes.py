@@ -16,8 +16,8 @@ from raft_actors.cluster import actors
 from raft_actors.cluster.caller import backup
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.keeper import actor as keeper
-from raft_actors.cluster.keeper import machine, reconciler
-from raft_actors.cluster.keeper.state import NEVER
+from raft_actors.cluster.keeper import reconciler
+from raft_actors.cluster.keeper.stages import surveying
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.core.entries import Configuration, Member
@@ -232,7 +232,7 @@ def test_what_may_be_a_copy_of_a_silent_nodes_directory_is_not_started(
     assert looking.look(configuration) == {0: "a", 1: "b"}
     assert "node d did not answer" in looking.waits_for()[2]
     played.silent = []
-    looking.assume(surveyed=NEVER)  # some seconds later
+    looking.assume(surveys=looking._state.surveys.expired())  # some seconds later
     assert looking.look(configuration) == {0: "a", 1: "b"}
     assert "(d:/data and e:/data)" in looking.waits_for()[2]
 
@@ -247,8 +247,8 @@ def test_nobody_waits_for_a_silent_node_for_ever(
     looking = Looking(played)
     assert looking.look(configuration) == {0: "a", 1: "b"}
     assert not caplog.text
-    looking.assume(surveyed=NEVER)  # half a minute later
-    monkeypatch.setattr(machine, "SILENT_NODES_S_MAX", 0.0)
+    looking.assume(surveys=looking._state.surveys.expired())  # half a minute later
+    monkeypatch.setattr(surveying, "SILENT_NODES_S_MAX", 0.0)
     assert looking.look(configuration) == {0: "a", 1: "b", 2: "d"}
     assert "member=2 starts on the data directory that was found" in caplog.text
     assert "(node x did not answer)" in caplog.text
@@ -260,12 +260,12 @@ def test_who_is_on_another_directory_waits_no_longer(played: PlayedRay, monkeypa
     played.silent = ["x"]
     looking = Looking(played)
     assert looking.look(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
-    began_s = looking._state.doubted[MEMBERS[2]]
-    looking.assume(surveyed=NEVER)
+    began_s = looking._state.surveys.delayed_since_s[MEMBERS[2]]
+    looking.assume(surveys=looking._state.surveys.expired())
     assert looking.look(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
-    assert looking._state.doubted == {MEMBERS[2]: began_s}
-    looking.assume(surveyed=NEVER)
-    monkeypatch.setattr(machine, "SILENT_NODES_S_MAX", 0.0)
+    assert looking._state.surveys.delayed_since_s == {MEMBERS[2]: began_s}
+    looking.assume(surveys=looking._state.surveys.expired())
+    monkeypatch.setattr(surveying, "SILENT_NODES_S_MAX", 0.0)
     assert looking.look(said={MEMBERS[2]: EMPTY_ON_C})[2] == "d"
 
 
@@ -289,7 +289,7 @@ def test_an_old_copy_is_not_started_in_the_place_of_what_is_gone(played: PlayedR
     assert looking.look() == {0: "a", 1: "b"}
     assert "ends at entry 7" in looking.waits_for()[2]
     played.last_index = 8
-    looking.assume(surveyed=NEVER)  # some seconds later
+    looking.assume(surveys=looking._state.surveys.expired())  # some seconds later
     assert looking.look() == {0: "a", 1: "b", 2: "d"}
 
 
