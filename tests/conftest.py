@@ -1,4 +1,4 @@
-"""What holds for every test: no Ray unless the test says `cluster`, and the same examples on every run."""
+"""Set-up for all tests: automatic markers, repeatable Hypothesis runs, bucket servers, and a guard on `ray.init`."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from tests.support import azurite
 from tests.support.bucket_servers import BUCKET, SERVER, Remote
 from tests.support.s3 import CREDENTIALS, S3, options_for, s3_server
 
-# Before any Ray node starts, for its members use these. No test may reach a cloud with its developer's rights.
+# No test may use the developer's cloud credentials. Replace them now, before a Ray node inherits the environment.
 for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
     del os.environ[variable]
 os.environ.update(azurite.CREDENTIALS if SERVER == "azurite" else CREDENTIALS)
 
 pytest_plugins = ["raft_actors.kv.pytest_plugin"]  # pyproject.toml turns the loading of installed plugins off
 
-settings.register_profile("repeatable", deadline=None, derandomize=True)  # a red run must be red again, on any machine
+settings.register_profile("repeatable", deadline=None, derandomize=True)  # a failure must repeat on any machine
 settings.load_profile("repeatable")
 
 
 QUICK = ("unit", "repository", "simulation/rig", "simulation/scenarios", "integration/cluster")
 """The folders of `make test`."""
 CLUSTER_TIMEOUT_S = 600
-"""After which a test on Ray counts as hanging. A crowded machine takes minutes to start a few groups."""
+"""The time limit of a test on Ray. A busy machine takes minutes to start a few groups."""
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """One marker divides all tests between `make test` and `make test-rest`, so none is left out or runs twice."""
+    """Adds the markers by which the Makefile selects tests, and a longer time limit for the tests on Ray."""
     folders = tuple(f"{Path(__file__).parent / folder}/" for folder in QUICK)
     for item in items:
         if str(item.path).startswith(folders) and not item.get_closest_marker("long"):
@@ -44,6 +44,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("s3")
         if "remote" in getattr(item, "fixturenames", ()):
             item.add_marker("remote")
+        if item.get_closest_marker("cluster") and "ray_cluster" not in getattr(item, "fixturenames", ()):
+            item.add_marker("own_cluster")
         if item.get_closest_marker("cluster") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(CLUSTER_TIMEOUT_S))
 
@@ -54,17 +56,16 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(autouse=True, scope="session")
-def nobody_takes_precedence() -> Iterator[None]:
-    """An actor asks for more of the machine than its neighbours get; one that a test makes here would do so for all of
-    this process, which may have been told to give way."""
+def keep_process_priority() -> Iterator[None]:
+    """Disables `os.setpriority`. An actor raises the priority of its process, which in a unit test would be pytest."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "setpriority", lambda *_: None)
         yield
 
 
 @pytest.fixture(autouse=True)
-def ray_stays_shut(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Make `ray.init` reject in tests that are not marked `cluster`: a unit test must not start processes unnoticed."""
+def forbid_ray_init(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes `ray.init` fail in tests without the marker `cluster`, so that no unit test starts Ray unnoticed."""
     ray = sys.modules.get("ray")
     if ray is None or request.node.get_closest_marker("cluster"):
         return

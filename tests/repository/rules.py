@@ -1,115 +1,36 @@
-"""The architecture as data, and one function per rule: sources in, complaints out. No complaint, no fault.
+"""Checks of the source code that neither ruff nor import-linter (`.importlinter`) offers.
 
-Here:   the layers, the rim, the bans, each with what to do instead.
-Never:  files (sources.py); which tree is checked (test_architecture.py checks ours, test_rules.py planted ones).
+Each rule is a function that takes parsed source files and yields one message for each violation.
+test_architecture.py applies the rules to the product, and test_rules.py shows that each rule can fail.
 """
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from graphlib import CycleError, TopologicalSorter
 
 from tests.support.repository.sources import Source, Sources, module_name
 
-# -- who may import whom ---------------------------------------------------------------------------------------------
-
-LAYERS: tuple[tuple[str, ...], ...] = (
-    ("raft_actors._exports", "raft_actors._version"),
-    ("raft_actors.core.*",),
-    (
-        "raft_actors.clock",
-        "raft_actors.errors",
-        "raft_actors.exit_codes",
-        "raft_actors.failures",
-        "raft_actors.process",
-        "raft_actors.retry",
-        "raft_actors.system",
-    ),
-    ("raft_actors.protocol.*",),
-    ("raft_actors.config", "raft_actors.network.*"),
-    ("raft_actors.storage.*", "raft_actors.recording.*", "raft_actors.archive.*"),
-    ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
-    ("raft_actors.relay.*",),
-    ("raft_actors.cluster.*",),
-    ("raft_actors.cluster.restore.*",),
-    ("raft_actors.cluster.keeper.*",),
-    ("raft_actors.cluster.caller.*",),
-    ("raft_actors.faults.*",),
-    ("raft_actors",),
-    ("raft_actors.kv.errors", "raft_actors.kv.config"),
-    ("raft_actors.kv.protocol.*",),
-    ("raft_actors.kv.calls",),
-    ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
-    ("raft_actors.kv.stand_ins",),
-    (
-        "raft_actors.kv.client",
-        "raft_actors.kv.discovery",
-        "raft_actors.kv.admin",
-        "raft_actors.kv.backup",
-        "raft_actors.kv.archives",
-    ),
-    ("raft_actors.kv.durable_actors.*",),
-    ("raft_actors.kv",),
-    ("raft_actors.serve.*", "raft_actors.optuna.*", "raft_actors.kv.testing.*", "raft_actors.kv.pytest_plugin"),
-    ("raft_actors.analysis.*",),
-    ("raft_actors.kv.cli.*", "raft_actors.kv.__main__"),
-)
-"""Bottom to top: folders, and the files that lie at the top of a package. A module is in the layer that names it, else
-in the one with the longest pattern for it; `a.b.*` is for the package `a.b` too. The public face of a package stands
-above its modules: they must not import through it."""
-
-APART: tuple[tuple[str, ...], ...] = (
-    ("raft_actors.peer.*", "raft_actors.application.*", "raft_actors.client.*"),
-    ("raft_actors.kv.server.*", "raft_actors.kv.recipes.*"),
-    ("raft_actors.analysis.stats.*", "raft_actors.analysis.checker.*"),
-)
-"""Folders that import nothing from each other: they run in different processes, or answer different questions."""
-
-RAY_AT_THE_RIM = (
-    "raft_actors/network/object_store.py",
-    "raft_actors/network/actors.py",
-    "raft_actors/network/ray_internals.py",
-    "raft_actors/peer/transport.py",
-    "raft_actors/peer/actor.py",
-    "raft_actors/application/actor.py",
-    "raft_actors/application/peer_link.py",
-    "raft_actors/application/snapshot_transfer.py",
-    "raft_actors/client/*",
-    "raft_actors/relay/actor.py",
-    "raft_actors/cluster/*",
-    "raft_actors/network/faulty_wire.py",
-    "raft_actors/faults/node_agent.py",
-    "raft_actors/faults/process_faults.py",
-    "raft_actors/faults/injector.py",
-    "raft_actors/faults/control.py",
-    "kv/recipes/queue_errors.py",
+IMPURE = (
     "kv/server/actor.py",
-    "kv/client.py",
-    "kv/admin.py",
-    "kv/durable_actors/hosts/libraries.py",
-    "kv/durable_actors/hosts/ray_host.py",
-    "kv/testing/on_ray.py",
-    "kv/cli/*",
-    "raft_actors/serve/adapter.py",
-)
-
-SHELLS = (
+    "raft_actors/application/actor.py",
+    "raft_actors/application/snapshot_transfer.py",
     "raft_actors/application/client_listener.py",
     "raft_actors/application/peer_link.py",
     "raft_actors/application/reads.py",
     "raft_actors/application/relayed_calls.py",
 )
-"""Beside the rim to Ray: what lives on the application's event loop."""
+"""Exceptions to `PURE`: these files use Ray or the application's event loop."""
 
 KEEPERS_DECISIONS = tuple(
     f"raft_actors/cluster/keeper/{name}.py"
     for name in ("actions", "admission", "machine", "observations", "plan", "state")
 )
-"""The keeper's state machine. These files are not at the rim, although the rest of their folder is."""
+"""The keeper's state machine."""
 
 PURE = (
     *KEEPERS_DECISIONS,
@@ -127,26 +48,7 @@ PURE = (
     "kv/protocol/queues.py",
     "kv/protocol/watch.py",
 )
-"""Files that decide. What is at the rim is none of them, whatever its folder."""
-
-CORE = ("raft_actors/core/*", "raft_actors/network/fault_rules.py", "raft_actors/network/fault_plan.py")
-
-STDLIB_FOR_CORE = frozenset(
-    {"__future__", "bisect", "collections", "dataclasses", "enum", "functools", "heapq", "itertools", "typing"}
-)
-"""What the core needs of the standard library."""
-
-NAMED_BY_THE_PLAN = ("random.*", "raft_actors.network.fault_rules.*")
-"""What the fault plan may import beside that: the type of the random generator that it is handed, and its rules."""
-
-ANALYSIS_READS = (
-    "raft_actors._exports",
-    "raft_actors._version",
-    "raft_actors.errors",
-    "raft_actors.exit_codes",
-    "raft_actors.recording.*",
-    "raft_actors.analysis.*",
-)
+"""Deterministic code, which may use no clock, no random numbers and no threads."""
 
 
 def matches(name: str, patterns: tuple[str, ...]) -> bool:
@@ -154,107 +56,16 @@ def matches(name: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatchcase(name, pattern) or name == pattern.removesuffix(".*") for pattern in patterns)
 
 
-def is_at_the_rim(path: str) -> bool:
-    """Whether the file may import Ray."""
-    return matches(path, RAY_AT_THE_RIM) and path not in KEEPERS_DECISIONS
-
-
 def is_pure(path: str) -> bool:
     """Whether the file must do without clock, random numbers and threads."""
-    return matches(path, PURE) and not is_at_the_rim(path) and not matches(path, SHELLS)
-
-
-def height(module: str) -> int | None:
-    """How far up the module's layer is; None when it has none."""
-    found = [
-        (pattern == module, len(pattern), position)
-        for position, layer in enumerate(LAYERS)
-        for pattern in layer
-        if matches(module, (pattern,))
-    ]
-    return max(found)[2] if found else None
-
-
-def outside_of_core(sources: Sources) -> Iterator[str]:
-    """The core and the fault model import a little of the standard library, and the core."""
-    for file in sources.files:
-        if matches(file.path, CORE):
-            ours = ("raft_actors.core.*", *(NAMED_BY_THE_PLAN if file.path.endswith("/fault_plan.py") else ()))
-            for found in file.imports:
-                if not matches(found.name, ours) and found.name.split(".")[0] not in STDLIB_FOR_CORE:
-                    yield f"{file.path}:{found.line}: the core may not import {found.name}; pass the value in an Event"
-
-
-def upward_imports(sources: Sources) -> Iterator[str]:
-    """Imports point down the layers, those for types too; a lazy facade names what it finds later."""
-    for file in sources.files:
-        own = height(file.module)
-        if own is None:
-            yield f"{file.path}: belongs to no layer; move it into one, or give it one in LAYERS"
-            continue
-        for found in file.imports:
-            target = sources.target(found)
-            if target.split(".")[0] != "raft_actors" or (found.for_types and file.is_lazy_facade):
-                continue
-            there = height(target)
-            if there is None:
-                yield f"{file.path}:{found.line}: {target} belongs to no layer"
-            elif there > own:
-                yield f"{file.path}:{found.line}: {target} is above {file.module}; move what both need further down"
-
-
-def imports_across(sources: Sources) -> Iterator[str]:
-    """Folders that stand apart share only what lies below them."""
-    for file in sources.files:
-        for folders in (each for each in APART if matches(file.module, each)):
-            others = tuple(folder for folder in folders if not matches(file.module, (folder,)))
-            for found in file.imports:
-                if matches(target := sources.target(found), others):
-                    yield f"{file.path}:{found.line}: {target} stands apart from it; move what both need further down"
-
-
-def analysis_reads_more_than_rows(sources: Sources) -> Iterator[str]:
-    """The analysis knows a run on disk, not the system that wrote it."""
-    for file in sources.files:
-        if file.path.startswith("analysis/"):
-            for found in file.imports:
-                target = sources.target(found)
-                if target.split(".")[0] == "raft_actors" and not matches(target, ANALYSIS_READS):
-                    yield f"{file.path}:{found.line}: the analysis may not know {target}; read it from the run"
-
-
-def ray_off_the_rim(sources: Sources) -> Iterator[str]:
-    """Ray is imported where processes meet, and nowhere else."""
-    return _imported_outside(sources, "ray", is_at_the_rim, "only the rim may (RAY_AT_THE_RIM): pass it what it needs")
-
-
-def pandas_outside_analysis(sources: Sources) -> Iterator[str]:
-    """Members need no pandas: whoever has rows hands them out as rows."""
-    return _imported_outside(
-        sources, "pandas", lambda path: path.startswith("analysis/"), "hand out rows (a list of dicts)"
-    )
-
-
-def _imported_outside(sources: Sources, package: str, is_allowed: Callable[[str], bool], instead: str) -> Iterator[str]:
-    for file in sources.files:
-        if not is_allowed(file.path):
-            for found in file.imports:
-                if found.name.split(".")[0] == package:
-                    yield f"{file.path}:{found.line}: may not import {package}; {instead}"
-
-
-def hidden_imports(sources: Sources) -> Iterator[str]:
-    """All imports stand at the top of their file, where a reader and the other rules see them; all are absolute."""
-    for file in sources.files:
-        for found in file.imports:
-            if found.name.startswith("."):
-                yield f"{file.path}:{found.line}: relative import {found.name}; write the whole name"
-            if found.in_function is not None:
-                yield f"{file.path}:{found.line}: {found.name} imported within {found.in_function}; move it to the top"
+    return matches(path, PURE) and not matches(path, IMPURE)
 
 
 def import_cycles(sources: Sources) -> Iterator[str]:
-    """No module needs, over others, itself; imports for types count, but for those of a lazy facade."""
+    """No modules import each other in a cycle, not even for types. A package's lazy exports do not count.
+
+    import-linter's cycle contract compares whole folders, and the folders of kv/durable_actors depend on each other.
+    """
     graph = {
         file.module: {
             target
@@ -270,7 +81,7 @@ def import_cycles(sources: Sources) -> Iterator[str]:
         yield "import cycle: " + " <- ".join(error.args[1])
 
 
-# -- what may not be used --------------------------------------------------------------------------------------------
+# -- banned names ----------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -316,12 +127,12 @@ BANS = (
     ),
     Ban(
         names=("threading.*", "asyncio.*", "concurrent.*", "socket.*", "subprocess.*", "multiprocessing.*"),
-        instead="what decides knows no thread and no process; the shell around it does",
+        instead="deterministic code may not use threads or processes; move this to the caller",
         pure_only=True,
     ),
     Ban(
         names=("print",),
-        instead="use logging, or return it; only the command lines talk",
+        instead="use logging, or return it; only the command line prints",
         allowed_in=("kv/cli/*", "analysis/__main__.py"),
     ),
     Ban(
@@ -333,7 +144,7 @@ BANS = (
             "raft_actors/cluster/packages.py",  # a task asks whether its node has our package
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
             "kv/protocol/classes.py",  # the module that a stored class names
-            "analysis/run.py",  # Run.plot: who reads runs without drawing them needs no matplotlib
+            "analysis/run.py",  # Run.plot: only plotting needs matplotlib
         ),
     ),
 )
@@ -375,7 +186,7 @@ WAITS_FOR_THE_HEAD = (
     "raft_actors/application/snapshot_transfer.py",
     "raft_actors/faults/process_faults.py",
 )
-"""What runs only in a server or in the injector, where no public call waits."""
+"""Files that may block on the head: they run only in a server or in the injector, where no public call waits."""
 
 
 def unbounded_head_calls(sources: Sources) -> Iterator[str]:
@@ -410,19 +221,11 @@ def _starts_actor_or_task(call: ast.Call) -> bool:
             return False
 
 
-def bare_excepts(sources: Sources) -> Iterator[str]:
-    """Every except clause says what it expects."""
-    for file in sources.files:
-        for node in ast.walk(file.tree):
-            if isinstance(node, ast.ExceptHandler) and node.type is None:
-                yield f"{file.path}:{node.lineno}: bare except; name the exceptions that can be handled here"
-
-
 def missing_docstrings(sources: Sources) -> Iterator[str]:
-    """Every module says what lives in it."""
+    """Every module has a docstring."""
     for file in sources.files:
         if ast.get_docstring(file.tree) is None:
-            yield f"{file.path}: no module docstring; say what is here, and what never is"
+            yield f"{file.path}: no module docstring; say what the module is for"
 
 
 def vague_docstrings(sources: Sources) -> Iterator[str]:
@@ -438,7 +241,7 @@ VAGUE = re.compile(r"\b(?:whoever|nobody|somebody|he|him|his|himself)\b|^(?:Of|A
 
 
 def missing_inits(sources: Sources) -> Iterator[str]:
-    """Every folder with modules is a package, and named so in a wheel."""
+    """Every folder with modules has an `__init__.py`, so that the wheel and import-linter include the folder."""
     for file in sources.files:
         if module_name(file.path.rpartition("/")[0]) not in sources.modules:
             yield f"{file.path}: its folder has no __init__.py"

@@ -1,8 +1,4 @@
-"""docs/reference/runs.md names every column and every function there is, and the guide's code for them runs.
-
-Here:   its tables beside the schema of a run and the public names; its Python blocks on a run of a few rows.
-Never:  what the functions compute (tests/unit/analysis).
-"""
+"""docs/reference/runs.md explains every column and public function of the analysis, and its code examples run."""
 
 from __future__ import annotations
 
@@ -42,7 +38,7 @@ def test_every_public_name_is_explained() -> None:
 
 
 def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
-    """But for those that `by` names, and the ones that stand for others between two that are named."""
+    """Except the grouping columns, and the percentiles that the page gives as a range."""
     RunWriter(tmp_path / "run", RunFacts(cluster_size=3)).close()
     run = analysis.load_run(tmp_path / "run")
     answers = {
@@ -66,7 +62,7 @@ def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
     }
 
 
-def test_its_code_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_code_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     with RunWriter(tmp_path / "runs" / "one", RunFacts(cluster_size=3)) as writer:
         for number in range(200):

@@ -1,4 +1,4 @@
-"""What a contributor relies on stays true: the workflow, the hooks and the index of findings."""
+"""The GitHub workflow, the pre-commit hooks and the index of findings agree with the rest of the repository."""
 
 from __future__ import annotations
 

@@ -44,19 +44,19 @@ def missing_files(document: Path) -> list[str]:
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=ids)
 class TestEveryDocument:
-    def test_its_relative_links_lead_somewhere(self, document: Path) -> None:
+    def test_relative_links_resolve(self, document: Path) -> None:
         assert not missing_links(document)
 
-    def test_the_tests_it_names_exist(self, document: Path) -> None:
+    def test_named_tests_exist(self, document: Path) -> None:
         assert not missing_tests(document)
 
-    def test_the_files_it_names_exist(self, document: Path) -> None:
+    def test_named_files_exist(self, document: Path) -> None:
         assert not missing_files(document)
 
-    def test_the_commands_it_names_exist(self, document: Path) -> None:
+    def test_named_commands_exist(self, document: Path) -> None:
         assert not missing_commands(document)
 
-    def test_it_speaks_of_the_product_only(self, document: Path) -> None:
+    def test_the_text_has_no_machine_paths_or_working_notes(self, document: Path) -> None:
         text = document.read_text()
         assert not {what: found.group() for what, pattern in FORBIDDEN.items() if (found := pattern.search(text))}
 
@@ -79,15 +79,16 @@ def test_benchmark_tables_match_the_published_results(document: Path) -> None:
 
 
 class TestTheseTests:
-    """Each rule finds what is planted."""
+    """The checks above report a faulty document."""
 
-    def test_what_is_missing_is_found(self, tmp_path: Path) -> None:
+    def test_missing_links_tests_files_and_commands_are_reported(self, tmp_path: Path) -> None:
         document = tmp_path / "x.md"
         document.write_text(
             "# A b, c\n[good](#a-b-c) [no file](nowhere.md) [no anchor](#nothing) [web](https://example.org)\n"
             "`tests/repository/nothing.py` `tests/repository/test_documents.py::TestTheseTests::test_nothing`\n"
             "`tests/repository/test_documents.py::TestTheseTests` `raft_actors/nothing.py` `make nothing` `make test`\n"
             "```sh\nraft-kv --name x status\nraft-kv --name x nothing  # what for\n```\n`raft-analysis summary RUN`\n"
+            "`make campaign NAME=chaos` `make bench NAME=chaos`\n"
         )
         assert missing_links(document) == ["nowhere.md", "#nothing"]
         assert missing_tests(document) == [
@@ -95,12 +96,12 @@ class TestTheseTests:
             "tests/repository/test_documents.py::TestTheseTests::test_nothing",
         ]
         assert missing_files(document) == ["tests/repository/nothing.py", "raft_actors/nothing.py"]
-        assert missing_commands(document) == ["make nothing", "raft-kv nothing"]
+        assert missing_commands(document) == ["make nothing", "raft-kv nothing", "make bench NAME=chaos"]
 
     @pytest.mark.parametrize("text", ["see /" + "home/me/x", "from py" + "pi.org", "a sub" + "agent wrote this"])
-    def test_what_does_not_belong_is_found(self, text: str) -> None:
+    def test_forbidden_text_is_reported(self, text: str) -> None:
         assert any(pattern.search(text) for pattern in FORBIDDEN.values())
 
-    def test_what_belongs_is_permitted(self) -> None:
+    def test_similar_harmless_text_is_accepted(self) -> None:
         text = "`~/.raft_actors`, sessions of clients, a lead" + "er, the data directory's /group/0, promptly"
         assert not any(pattern.search(text) for pattern in FORBIDDEN.values())

@@ -1,4 +1,4 @@
-"""What an import brings along, and what it finds beside a user's own modules, as a new process sees it."""
+"""Imports in a new Python process: the pure modules load without Ray or pandas, and hide no module of the user."""
 
 from __future__ import annotations
 
@@ -32,6 +32,7 @@ WITHOUT_RAY = (
     "raft_actors.kv.errors",
     "raft_actors.kv.server.machine",
 )
+WITH_RAY = tuple(f"raft_actors/application/{name}.py" for name in ("actor", "peer_link", "snapshot_transfer"))
 NEEDS_SERVE = "raft_actors.serve.adapter"
 
 
@@ -52,11 +53,11 @@ def loaded_with(modules: Sequence[str], unwanted: Sequence[str], *first_on_path:
     return done.stdout.split()
 
 
-def test_what_decides_and_what_stores_loads_without_ray_and_pandas(ours: Sources) -> None:
+def test_pure_modules_and_storage_load_without_ray_and_pandas(ours: Sources) -> None:
     pure = [
         file.module
         for file in ours.files
-        if rules.matches(file.module, WITHOUT_RAY) and not rules.matches(file.path, rules.RAY_AT_THE_RIM)
+        if rules.matches(file.module, WITHOUT_RAY) and not rules.matches(file.path, WITH_RAY)
     ]
     assert "raft_actors.core.types" in pure
     assert loaded_with(pure, ["ray", "pandas"]) == []
@@ -85,7 +86,7 @@ def test_a_loaded_ray_would_be_seen(tmp_path: Path) -> None:
 
 
 def test_a_users_own_modules_of_our_folders_names_are_left_alone(ours: Sources, tmp_path: Path) -> None:
-    """None of our files imports them, and his own code finds them."""
+    """The product does not import a user's `kv` or `analysis`, and the user's code still finds them."""
     (tmp_path / "kv.py").write_text("OWN = 1\n")
     (tmp_path / "analysis").mkdir()
     (tmp_path / "analysis" / "__init__.py").write_text("raise SystemExit('imported')\n")

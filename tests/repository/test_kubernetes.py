@@ -1,8 +1,4 @@
-"""The examples for Kubernetes hold together: with volumes, each member has a group, a label and a claim of its own.
-
-Here:   what can be read from docs/examples/*.yaml and the command line.
-Never:  Kubernetes. What its pods do is played by the tests that docs/operations/kubernetes.md names.
-"""
+"""The Kubernetes manifests in docs/examples are consistent, and their `raft-kv` commands parse. No pod is started."""
 
 from __future__ import annotations
 
@@ -21,7 +17,7 @@ GROUPS: list[dict[str, Any]] = CLUSTER["spec"]["workerGroupSpecs"]
 
 
 def start_command() -> list[str]:
-    """The words behind `raft-kv` that the head runs."""
+    """The arguments of `raft-kv` that the head runs."""
     (head,) = CLUSTER["spec"]["headGroupSpec"]["template"]["spec"]["containers"]
     script = head["lifecycle"]["postStart"]["exec"]["command"][-1]
     found = re.search(r"until raft-kv (.*?);", script)

@@ -1,4 +1,4 @@
-"""Tests lie by their kind, share their helpers through `tests/support`, and keep hold of their threads."""
+"""Conventions for the tests: unit tests mirror the product's folders, import no other test, and join their threads."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def packages_in(folder: Path) -> set[str]:
     return {path.parent.name for path in folder.glob("*/*.py")}
 
 
-def test_unit_tests_lie_under_the_name_of_the_folder_that_they_test() -> None:
+def test_unit_test_folders_mirror_the_product() -> None:
     product = set().union(*(packages_in(ROOT / folder) for folder in FOLDERS))
     assert packages_in(TESTS / "unit") - product == set()
     assert packages_in(ROOT / "raft_actors") - packages_in(TESTS / "unit") == set()
@@ -31,6 +31,6 @@ def test_no_file_imports_from_a_test_module() -> None:
 
 
 def test_no_unit_test_starts_a_thread_that_it_cannot_join() -> None:
-    """It would race with the test's end, and its exception would fail whichever test runs then."""
+    """Such a thread would race with the test's end, and its exception would fail whichever test runs then."""
     unnamed = re.compile(r"\b(Thread|Timer)\((?!.*daemon=True).*\)\.start\(\)")
     assert [path.name for path in (TESTS / "unit").rglob("*.py") if unnamed.search(path.read_text())] == []

@@ -1,4 +1,4 @@
-"""Outside the core, names use the field's words: poll, notify, acquire, waiter."""
+"""Identifiers outside the core avoid a list of informal words, such as "look" for poll and "tell" for notify."""
 
 from __future__ import annotations
 

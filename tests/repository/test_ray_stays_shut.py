@@ -19,11 +19,11 @@ def stand_in() -> Iterator[ModuleType]:
         yield ray
 
 
-def test_init_rejects(stand_in: ModuleType) -> None:
+def test_ray_init_fails_without_the_cluster_marker(stand_in: ModuleType) -> None:
     with pytest.raises(AssertionError, match=r"mark it with pytest\.mark\.cluster"):
         stand_in.init(num_cpus=1)
 
 
 @pytest.mark.cluster
-def test_init_is_itself_where_a_cluster_is_asked_for(stand_in: ModuleType) -> None:
+def test_ray_init_works_with_the_cluster_marker(stand_in: ModuleType) -> None:
     assert stand_in.init() == "started"

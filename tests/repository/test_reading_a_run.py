@@ -1,8 +1,4 @@
-"""The guide's way to read a run works on a run: here one of five operations, written as a recorder writes it.
-
-Here:   the first Python block of docs/guide/analysing-a-run.md; test_analysis_document.py runs the others.
-Never:  what a run holds (tests/unit/recording), what is made of it (tests/unit/analysis).
-"""
+"""The first example of docs/guide/analysing-a-run.md prints the right latencies for a run of five operations."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "guide" / "analysing-a-run
 PLACEHOLDER = "runs/<the run's directory>"
 
 
-def test_the_readmes_lines_print_latencies_by_operation_and_outcome(
+def test_the_example_prints_latencies_by_operation_and_outcome(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (block,) = [each for each in re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL) if PLACEHOLDER in each]
@@ -32,6 +28,6 @@ def test_the_readmes_lines_print_latencies_by_operation_and_outcome(
             }
             writer.record("ops", row | {"t_invoke": number * 1_000_000, "t_return": number * 3_000_000})
     exec(block.replace(PLACEHOLDER, str(tmp_path / "run")), {})
-    said = capsys.readouterr().out
-    assert re.search(r"put +ok +5\.0 +7\.4 +7\.94", said), said  # four of them: 2, 4, 6 and 8 ms
-    assert re.search(r"unknown +0\.0", said), said
+    printed = capsys.readouterr().out
+    assert re.search(r"put +ok +5\.0 +7\.4 +7\.94", printed), printed  # four of them: 2, 4, 6 and 8 ms
+    assert re.search(r"unknown +0\.0", printed), printed

@@ -1,4 +1,4 @@
-"""The caller's side of the store: logic that reads downwards, and small public surfaces."""
+"""Locks, leases and the other recipes expose only their public methods, the same for threads and coroutines."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def test_the_stack_of_a_waiting_thread_shows_the_logic_of_the_lock(store: kv.Cli
     assert [name for name in names if name in logic] == logic
 
 
-def test_what_a_user_holds_has_only_what_a_user_may_do(store: kv.Client) -> None:
+def test_handles_expose_only_their_public_attributes(store: kv.Client) -> None:
     store.queue("jobs").put("job")
     with store.lease() as lease, store.lock("x") as permit, store.queue("jobs").claim() as claim:
         assert public(lease) == LEASE
@@ -117,7 +117,7 @@ def test_a_factory_is_a_plain_method_that_names_its_class(name: str) -> None:
         assert (inspect.unwrap(method), method.__annotations__["return"]) == (method, returned)
 
 
-def test_a_lock_is_a_lock(store: kv.Client) -> None:
+def test_a_lock_has_its_public_type_and_repr(store: kv.Client) -> None:
     assert (type(store.lock("x")), type(store.aio.lock("x"))) == (kv.Lock, kv.AsyncLock)
     assert repr(store.lock("x")) == "<kv.Lock 'x' of group 'recipes'>"
 

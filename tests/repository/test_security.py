@@ -1,9 +1,6 @@
-"""What docs/reference/security.md promises about the store, where no other directory has the test: names, pickles,
-texts.
+"""Three guarantees of docs/reference/security.md that span several packages.
 
-Here:   promises of that page that concern several packages at once.
-Never:  those of one package (tests/unit/storage, tests/unit/protocol, tests/unit/application ...), which the page
-        names.
+A group's name cannot escape its directory, servers never unpickle a value, and errors contain no keys or values.
 """
 
 from __future__ import annotations
@@ -28,16 +25,16 @@ SECRET = "hunter2"
 
 
 class TestNamesCannotLeaveTheirPlace:
-    """A group's name becomes part of paths and of actor names (security point 4)."""
+    """A group's name becomes part of paths and of actor names."""
 
     @pytest.mark.parametrize(
         "name", ["", ".", "..", ".x", "a/b", "../x", "a\0b", "a:b", "a b", "a\n", "ä", "x" * 65, b"a", 1]
     )
-    def test_what_is_no_name_is_rejected(self, name: object) -> None:
+    def test_an_invalid_group_name_is_rejected(self, name: object) -> None:
         with pytest.raises(ConfigError, match="cannot name a group"):
             check_group(name)
 
-    def test_what_is_one_is_taken_as_it_is(self) -> None:
+    def test_a_valid_group_name_is_used_unchanged(self) -> None:
         assert check_group("A-z_0.9") == "A-z_0.9"
         assert peer_name("a.b", MemberId(3)) == "raft:a.b:peer:3"
         assert keeper_name("a.b") == "raft:a.b:keeper"
@@ -48,9 +45,9 @@ class Custom:
 
 
 class TestServersOpenNoPickle:
-    """A pickled value is bytes to every member; only a client that reads it runs its writer's code (point 2)."""
+    """A pickled value is bytes to every member; only a client that reads it runs its writer's code."""
 
-    def test_from_the_command_to_the_snapshot(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_writes_snapshots_and_restores_unpickle_nothing(self, monkeypatch: pytest.MonkeyPatch) -> None:
         opened: list[object] = []
 
         def note(data: object, *_args: object, **_options: object) -> object:
@@ -75,7 +72,7 @@ class TestServersOpenNoPickle:
 
 
 class TestTextsHoldNoValues:
-    """Errors end in logs: they hold sizes, versions and kinds, never a key or a value (point 10)."""
+    """Errors end in logs: they hold sizes, versions and kinds, never a key or a value."""
 
     @pytest.mark.parametrize(
         "rejected",
@@ -89,15 +86,15 @@ class TestTextsHoldNoValues:
         ],
         ids=["long key", "long value", "version", "type", "type of value", "batch"],
     )
-    def test_neither_the_text_nor_the_details(self, rejected: Callable[[Store], Any]) -> None:
+    def test_a_rejection_contains_no_key_or_value(self, rejected: Callable[[Store], Any]) -> None:
         store = Store(Limits(key_bytes_max=64, value_bytes_max=64, batch_bytes_max=256))
         store.put("number", 1)
         with pytest.raises(OperationError) as caught:
             rejected(store)
-        for said in (str(caught.value), repr(caught.value), repr(caught.value.details)):
-            assert SECRET not in said
+        for text in (str(caught.value), repr(caught.value), repr(caught.value.details)):
+            assert SECRET not in text
 
-    def test_neither_what_a_client_cannot_encode(self) -> None:
+    def test_an_encoding_error_contains_no_value(self) -> None:
         class Unpicklable:
             def __reduce__(self) -> str:
                 raise TypeError(SECRET)
@@ -106,6 +103,6 @@ class TestTextsHoldNoValues:
             to_encoded(Unpicklable())
         assert SECRET not in str(caught.value)
 
-    def test_nor_the_machine(self) -> None:
+    def test_the_result_of_a_malformed_command_does_not_echo_it(self) -> None:
         machine = KVMachine(Limits())
         assert SECRET.encode() not in machine.apply(1, SECRET.encode())

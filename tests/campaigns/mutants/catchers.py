@@ -1,15 +1,11 @@
-"""Who finds a mutant: which command is run in the scratch copy, and what its end means.
+"""Runs the simulation, campaign or test that must find an inserted bug (the *catcher*), and interprets the result.
 
-Here:   the commands, their verdicts.
-Never:  which mutants there are, how often and where they are run.
+- Caught: the catcher exited with code 1, and named a violated rule or a failed test.
+- Not caught: the catcher passed, or reached its time limit.
+- Anything else, such as a failed import, proves nothing and raises `CatcherBroken`.
 
-`sim` is a search in three steps: some worlds, then the stories and schedules that people wrote down
-(tests/simulation/scenarios, tests/simulation/rig), then as many worlds as are wanted. What random worlds meet at once
-is told by them; what needs a schedule of a dozen steps is told by the story of it.
-
-A verdict has three values. *Caught*: the catcher ended with its exit code for findings and named one. *Not caught*: it
-ended well, or its time was over. Anything else, an import that fails for example, is the fault of the patch or of the
-catcher and proves nothing about either: `CatcherBroken`.
+The catcher `sim` has three steps: a few random seeds, then the handwritten scenarios, then the remaining seeds. Most
+bugs show in the first seeds, and the scenarios find the bugs that need a rare order of events.
 """
 
 from __future__ import annotations
@@ -25,27 +21,27 @@ from pathlib import Path
 from typing import Any, Final
 
 END_S: Final = 15.0
-"""How long a catcher that was told to end may take."""
+"""The time between SIGTERM and SIGKILL."""
 
 NEVER_SEEN: Final = "never seen"
-"""The rule of a campaign that ran to its end, found nothing, and did not meet all that it should: no find of a bug."""
+"""A campaign reports this rule if a required case never occurred. That does not count as catching the mutant."""
 
-WORLDS_BEFORE_STORIES: Final = 150
-STORIES: Final = ("tests/simulation/scenarios", "tests/simulation/rig")
+WORLDS_BEFORE_SCENARIOS: Final = 150
+SCENARIOS: Final = ("tests/simulation/scenarios", "tests/simulation/rig")
 
 _FAILED: Final = re.compile(r"^FAILED ([^\s\[]+)", re.MULTILINE)
-"""Without the parameters of the test, which may hold anything."""
+"""Matches a failed test's id, without the parameters."""
 _COUNTS: Final = re.compile(r"(\d+) (?:passed|failed)")
 _TEXT_MAX: Final = 2_000
 
 
 class CatcherBroken(RuntimeError):
-    """The catcher ended as it never should, whatever the mutant."""
+    """The catcher crashed, so its result says nothing about the mutant."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Verdict:
-    """What a catcher said."""
+    """The result of running a catcher."""
 
     caught: bool
     by: str = ""
@@ -54,7 +50,7 @@ class Verdict:
     """Seeds, cases or tests that were run, the last one included."""
     text: str = ""
     again: tuple[str, ...] = ()
-    """Arguments that run just what caught it."""
+    """Arguments that repeat only the failed seed, case or test."""
     seconds: float = 0.0
 
 
@@ -67,14 +63,14 @@ def catch(catcher: str, tree: Path, *, seeds: int, seconds: float) -> Verdict:
     if kind != "sim":
         return _of_campaign(_run(arguments, tree, seconds), arguments, many="count")
     until_s = time.monotonic() + seconds
-    verdict = _in_worlds(arguments, tree, 1, min(seeds, WORLDS_BEFORE_STORIES), seconds)
-    stories = [each for each in STORIES if (tree / each).is_dir()]
-    if not verdict.caught and stories:
-        told = _of_tests(_run(_pytest(*stories), tree, seconds))
-        if told.caught:
-            return told
-    if not verdict.caught and seeds > WORLDS_BEFORE_STORIES and (left_s := until_s - time.monotonic()) > 0:
-        verdict = _in_worlds(arguments, tree, WORLDS_BEFORE_STORIES + 1, seeds - WORLDS_BEFORE_STORIES, left_s)
+    verdict = _in_worlds(arguments, tree, 1, min(seeds, WORLDS_BEFORE_SCENARIOS), seconds)
+    scenarios = [each for each in SCENARIOS if (tree / each).is_dir()]
+    if not verdict.caught and scenarios:
+        scripted = _of_tests(_run(_pytest(*scenarios), tree, seconds))
+        if scripted.caught:
+            return scripted
+    if not verdict.caught and seeds > WORLDS_BEFORE_SCENARIOS and (left_s := until_s - time.monotonic()) > 0:
+        verdict = _in_worlds(arguments, tree, WORLDS_BEFORE_SCENARIOS + 1, seeds - WORLDS_BEFORE_SCENARIOS, left_s)
     return verdict
 
 
@@ -85,8 +81,7 @@ def _in_worlds(arguments: tuple[str, ...], tree: Path, first: int, seeds: int, s
 
 
 def passes(verdict: Verdict, tree: Path, *, seconds: float) -> bool | None:
-    """Whether the same seed, case or test finds nothing in this tree, which is the one without the bug. None: it had
-    no end within this time."""
+    """Whether the seed, case or test that caught the mutant passes in the unpatched `tree`. None after a timeout."""
     ended = _run(verdict.again, tree, seconds)
     return None if ended.code is None else ended.code == 0
 
@@ -107,21 +102,21 @@ def _campaign(kind: str, what: str) -> tuple[str, ...]:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Ended:
     code: int | None
-    """None: its time was over."""
+    """None after a timeout."""
     out: str
     err: str
     seconds: float
 
 
 def _run(arguments: tuple[str, ...], tree: Path, seconds: float) -> _Ended:
-    """`python -m ARGUMENTS` on the code in the tree; ended in order when its time is over."""
-    around = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1"}
-    around["PYTHONHASHSEED"] = "0"  # a mutant that iterates over a set is caught on every run, or on none
+    """Runs `python -m ARGUMENTS` in `tree`, and terminates the process after `seconds`."""
+    environment = {**os.environ, "PYTHONPATH": str(tree), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment["PYTHONHASHSEED"] = "0"  # a mutant that iterates over a set is caught on every run, or on none
     began_at = time.monotonic()
     with subprocess.Popen(
         [sys.executable, "-m", *arguments],
         cwd=tree,
-        env=around,
+        env=environment,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
@@ -158,35 +153,35 @@ def _of_tests(ended: _Ended) -> Verdict:
         )
     if ended.code in (0, None):
         return Verdict(caught=False, after=after, seconds=ended.seconds)
-    raise CatcherBroken(_last_words(ended))
+    raise CatcherBroken(_output_tail(ended))
 
 
 def _of_campaign(ended: _Ended, arguments: tuple[str, ...], *, many: str) -> Verdict:
-    said = _last_json(ended.out)
-    if ended.code == 1 and said is not None and said.get("rule") not in (None, "", NEVER_SEEN):
+    report = _last_json(ended.out)
+    if ended.code == 1 and report is not None and report.get("rule") not in (None, "", NEVER_SEEN):
         return Verdict(
             caught=True,
-            by=str(said["rule"]),
-            after=int(said.get(f"{many}_run", 0)),
-            text=str(said.get("text", ""))[:_TEXT_MAX],
-            again=(*arguments, "--first", str(said.get("seed", said.get("case", 1))), f"--{many}", "1"),
+            by=str(report["rule"]),
+            after=int(report.get(f"{many}_run", 0)),
+            text=str(report.get("text", ""))[:_TEXT_MAX],
+            again=(*arguments, "--first", str(report.get("seed", report.get("case", 1))), f"--{many}", "1"),
             seconds=ended.seconds,
         )
-    if ended.code in (0, None) or (said or {}).get("rule") == NEVER_SEEN:
-        return Verdict(caught=False, after=int((said or {}).get(f"{many}_run", 0)), seconds=ended.seconds)
-    raise CatcherBroken(_last_words(ended))
+    if ended.code in (0, None) or (report or {}).get("rule") == NEVER_SEEN:
+        return Verdict(caught=False, after=int((report or {}).get(f"{many}_run", 0)), seconds=ended.seconds)
+    raise CatcherBroken(_output_tail(ended))
 
 
 def _last_json(out: str) -> dict[str, Any] | None:
     for line in reversed(out.splitlines()):
         if line.startswith("{"):
             try:
-                said = json.loads(line)
+                report = json.loads(line)
             except ValueError:
                 return None
-            return said if isinstance(said, dict) else None
+            return report if isinstance(report, dict) else None
     return None
 
 
-def _last_words(ended: _Ended) -> str:
+def _output_tail(ended: _Ended) -> str:
     return f"exit code {ended.code}\n{ended.out[-_TEXT_MAX:]}\n{ended.err[-_TEXT_MAX:]}"

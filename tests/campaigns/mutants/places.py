@@ -1,8 +1,4 @@
-"""Which functions a change touches: a patch may fit where nobody meant it to, once the lines around it have moved.
-
-Here:   `changed_places`.
-Never:  files and patches (scratch.py, mutant.py).
-"""
+"""Finds the functions that a patch changes. After a refactoring, a patch may still apply, but in the wrong function."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from functools import cache
 from typing import Final
 
 MODULE: Final = "module"
-"""What stands outside of all classes and functions. Imports do not count."""
+"""The name for code outside of all classes and functions. Imports do not count."""
 
 
 def changed_places(before: str, after: str) -> tuple[str, ...]:

@@ -1,10 +1,7 @@
-"""Each mutant in its own copy of the tree, run until its catcher finds it.
+"""Applies each mutant (a patch with one bug) to a copy of the repository, and checks that the bug is found.
 
-Here:   one mutant from patch to verdict, the campaign over all of them, its table.
-Never:  patches (mutant.py), copies (scratch.py), what a catcher's end means (catchers.py).
-
-What caught a mutant is run once more after the patch was taken out again: if the same seed fails without the bug too,
-it says nothing about the bug, and that is a finding.
+The seed or test that failed is then run again without the patch. If it still fails, the failure says nothing about
+the bug, and the mutant is reported as "caught for nothing".
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) ->
                 apply(mutant, tree, undo=True)
                 passed = passes(verdict, tree, seconds=_AGAIN_S)
                 if passed is None:
-                    text = f"{mutant.name}: without the bug {' '.join(verdict.again)} had no end in {_AGAIN_S:.0f} s"
+                    text = f"{mutant.name}: without the bug {' '.join(verdict.again)} timed out after {_AGAIN_S:.0f} s"
                     finding = Finding(rule="perhaps caught for nothing", text=text, replay=replay)
                 elif not passed:
                     text = f"{mutant.name}: without the bug {' '.join(verdict.again)} fails too\n{verdict.text}"
@@ -73,16 +70,16 @@ def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) ->
 
 
 def run_unit(unit: int, *, names: tuple[str, ...], seeds: int, seconds: float) -> UnitResult:
-    """The mutant with this place in the list."""
+    """Runs the mutant `names[unit]`."""
     mutant = next(each for each in all_mutants() if each.name == names[unit])
     return examine(mutant, seeds=seeds, seconds=seconds)
 
 
 def run_all(mutants: Sequence[Mutant], *, seeds: int, seconds: float, options: Options) -> Report:
-    """All these mutants; the table goes to stdout, and to docs/results when none was left out."""
+    """Runs the mutants and prints a table. A run of all mutants also writes the table to docs/results."""
     names = tuple(mutant.name for mutant in mutants)
     complete = len(names) == len(all_mutants())
-    if not complete:  # a part of them is a look, not a result
+    if not complete:  # only complete runs are recorded
         options = replace(options, results=None)
     report = Campaign(
         "mutants",

@@ -1,8 +1,4 @@
-"""A copy of the working tree, in which a bug may live.
-
-Here:   copying what a clone would hold, putting a patch in and taking it out again.
-Never:  the tree itself: nothing here writes to it.
-"""
+"""Makes a temporary copy of the repository, and applies patches to the copy. The working tree is never changed."""
 
 from __future__ import annotations
 
@@ -23,15 +19,12 @@ _GIT_S: Final = 60
 
 
 class PatchRejected(RuntimeError):
-    """The patch does not fit the tree any more; the text is git's."""
+    """The patch no longer applies. The message includes git's error."""
 
 
 @contextmanager
 def scratch_copy(root: Path = ROOT) -> Iterator[Path]:
-    """A copy of the files that git knows or would take up. Gone at the end.
-
-    Git is what says which files those are, so this needs a clone; a patch needs git alone.
-    """
+    """Yields a temporary copy of all files that git does not ignore. `root` must be a git clone."""
     listed = _git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     with tempfile.TemporaryDirectory(prefix="mutant-") as scratch:
         for name in filter(None, listed.split("\0")):
@@ -51,7 +44,7 @@ def apply(mutant: Mutant, tree: Path, *, undo: bool = False) -> None:
 
 
 def copy_files(mutant: Mutant, tree: Path, root: Path = ROOT) -> None:
-    """Only what the mutant changes: enough to see whether it fits."""
+    """Copies only the files that the mutant changes, which is enough to check that its patch applies."""
     for name in mutant.files:
         target = tree / name
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -59,13 +52,10 @@ def copy_files(mutant: Mutant, tree: Path, root: Path = ROOT) -> None:
 
 
 def _git(tree: Path, *arguments: str) -> str:
-    """Git in this directory, as if no repository were around it unless the directory itself is one.
-
-    Within another repository `git apply` passes over, without a word, what lies outside of the present directory.
-    """
-    around = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
-    around["GIT_CEILING_DIRECTORIES"] = str(tree.parent)
+    """Runs git in `tree`, and hides any enclosing repository, in which `git apply` would silently skip files."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("GIT_")}
+    environment["GIT_CEILING_DIRECTORIES"] = str(tree.parent)
     answer = subprocess.run(
-        ["git", *arguments], cwd=tree, env=around, check=True, capture_output=True, text=True, timeout=_GIT_S
+        ["git", *arguments], cwd=tree, env=environment, check=True, capture_output=True, text=True, timeout=_GIT_S
     )
     return answer.stdout

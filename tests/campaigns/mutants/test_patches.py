@@ -1,4 +1,4 @@
-"""Every mutant still fits the code, and together they are what they should be."""
+"""Every mutant (a patch that inserts one bug) has a valid header, and still applies to the functions that it names."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ def undefined_names(code: str, file: str) -> set[str]:
     return read - defined - {*dir(builtins), "__file__"}
 
 
-def test_a_name_that_is_gone_is_found() -> None:
+def test_undefined_names_finds_an_undefined_global() -> None:
     assert undefined_names("import os\nclass A:\n    def b(self, c):\n        return os, len(c), A, d", "x") == {"d"}
 
 
 @needs_git
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_a_patch_fits_where_it_says_and_its_code_compiles(mutant: Mutant, tmp_path: Path) -> None:
+def test_a_patch_applies_to_the_named_functions_and_compiles(mutant: Mutant, tmp_path: Path) -> None:
     copy_files(mutant, tmp_path)
     apply(mutant, tmp_path)
     places: set[str] = set()
@@ -57,7 +57,7 @@ def test_a_patch_that_does_not_fit_says_so(tmp_path: Path) -> None:
         apply(mutant, tmp_path)
 
 
-def test_the_product_alone_is_broken() -> None:
+def test_patches_change_only_the_product() -> None:
     assert [
         mutant.name for mutant in MUTANTS if not all(file.startswith(("raft_actors/", "kv/")) for file in mutant.files)
     ] == []
@@ -83,7 +83,7 @@ class TestHeads:
         (folder / "a01-x.patch").write_text(text)
         return read_mutant(folder / "a01-x.patch")
 
-    def test_a_whole_one(self, tmp_path: Path) -> None:
+    def test_a_valid_header_is_parsed(self, tmp_path: Path) -> None:
         mutant = self.read(tmp_path, HEAD)
         assert (mutant.name, mutant.bug, mutant.broken, mutant.catcher) == ("a01-x", "A1", "it is broken", "sim")
         assert mutant.places == ("f", "g")
@@ -95,18 +95,19 @@ class TestHeads:
             ("Class: A1", "Class: Z9", "no class of bugs"),
             ("Class: A1\n", "", "lacks Class"),
             ("In: f, g\n", "", "lacks In"),
-            ("Catcher: sim", "Catcher: luck", "catches nothing"),
+            ("Catcher: sim", "Catcher: luck", "no simulation or campaign"),
+            ("Catcher: sim", "Catcher: pytest tests/unit/test_x.py::test_y", "no simulation or campaign"),
             ("Broken:", "Brokn:", "none of"),
             ("Broken: it is broken", "Broken: ", "lacks Broken"),
             ("Catcher: sim\n", "Catcher: sim\nCatcher: sim\n", "a second one"),
             ("--- a/", "--- ", "none of"),
         ],
     )
-    def test_a_broken_one(self, old: str, new: str, why: str, tmp_path: Path) -> None:
+    def test_an_invalid_header_is_rejected(self, old: str, new: str, why: str, tmp_path: Path) -> None:
         with pytest.raises(ValueError, match=rf"a01-x\.patch: .*{why}"):
             self.read(tmp_path, HEAD.replace(old, new))
 
-    def test_patterns_and_strays(self) -> None:
+    def test_select_matches_patterns_and_rejects_unknown_names(self) -> None:
         assert select(MUTANTS, []) == MUTANTS
         assert {mutant.name[0] for mutant in select(MUTANTS, ["f*", MUTANTS[0].name])} == {"a", "f"}
         with pytest.raises(LookupError, match="no mutant is called 'zz'"):
@@ -130,5 +131,5 @@ class TestPlaces:
             ("    return 4\n", "    return 4\n\n\ndef f():\n    return 5\n", ("f",)),
         ],
     )
-    def test_the_innermost_is_named(self, old: str, new: str, places: tuple[str, ...]) -> None:
+    def test_the_innermost_changed_definition_is_named(self, old: str, new: str, places: tuple[str, ...]) -> None:
         assert changed_places(self.BEFORE, self.BEFORE.replace(old, new)) == places

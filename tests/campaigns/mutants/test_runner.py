@@ -1,4 +1,7 @@
-"""The runner on a tiny tree of its own: caught, not caught, and the ways in which a verdict means nothing."""
+"""The mutant runner tells caught, surviving and inconclusive mutants apart.
+
+The tests use a tiny repository: its product is a function that returns 2, and each mutant changes that result.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("git") is None, reason="copies are made by git, and there is none"),
 ]
 
-HONEST = "def two() -> int:\n    return 2\n"
+ORIGINAL = "def two() -> int:\n    return 2\n"
 SIM = """
 import json, sys, time
 from raft_actors.kv.code import two
@@ -42,10 +45,10 @@ def test_two():
 def tree(tmp_path: Path) -> Path:
     root = tmp_path / "root"
     empty = ("raft_actors/__init__.py", "kv/__init__.py", "tests/__init__.py", "tests/simulation/sim/__init__.py")
-    files = dict.fromkeys(empty, "") | {"kv/code.py": HONEST}
+    files = dict.fromkeys(empty, "") | {"kv/code.py": ORIGINAL}
     files |= {
         "tests/simulation/sim/__main__.py": SIM.replace("ALWAYS", "False"),
-        "tests/test_two.py": TEST,
+        "tests/simulation/test_two.py": TEST,
         "pytest.ini": "[pytest]\naddopts = --disable-plugin-autoload\n",  # this tree hides the package of our plugin
         ".gitignore": "junk\n",
     }
@@ -79,7 +82,7 @@ def test_a_mutant_is_caught_by_a_seed(tree: Path) -> None:
     assert verdict(outcome) == ("arithmetic", 7)
     assert not outcome.findings
     assert outcome.counters == {"caught by sim": 1}
-    assert (tree / "kv/code.py").read_text() == HONEST
+    assert (tree / "kv/code.py").read_text() == ORIGINAL
 
 
 def test_a_mutant_that_changes_nothing_is_not_caught(tree: Path) -> None:
@@ -99,10 +102,10 @@ def test_a_catcher_that_always_fails_proves_nothing(tree: Path) -> None:
     assert [finding.rule for finding in outcome.findings] == ["caught for nothing"]
 
 
-def test_where_the_honest_tree_has_no_end_in_time_that_is_said(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_timeout_without_the_patch_is_reported(tree: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on a machine that is busy with other things."""
     monkeypatch.setattr(runner, "_AGAIN_S", 1.0)
-    (tree / "kv/code.py").write_text(HONEST.replace("2", "5"))
+    (tree / "kv/code.py").write_text(ORIGINAL.replace("2", "5"))
     outcome = examined(tree, "4", before="5")
     assert [finding.rule for finding in outcome.findings] == ["perhaps caught for nothing"]
 
@@ -128,11 +131,11 @@ def test_a_patch_that_does_not_fit_is_a_finding(tree: Path) -> None:
 
 @pytest.mark.parametrize("answer", ["three", "(2).renamed", "two(3)"])
 def test_a_mutant_that_uses_code_that_is_gone_proves_nothing(tree: Path, answer: str) -> None:
-    outcome = examined(tree, answer, catcher="pytest tests/test_two.py")
+    outcome = examined(tree, answer, catcher="pytest tests/simulation/test_two.py")
     assert [finding.rule for finding in outcome.findings] == ["caught for nothing"]
 
 
 def test_a_mutant_is_caught_by_a_test(tree: Path) -> None:
-    outcome = examined(tree, "3", catcher="pytest tests/test_two.py")
-    assert verdict(outcome) == ("tests/test_two.py::test_two", 1)
+    outcome = examined(tree, "3", catcher="pytest tests/simulation/test_two.py")
+    assert verdict(outcome) == ("tests/simulation/test_two.py::test_two", 1)
     assert not outcome.findings

@@ -77,4 +77,7 @@ def missing_commands(document: Path) -> list[str]:
     for script, program, _options, command in PROGRAM.findall("\n".join(CODE.findall(document.read_text()))):
         if not ((ROOT / script).is_file() if script else command in commands_of(program)):
             missing.append(script or f"{program} {command}")
+    for target, name in re.findall(r"make (campaign|bench) NAME=([\w-]+)", document.read_text()):
+        if f"\n{target}.{name} = " not in (ROOT / "Makefile").read_text():
+            missing.append(f"make {target} NAME={name}")
     return missing

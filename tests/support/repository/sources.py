@@ -23,8 +23,6 @@ class Import:
     source: str
     """What stands after `from` or `import`."""
     line: int
-    in_function: str | None
-    """The innermost function around it."""
     for_types: bool
     """Under `if TYPE_CHECKING`."""
 
@@ -50,11 +48,6 @@ class Source:
     def is_lazy_facade(self) -> bool:
         """Whether its imports for types stand for names that are found later."""
         return any(found.name == "raft_actors._exports.lazy_exports" for found in self.imports)
-
-    @property
-    def line_count(self) -> int:
-        """Lines, docstrings included."""
-        return self.text.count("\n")
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,7 +75,7 @@ def module_name(path: str) -> str:
 def parse(path: str, text: str) -> Source:
     """One file from its text; also how tests plant a violation."""
     tree = ast.parse(text, filename=path)
-    imports = tuple(_imports(tree, None, False))
+    imports = tuple(_imports(tree, False))
     return Source(path=path, text=text, tree=tree, imports=imports, uses=tuple(_uses(tree)))
 
 
@@ -92,27 +85,25 @@ def read_tree(root: Path = ROOT) -> Sources:
     return Sources(tuple(parse(str(path.relative_to(root)), path.read_text("utf-8")) for path in paths))
 
 
-def _imports(node: ast.AST, function: str | None, for_types: bool) -> Iterator[Import]:
+def _imports(node: ast.AST, for_types: bool) -> Iterator[Import]:
     for child in ast.iter_child_nodes(node):
         match child:
             case ast.Import(names=names, lineno=line):
                 for alias in names:
                     name = alias.name
-                    yield Import(name=name, source=name, line=line, in_function=function, for_types=for_types)
+                    yield Import(name=name, source=name, line=line, for_types=for_types)
             case ast.ImportFrom(module=module, names=names, level=level, lineno=line):
                 source = "." * level + (module or "")
                 for alias in names:
                     name = f"{source}.{alias.name}"
-                    yield Import(name=name, source=source, line=line, in_function=function, for_types=for_types)
-            case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
-                yield from _imports(child, name, for_types)
+                    yield Import(name=name, source=source, line=line, for_types=for_types)
             case ast.If(test=test) if _dotted(test) in {"TYPE_CHECKING", "typing.TYPE_CHECKING"}:
                 for statement in child.body:
-                    yield from _imports(ast.Module([statement], []), function, True)
+                    yield from _imports(ast.Module([statement], []), True)
                 for statement in child.orelse:
-                    yield from _imports(ast.Module([statement], []), function, for_types)
+                    yield from _imports(ast.Module([statement], []), for_types)
             case _:
-                yield from _imports(child, function, for_types)
+                yield from _imports(child, for_types)
 
 
 def _uses(tree: ast.Module) -> Iterator[tuple[str, int]]:
