@@ -1,6 +1,6 @@
 """The manual's pictures, of four faults: the leader's peer killed, a leader killed, a follower cut off, a pause.
 
-`make gallery` runs it. It starts a Ray of its own, takes a minute, and draws beside this file.
+`python docs/images/gallery.py` runs it. It starts a Ray of its own, takes a minute, and draws beside this file.
 """
 
 from __future__ import annotations

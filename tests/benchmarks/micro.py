@@ -3,7 +3,7 @@
 Here:   `python -m tests.benchmarks.micro`: microseconds of CPU for each step. Folders named behind it are other
         checkouts, which take turns with this one, because a shared machine changes its speed from one minute to the
         next.
-Never:  whole puts (`make bench-against`); a limit that a test would hold.
+Never:  whole puts (`make bench NAME=against`); a limit that a test would hold.
 """
 
 from __future__ import annotations

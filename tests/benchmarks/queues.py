@@ -1,4 +1,4 @@
-"""Queues beside `ray.util.queue.Queue`, in turns in the same run. `make bench-coordination` runs them."""
+"""Queues beside `ray.util.queue.Queue`, in turns in the same run. `make bench NAME=coordination` runs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pytest plugin that provokes races by pausing threads, as a busy machine does: `make test-races`.
+"""A pytest plugin that provokes races by pausing threads, as a busy machine does: `make campaign NAME=races`.
 
 Once a test has started a thread, all its threads pause at random where they synchronize: after a lock's acquire or
 release, and a queue's put or get. Conditions, events and futures are made of these.

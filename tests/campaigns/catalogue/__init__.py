@@ -5,7 +5,7 @@ rows_*.py      the rows, named as in the reference; docs/internals/testing.md ma
 ray_lab.py     a group of Ray actors with a fault injector
 sim_lab.py     a world of tests/simulation/sim, which the row's own steps drive
 
-campaign.py   all of it on real actors, again and again: `make catalogue`
+campaign.py   all of it on real actors, again and again: `make campaign NAME=catalogue`
 
 Rows: tests/integration/cluster/test_catalogue.py (real), tests/simulation/sim/test_catalogue.py (200 seeds each).
 """

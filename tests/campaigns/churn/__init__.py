@@ -1,4 +1,5 @@
-"""A store under Ray's real autoscaler, whose worker nodes are drained and killed: `make churn` (needs root).
+"""A store under Ray's real autoscaler, whose worker nodes are drained and killed: `make campaign NAME=churn` (needs
+root).
 
 `losses.py` chooses and plays the node losses, `load.py` uses the store meanwhile, and `verdict.py` checks the record.
 """

@@ -1,4 +1,4 @@
-"""A sample of the worlds that `make sim-archives` plays, and the schedules that they have found."""
+"""A sample of the worlds that `make campaign NAME=sim-archives` plays, and the schedules that they have found."""
 
 from __future__ import annotations
 

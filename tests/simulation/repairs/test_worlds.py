@@ -1,4 +1,4 @@
-"""A sample of the worlds of repairs. `make sim-repairs` plays more."""
+"""A sample of the worlds of repairs. `make campaign NAME=sim-repairs` plays more."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
-"""The test catalogue of Ruaft and of MIT's labs, in worlds: each row on two hundred groups; on ten, if `make test-all`
-plays it on real actors, too.
+"""Runs the scenarios ("rows") of Ruaft's and MIT's Raft test suites, from tests/campaigns/catalogue, in the simulation.
 
-A row that fails says its seed and how it is played again. How the rows read, and what they mean:
-tests/campaigns/catalogue.
+`make test-all` runs every row on its first seeds, and `make campaign NAME=sim-catalogue` on all seeds. A failure prints
+the seed and the command that replays it.
 """
 
 from __future__ import annotations
@@ -21,10 +20,7 @@ from tests.simulation.sim.collector import each_seed
 
 SEEDS: Final = 200
 REAL_TIME_SEEDS: Final = 10
-SEEDS_PER_TEST: Final = 50
-"""A test has its time limit, and workers share them. The first of a row's tests are for `make test-all`."""
-SERVICE_SEEDS: Final = 2
-"""Of each row of the key-value store, with each limit of snapshots."""
+SEEDS_PER_TEST: Final = 10
 PARTS: Final = [
     pytest.param(
         row,
@@ -46,8 +42,9 @@ def test_a_row_on_many_groups(row: Row, seeds: range) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.catalogue)])
 @pytest.mark.parametrize("limit", LIMITS)
 @pytest.mark.parametrize("row", SERVICE_ROWS, ids=lambda row: row.name)
-def test_a_row_of_the_store_on_many_groups(row: ServiceRow, limit: int | None) -> None:
-    for seed in each_seed(range(1, SERVICE_SEEDS + 1)):
+def test_a_row_of_the_store_on_many_groups(row: ServiceRow, limit: int | None, seed: int) -> None:
+    for _ in each_seed([seed]):
         ServiceWorld(row, limit, seed).play()

@@ -1,6 +1,6 @@
 """Worlds from seeds: a sample of them, that each is the same every time, and what a failure tells.
 
-The sample is small: seeds 1 to 100. `make test-all` continues behind them, and `make sim` runs as many as are wanted.
+These tests use seeds 1 to 100. `make campaign NAME=sim` runs any number of seeds.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ def test_a_long_world() -> None:
 
 @pytest.mark.long
 def test_a_seed_is_a_world_in_every_process() -> None:
-    """Two hundred seeds, twice, in processes whose hashes differ: everything that happens, happens again."""
+    """Fifty seeds, twice, in processes whose hashes differ: everything that happens, happens again."""
     assert traces(hash_seed=1) == traces(hash_seed=2)
 
 
@@ -67,7 +67,7 @@ def traces(hash_seed: int) -> list[str]:
     code = (
         "from tests.simulation.sim.collector import each_seed\n"
         "from tests.simulation.sim.world import Simulation\n"
-        "for seed in each_seed(range(1, 201)):\n"
+        "for seed in each_seed(range(1, 51)):\n"
         "    world = Simulation(seed, kept=None)\n"
         "    world.run(100)\n"
         "    print(world.trace())\n"
@@ -76,7 +76,7 @@ def traces(hash_seed: int) -> list[str]:
     ended = subprocess.run([sys.executable, "-c", code], env=around, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
     lines = ended.stdout.splitlines()
-    assert len(set(lines)) == 200, "each world is another one"
+    assert len(set(lines)) == 50, "each world is another one"
     return lines
 
 

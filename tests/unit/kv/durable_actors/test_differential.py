@@ -1,7 +1,7 @@
 """A durable class gives the results of the plain class, whenever it crashes.
 
-The rules are in tests/support/kv/differential/oracle.py. `make durable-differential` runs many more scripts, and other
-ones each time.
+The rules are in tests/support/kv/differential/oracle.py. `make campaign NAME=durable-differential` runs many more
+scripts, and other ones each time.
 """
 
 from __future__ import annotations
