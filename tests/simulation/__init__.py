@@ -1,1 +1,1 @@
-"""The product's own code on simulated time, network and disks."""
+"""Deterministic simulations: the product's real code runs on simulated time, network and disks."""

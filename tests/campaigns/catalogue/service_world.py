@@ -29,8 +29,8 @@ from tests.campaigns.catalogue.sim_lab import options_of
 from tests.simulation.sim.checks import Violation
 from tests.simulation.sim.client import ClientProcess, Wanted
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
-from tests.simulation.sim.story import KEPT
 from tests.simulation.sim.timeline import SECOND_US
+from tests.simulation.sim.traces import KEPT
 from tests.simulation.sim.world import Simulation, WorldFailed
 
 LIMITS: Final = (1, 1_000, 10_000, None)

@@ -34,9 +34,9 @@ from tests.simulation.sim.checks import Violation
 from tests.simulation.sim.member import Member
 from tests.simulation.sim.options import RATE_ONE, Options
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
-from tests.simulation.sim.story import KEPT
 from tests.simulation.sim.timeline import SECOND_US
 from tests.simulation.sim.timers import TICK_SOON_US
+from tests.simulation.sim.traces import KEPT
 from tests.simulation.sim.world import Simulation, WorldFailed
 
 ROUNDS_SHARE: Final = 8

@@ -1,1 +1,4 @@
-"""Worlds for the product's own callers: the real client, with its threads stepped on one event loop in virtual time."""
+"""Simulates many concurrent callers of locks, barriers, queues and rate limiters, using the real client.
+
+The client's threads run as steps on one event loop in virtual time, so a seed determines the whole run.
+"""

@@ -1,4 +1,4 @@
-"""Plays worlds of real callers: `python -m tests.simulation.callers --first 1 --seeds 500 queue`."""
+"""Runs the caller simulation for many seeds: `python -m tests.simulation.callers --first 1 --seeds 500 queue`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0, metavar="SEED")
     parser.add_argument("--seeds", type=int, default=100, metavar="N")
     asked = parser.parse_args()
-    logging.disable(logging.WARNING)  # callers that wait for a virtual minute say so
+    logging.disable(logging.WARNING)  # callers log a warning after waiting for a virtual minute
     counts: Counter[str] = Counter()
     for primitive in asked.primitives or USERS:
         for seed in range(asked.first, asked.first + asked.seeds):

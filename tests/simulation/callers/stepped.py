@@ -1,6 +1,7 @@
-"""The real client without threads or real time, so that a seed decides every interleaving.
+"""Runs the real client without threads or real time, so that a seed decides every interleaving.
 
-The sender, the watch hub and the renewer each have a loop of steps. Here an event loop runs those steps.
+The client has three background threads: the sender, the watch hub and the lease renewer. Each repeats a step function.
+In this simulation, one event loop with a virtual clock calls those functions instead.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ CALL: Final[ContextVar[bytes]] = ContextVar("call", default=b"")
 """Describes the holder of each lease that the present call asks for, so that the model can name the call."""
 PROCESS: Final[ContextVar[int]] = ContextVar("process", default=0)
 TURNS_MAX: Final = 5_000
-"""Of the event loop within one millisecond."""
+"""The most iterations of the event loop within one virtual millisecond."""
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -64,7 +65,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
 
 class _Stepper:
-    """Stands for a thread and its queue: runs `step` soon after each `put`, and when the wait in its `get` ends."""
+    """Replaces a thread and its queue: runs `step` soon after each `put`, and when the wait in its `get` ends."""
 
     def __init__(self, loop: VirtualLoop, step: Callable[[], None]) -> None:
         self._loop, self._step = loop, step

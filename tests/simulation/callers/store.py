@@ -1,4 +1,7 @@
-"""A store of one member in memory, beside its model, behind links that are slow, lose messages or are cut."""
+"""The store of the caller simulation: one in-memory member whose results are checked against the reference model.
+
+Each client process reaches the store through a `Link`, which can be slow, lose messages or be cut.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from tests.support.client.world import FakeGroup, FakeServers
 from tests.support.model.store import Disagreement, Model
 
 TICK_MS: Final = 100
-"""An idle store writes an entry so often while something is due."""
+"""How often an idle store writes an entry while a deadline is due."""
 
 
 class ModelledMachine(KVMachine):
@@ -47,7 +50,7 @@ class Store:
         self.group = FakeGroup(1, machine=lambda: ModelledMachine(self))
         self.watchers = Watchers(self._watched, lambda done: done(self.is_up), 100)
         self._lost_ms = loop.now_ms()
-        """Time that log time has not counted."""
+        """The total length of the outages, which log time does not count."""
         self._tick()
 
     @property
@@ -102,7 +105,7 @@ class Store:
 
 
 class Link(FakeServers):
-    """Between one process and the store."""
+    """The simulated connection between one process and the store."""
 
     def __init__(self, store: Store, rng: random.Random, delays_ms: Sequence[int]) -> None:
         super().__init__(store.group)

@@ -1,4 +1,7 @@
-"""The real callers beside the plain models: a sample of seeds, and the schedules that seeds have found."""
+"""Tests in simulation that the outcomes that the real client reports agree with the store's reference model.
+
+Runs a few seeds for each primitive, and scripted regression cases. world.py sets up the simulation.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ MUST_BE_SEEN = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("primitive", USERS)
-def test_callers_are_told_what_the_model_has_done(primitive: str) -> None:
+def test_reported_outcomes_agree_with_the_model(primitive: str) -> None:
     counts: Counter[str] = Counter()
     for seed in SEEDS:
         world = World(seed)
@@ -33,7 +36,7 @@ def test_callers_are_told_what_the_model_has_done(primitive: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_seed_is_a_world() -> None:
+def test_the_same_seed_gives_the_same_run() -> None:
     worlds = [World(seed) for seed in (5, 5, 6)]
     for world in worlds:
         world.run(USERS["queue"])
@@ -62,7 +65,7 @@ def test_a_claim_that_has_acknowledged_is_never_reported_as_not_done(fault: str)
 
 
 @pytest.mark.parametrize("is_answered", [False, True], ids=["its acknowledgement", "its return"])
-def test_a_cancelled_get_loses_no_item_if_the_link_fails_for(is_answered: bool) -> None:
+def test_a_cancelled_get_loses_no_item_if_the_link_fails(is_answered: bool) -> None:
     world = World(0, is_scripted=True)
 
     async def script(stores: list[kv.AsyncClient]) -> None:

@@ -1,7 +1,8 @@
-"""What the callers of each primitive do, and what their outcomes must mean in the model's record.
+"""The workloads of the caller simulation, one for each primitive, with checks of each call's outcome.
 
-Each function makes one round of calls. "Done" needs the model's grant, "not_done" must have had no effect, and a caller
-that gives up needs the store's verdict and a deadline that has passed.
+Each function in `USERS` makes one round of calls, and compares their outcomes with the reference model's record. A call
+that succeeded must have been granted, and a "not_done" call must have had no effect. A call may give up only after its
+deadline, and may blame other callers only if the store did.
 """
 
 from __future__ import annotations

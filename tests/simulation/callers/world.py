@@ -1,4 +1,7 @@
-"""One world of real callers from one seed: processes with crowds of coroutines, faults, and the record of each call."""
+"""One run ("world") of the caller simulation: client processes with many coroutines, random faults, and a call log.
+
+Everything random comes from one seed. users.py defines what the coroutines do.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +42,7 @@ FAULTS: Final = ("outage", "cut", "mute", "lossy", "restart", "recover")
 
 @dataclass
 class Call:
-    """What a caller was told."""
+    """The record of one call and its outcome."""
 
     tag: bytes
     began_ms: int
@@ -67,7 +70,7 @@ User = Callable[["World", kv.AsyncClient], Awaitable[None]]
 
 
 class World:
-    """In a calm world no message is lost or slow, so the callers are held to more."""
+    """One simulated run. In a calm run no message is lost or slow, so stricter time limits apply."""
 
     def __init__(self, seed: int, *, is_scripted: bool = False) -> None:
         """`is_scripted`: two processes on quick links, and no faults or cancellations but the script's."""
@@ -83,7 +86,7 @@ class World:
         self.received: Counter[tuple[str, object]] = Counter()
         """What callers have got: claims by id, items by value, and tokens by the outcome of their call."""
         self.at_end: list[Callable[[], None]] = []
-        """Checks that need all that has happened."""
+        """Checks to run at the end, when the whole history is known."""
         self.recovered_ms = -1
         self._healed_ms: float = 0
         self._failures: list[BaseException] = []
@@ -104,7 +107,7 @@ class World:
         return [each for each in self.model.shared.events.get(subject, ()) if each.case in cases or not cases]
 
     def require_prompt(self, call: Call, grants: list[Event]) -> None:
-        """Call this when the call ends."""
+        """Requires that the call, which has just ended, returned soon after its grants."""
         for grant in grants:
             late_ms = call.ended_ms - max(grant.at_ms, self._healed_ms)
             is_prompt = late_ms < (CALM_PROMPT_MS if self.is_calm else PROMPT_MS)
@@ -160,7 +163,7 @@ class World:
     # -- the course ---------------------------------------------------------------------------------------------------
 
     def run(self, user: User) -> None:
-        """Lets a burst of callers do what `user` does, again and again. Raises the first thing that was wrong."""
+        """Runs `user` repeatedly in many concurrent coroutines. Raises the first failure."""
         self.play(partial(self._play_concurrent_callers, user))
 
     def play(self, script: Callable[[list[kv.AsyncClient]], Coroutine[Any, Any, None]]) -> None:

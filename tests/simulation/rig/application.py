@@ -1,7 +1,5 @@
-"""The process beside a pumped peer: a journal of commands behind the product's host, with or without a past.
-
-Here:   `Application`, fresh or from a snapshot; `SliceGiver`, its state slice by slice for a peer's snapshot.
-Never:  when anything happens (member.py, world.py; in simulated worlds tests/simulation/sim).
+"""The application of one member in the rig (rig.py): the real `ApplicationHost`, called directly
+instead of by socket.
 """
 
 from __future__ import annotations
@@ -35,14 +33,14 @@ from tests.support.application.builders import Journal
 
 
 class SliceGiver:
-    """One state at a time, for one job of the peer."""
+    """Serves the application's state to the peer in slices, for one snapshot job at a time."""
 
     def __init__(self) -> None:
         self._job = 0
         self._slicer: StateSlicer | None = None
 
     def give(self, host: ApplicationHost, asked: AskSlice) -> tuple[Slice, bytes] | SliceRejected:
-        """The slice that was asked for: of the state as it is now, if it is the first of its job."""
+        """Returns the requested slice. The first request of a job captures the current state."""
         if asked.offset == 0 and asked.job > self._job:
             try:
                 self._slicer = StateSlicer(host.applied, host.snapshot(asked.provenance))
@@ -58,10 +56,10 @@ class SliceGiver:
 
 
 class Application:
-    """The process beside the peer: a journal of commands behind the product's host."""
+    """A real `ApplicationHost` whose state machine is a `Journal` of the commands."""
 
     def __init__(self, settings: bytes, state: Iterable[bytes] | None = None) -> None:
-        """`state`: of a snapshot; None: it begins with nothing."""
+        """`state` is a snapshot to start from, or None for an empty state."""
         self.journal = Journal()
         decoded = decode_settings(settings)
         self.store = KVMachine.from_settings(decoded.machine) if decoded.machine else None
@@ -76,7 +74,7 @@ class Application:
         self.ticket_count = 0
 
     def attach(self, engine: PeerEngine, epoch: Epoch) -> AttachAnswer:
-        """What the peer says to our attaching."""
+        """Attaches to the peer, and returns the peer's answer."""
         self.slices = SliceGiver()  # jobs are numbered again by each process of the peer
         request = Attach(
             epoch=epoch,
@@ -88,7 +86,7 @@ class Application:
         return ATTACH_ANSWER.decode(ATTACH_ANSWER.encode(engine.attach(ATTACH.decode(ATTACH.encode(request)))))
 
     def work(self, call: ApplyCall | TermLost | AskSlice, now_ms: int) -> Callable[[PeerEngine], None] | None:
-        """Work on one call; what the engine is to be told afterwards."""
+        """Handles one call from the peer. Returns a function that reports the result to the engine."""
         match call:
             case TermLost():
                 self.host.term_lost(TERM_LOST.decode(TERM_LOST.encode(call)))
@@ -114,7 +112,7 @@ class Application:
         return lambda engine: engine.snapshots.slice_arrived(asked.job, slice_, memoryview(data), now_ms)
 
     def take_answers(self) -> None:
-        """Note who got an answer."""
+        """Collects the host's new answers, by ticket."""
         answers, query_answers = self.host.take_answers()
         for ticket, answer in answers:
             assert ticket not in self.answers, f"ticket {ticket} was answered twice"

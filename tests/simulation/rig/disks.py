@@ -1,8 +1,4 @@
-"""Disks for a pumped group: in memory, as files that lose what was not synced, as files of this machine.
-
-Here:   three ways to open, kill, cut and wipe the disk of one member.
-Never:  when a write happens; the rig says so.
-"""
+"""Three kinds of disks for the rig (rig.py): in memory, on a simulated faulty file system, and real files."""
 
 from __future__ import annotations
 
@@ -25,25 +21,25 @@ class Disks(Protocol):
     """One disk for each member."""
 
     def open(self, member_id: MemberId) -> Storage:
-        """Open it; a new one after `wipe`."""
+        """Opens the member's storage, which is empty after `wipe`."""
 
     def kill(self, member_id: MemberId) -> None:
-        """SIGKILL of the process that has it open: the lock is free, what was not synced may still be read."""
+        """Simulates SIGKILL: releases the lock, and keeps unsynced writes readable."""
 
     def power_cut(self, member_id: MemberId) -> None:
-        """What was not synced is gone."""
+        """Discards unsynced writes."""
 
     def wipe(self, member_id: MemberId) -> None:
-        """Everything is gone; the next `open` draws another directory id."""
+        """Erases the disk. The next `open` creates a new directory id."""
 
 
 def directory_id(member_id: int, wipes: int = 0) -> DirectoryId:
-    """The id that `MemoryDisks` draws: readable in a failure."""
+    """Returns the directory id that `MemoryDisks` uses, which is easy to read in a failure."""
     return DirectoryId(bytes([member_id, wipes]).ljust(DIRECTORY_ID_BYTES, b"d"))
 
 
 class MemoryDisks:
-    """What was written is durable at once."""
+    """Disks on which each write is durable at once."""
 
     def __init__(self) -> None:
         self._wipes: Counter[MemberId] = Counter()

@@ -1,7 +1,6 @@
-"""One member of a pumped group: the product's engine, storage and application host, and what waits between them.
+"""One member of the rig (rig.py): the real peer engine, storage and application host, connected by queues.
 
-Here:   the engine's world (`Ports`) as queues that the rig empties, the application beside the peer, starts and ends.
-Never:  when anything happens (rig.py), what must be true (tests/simulation/sim/checks).
+When the engine asks for a write, a message or an apply call, `Member` only queues it. The rig decides when it happens.
 """
 
 from __future__ import annotations
@@ -41,17 +40,17 @@ LATE_MS = 10**12
 
 
 class Member:
-    """A place in the group. Implements the engine's `Ports`; the checks see it as it is (`SimMember`)."""
+    """One slot of the group. Implements the engine's `Ports`, and `SimMember` for the checks."""
 
     def __init__(self, member_id: MemberId, network: Network, tell: Callable[[str], None], checks: Checks) -> None:
         self.member_id = member_id
         self.directory_id: DirectoryId | None = None
         self.incarnation: Incarnation | None = None
-        """Of the newest process that belonged to the group."""
+        """The incarnation of the member's newest process."""
         self.engine: PeerEngine | None = None
         self.storage: Storage | None = None
         self.empty: Storage | None = None
-        """Of a process that waits to be invited: it has a directory and no log."""
+        """The storage of a process that waits for an invitation, and has no log yet."""
         self.application: Application | None = None
         self.waiting = Waiting()
         self.disk_held = self.application_held = self.restore_held = False
@@ -84,7 +83,7 @@ class Member:
     def begin(
         self, storage: Storage, genesis: Genesis, config: RaftConfig, clock: ManualClock, rng: random.Random
     ) -> None:
-        """A process starts on a disk: with what was durable, and nothing else."""
+        """Starts a peer process from the durable contents of its disk."""
         found = storage.recovered
         self.directory_id = found.incarnation.directory_id
         self.incarnation = found.incarnation
@@ -127,7 +126,7 @@ class Member:
         self.directory_id, self.empty = storage.recovered.incarnation.directory_id, storage
 
     def end(self) -> list[Flight]:
-        """The process is gone, with all it held. Returns the requests that it will not answer."""
+        """Ends the peer process. Returns the requests that it leaves unanswered."""
         self._checks.stopped(self, self._writing)
         self._writing = ()
         self.engine = self.storage = self.empty = self._snapshots = None
@@ -149,7 +148,7 @@ class Member:
 
     @property
     def snapshots(self) -> Snapshots:
-        """Of a member that runs."""
+        """The snapshot files of a running member."""
         assert self._snapshots is not None, f"member {self.member_id} is down"
         return self._snapshots
 
@@ -162,7 +161,7 @@ class Member:
         self.waiting.writes.append(Compact(to=to))
 
     def sync(self, count: int | None = None) -> list[Callable[[PeerEngine], None]]:
-        """The oldest writes, as one group; what the engine is to be told afterwards. A compaction is one by itself."""
+        """Makes the oldest writes durable as one group. Returns a function that reports this to the engine."""
         assert self.storage is not None
         count = len(self.waiting.writes) if count is None else count
         done, self.waiting.writes = self.waiting.writes[:count], self.waiting.writes[count:]
@@ -196,7 +195,7 @@ class Member:
         self.waiting.files.append(order)
 
     def do_filing(self) -> Callable[[PeerEngine], None]:
-        """The oldest order of a snapshot's file; what the engine is to be told afterwards."""
+        """Runs the oldest queued operation on a snapshot file. Returns a function that reports it to the engine."""
         return self.snapshots.do(self.waiting.files.pop(0))
 
     # -- network ------------------------------------------------------------------------------------------------------
@@ -217,7 +216,7 @@ class Member:
         )
 
     def next_request(self, flight: Flight, envelope: Envelope) -> RequestId:
-        """A request has arrived; its number."""
+        """Registers an incoming request, and returns its id."""
         self._request_count += 1
         request_id = RequestId(self._request_count)
         self.waiting.requests[request_id] = flight
@@ -268,14 +267,16 @@ class Member:
         self.waiting.application_calls.append(news)
 
     def application_work(self) -> Callable[[PeerEngine], None] | None:
-        """Let the application work on the oldest call; what the engine is to be told afterwards."""
+        """Has the application handle the oldest call. Returns a function that reports the result to the engine."""
         call = self.waiting.application_calls.pop(0)
         if self.application is not None:
             return self.application.work(call, self._now_ms())
         return (lambda engine: engine.applied(call.call_id, None)) if isinstance(call, ApplyCall) else None
 
     def attach(self, epoch: Epoch, settings: bytes) -> Callable[[PeerEngine], None]:
-        """The application says that it is there; a new one if it has died. It may have to continue from a snapshot."""
+        """Returns a function that attaches the application, which is restarted or restored from a
+        snapshot if needed.
+        """
         if self.application is None:
             self.application = Application(settings)
         self.reattaches = False
@@ -328,7 +329,7 @@ class Member:
             self.application.host.proposal_rejected(number, answer)
 
     def proposal_answer(self, proposal_id: int) -> application_messages.ProposeAnswer:
-        """It comes within `PeerEngine.propose`."""
+        """Returns the answer, which is known when `PeerEngine.propose` returns."""
         return self._proposal_answers[proposal_id]
 
     def read_ended(self, read_id: int, answer: application_messages.ReadAnswer) -> None:
@@ -349,10 +350,10 @@ class Member:
     # -- the rest -----------------------------------------------------------------------------------------------------
 
     def tick_soon(self) -> None:
-        """A story says when the owner looks."""
+        """Does nothing: the test decides when the engine ticks."""
 
     def timers_changed(self, *, is_redrawn: bool = False) -> None:
-        """The rig looks at the timers itself."""
+        """Does nothing: the rig reads the timers itself."""
 
     def invite(self, to: MemberId, directory_id: DirectoryId) -> None:
         data = encode_join(Join(directory_id=directory_id, genesis=self.running().genesis))
@@ -386,16 +387,16 @@ class Member:
 
     @property
     def host(self) -> ApplicationHost | None:
-        """The running application's."""
+        """The host of the running application, if any."""
         return None if self.application is None else self.application.host
 
     def applied_index(self) -> LogIndex:
-        """How far its application is."""
+        """Returns the application's applied index."""
         return self.application.host.applied_index if self.application is not None else LogIndex(0)
 
 
 def reply_to(request: Flight, data: bytes | None) -> Flight:
-    """The way back."""
+    """Builds the reply to a request."""
     return Flight(
         src=request.dst,
         dst=request.src,

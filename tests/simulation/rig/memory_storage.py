@@ -1,7 +1,7 @@
-"""The verified fake: a storage without a disk, for tests and simulated worlds.
+"""An in-memory implementation of `Storage`, for tests and simulations.
 
-Here:   `MemoryDisk`, which outlives a crash, and `MemoryStorage`, which does not; its snapshots.
-Never:  bytes and torn writes; those are shown by the files themselves on a faulty file system (tests/unit/storage).
+A `MemoryDisk` holds the data and survives a crash. A `MemoryStorage` is one process's access to the disk. Writes are
+atomic here; tests/unit/storage covers torn writes with the real file format.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ from raft_actors.storage.log_state import ImpossibleRecord, LogRecord, LogState
 
 @dataclass(frozen=True, slots=True)
 class MemorySnapshot:
-    """A snapshot that is durable; what reads it, too."""
+    """A durable snapshot, which is also its own reader."""
 
     meta: SnapshotMeta
     fragments: tuple[bytes, ...]
 
     def chunks(self) -> Iterator[bytes]:
-        """As the protocol says."""
         return iter(self.fragments)
 
     def close(self) -> None:
@@ -46,7 +45,7 @@ class MemoryDisk:
     """The state that all groups before `groups` add up to, without entries that a compaction forgot."""
     groups: list[tuple[LogRecord, ...]] = field(default_factory=list)
     snapshots: dict[LogIndex, MemorySnapshot] = field(default_factory=dict)
-    """Those that are durable, rising."""
+    """The durable snapshots, by increasing index."""
     holder: MemoryStorage | None = None
     """The storage that has it open."""
     broken: bool = False
@@ -113,26 +112,23 @@ class MemoryStorage:
         return self._log_bytes
 
     def write_genesis(self, genesis: Genesis) -> None:
-        """As the protocol says."""
         self._require_usable()
         if self._state.genesis != genesis:
             self._write_group((genesis,))
 
     def write(self, records: Sequence[Record]) -> None:
-        """As the protocol says."""
         self._require_usable()
         assert records, "a write group of nothing: the caller should have skipped it"
         self._write_group(tuple(records))
 
     def measure(self) -> None:
-        """It has no disk."""
+        """Reports no disk usage."""
 
     def mark_synced(self) -> None:
         """Nothing to do: what was written is durable here."""
         self._require_usable()
 
     def begin_snapshot(self, meta: SnapshotMeta) -> MemorySnapshotSink:
-        """As the protocol says."""
         assert self._state.genesis is not None, "a member without a genesis has no state to take a snapshot of"
         assert self._writer is None or not self._writer.is_open, "the snapshot before is still being written"
         assert all(meta.last.index > index for index in self.disk.snapshots), "an older snapshot than one that is there"
@@ -142,14 +138,12 @@ class MemoryStorage:
         return self._writer
 
     def open_snapshot(self, index: LogIndex) -> MemorySnapshot:
-        """As the protocol says."""
         snapshot = self.disk.snapshots.get(index)
         if snapshot is None:
             raise SnapshotGone(f"the snapshot of index {index} is gone; a newer one is there", file="")
         return snapshot
 
     def compact(self, to: LogIndex) -> None:
-        """As the protocol says."""
         self._require_usable()
         disk = self.disk
         assert to in disk.snapshots, f"compaction to {to}, and the snapshots are {list(disk.snapshots)}"
@@ -161,7 +155,6 @@ class MemoryStorage:
         self._log_bytes = self._entry_bytes()
 
     def close(self) -> None:
-        """As the protocol says."""
         self._release()
 
     def _read(self) -> LogState:
@@ -214,19 +207,16 @@ class MemorySnapshotSink:
         self._fragments: list[bytes] = []
 
     def write(self, chunk: bytes | memoryview) -> None:
-        """As the protocol says."""
         self._require_usable()
         assert 0 < len(chunk) <= CHUNK_BYTES_MAX, f"a chunk of {len(chunk)} bytes; cut the state in smaller ones"
         self._fragments.append(bytes(chunk))
 
     def commit(self) -> None:
-        """As the protocol says."""
         self._require_usable()
         self.is_open = False
         self._storage.disk.snapshots[self._meta.last.index] = MemorySnapshot(self._meta, tuple(self._fragments))
 
     def abandon(self) -> None:
-        """As the protocol says."""
         self.is_open = False
 
     def _require_usable(self) -> None:

@@ -1,8 +1,4 @@
-"""A network whose messages wait until someone delivers, drops or copies them.
-
-Here:   messages under way as bytes of the product's codec, links that are cut, selection.
-Never:  what happens where a message arrives (member.py).
-"""
+"""The rig's network: encoded messages wait in a list until the test delivers, drops or duplicates them."""
 
 from __future__ import annotations
 
@@ -32,11 +28,11 @@ from raft_actors.protocol.peer_messages import decode_envelope, decode_join
 from raft_actors.protocol.slices import SLICE_REQUEST
 
 RUN_SHOWN_MAX: Final = 8
-"""Entries of one term that a line names one by one."""
+"""The most entries of one term that a trace line lists individually."""
 
 
 class Part(Enum):
-    """What of a call this is."""
+    """The role of a message in its call."""
 
     REQUEST = "request"
     REPLY = "reply"
@@ -45,18 +41,18 @@ class Part(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Flight:
-    """One message under way."""
+    """One message in flight."""
 
     src: MemberId
     dst: MemberId
     method: str
     part: Part
     data: bytes | None
-    """None: a reply that says that there is none, because the callee rejected or died."""
+    """None in a reply means that the call failed, because the callee rejected it or died."""
     rpc_id: RpcId = RpcId(0)
-    """Of the call that this is part of."""
+    """The id of the call to which this message belongs."""
     caller_start: int = 0
-    """Which process called: an answer to one that is gone reaches nobody."""
+    """The caller's start count. A reply to a process that has ended is dropped."""
 
     def __str__(self) -> str:
         what = self.method
@@ -84,11 +80,11 @@ class Network:
         self.flights.append(flight)
 
     def cut(self, src: MemberId, dst: MemberId) -> None:
-        """From now on nothing arrives in this direction; it waits."""
+        """Holds all messages in this direction until `heal`."""
         self._cut.add((src, dst))
 
     def heal(self) -> None:
-        """All links work; what waited may arrive."""
+        """Restores all links, so that held messages can be delivered."""
         self._cut.clear()
 
     def select(
@@ -112,16 +108,16 @@ class Network:
                 yield flight
 
     def take(self, flight: Flight) -> None:
-        """It is under way no more."""
+        """Removes the message from the network."""
         self.flights = [other for other in self.flights if other is not flight]
 
     def copy(self, flight: Flight) -> None:
-        """It arrives once more, after everything sent so far."""
+        """Queues a duplicate of the message after all others."""
         self.flights.append(replace(flight))
 
 
 def _slice(part: Part, data: bytes) -> str:
-    """A slice of a snapshot, or the question for it."""
+    """Describes a request for a snapshot slice, or its reply."""
     if part is Part.REQUEST:
         request = SLICE_REQUEST.decode(data)
         return f"reads the snapshot {place(EntryId(request.term, request.index))} from byte {request.offset}"
@@ -132,7 +128,7 @@ def _slice(part: Part, data: bytes) -> str:
 
 
 def describe(message: Message) -> str:
-    """One line for a story."""
+    """Describes a message in one line of the trace."""
     match message:
         case PreVote(term=term, last_entry=last):
             return f"PreVote term={term} last={place(last)}"
@@ -157,7 +153,7 @@ def describe(message: Message) -> str:
 
 
 def _listed(entries: Iterable[Entry]) -> str:
-    """Their places; `3/2..21` for many of one term."""
+    """Formats the entries' ids. A long run of one term becomes `3/2..21`."""
     runs = []
     for _, of_one_term in groupby((entry.id for entry in entries), key=lambda entry_id: entry_id.term):
         run = list(of_one_term)

@@ -1,12 +1,13 @@
-"""A group of members pumped by hand in one thread: the product's own code without Ray, threads and time.
+"""The rig: a Raft group that a test drives step by step, with the real code but without Ray, threads or real time.
 
-Here:   `Group`: one call makes one thing happen, and after every event all of tests/simulation/sim/checks must hold.
-Never:  rules of its own. The clock is moved by hand, all that is random comes from one `random.Random`, so a seed is a
-        world.
+    group = Group(3)  # members 1, 2 and 3
+    group.elect(1)
+    group.propose(1, b"x")
+    group.deliver_all()
 
-What is not held happens at once: writes become durable, applications apply. Messages always wait: `deliver_all`, or
-one by one `deliver`, `drop`, `duplicate`, chosen by `src`, `dst`, `method` ("append_entries", "request_vote", "hello",
-"report_hashes") and `part` ("request", "reply", "notice"). Members are numbered from 1, as in the paper's figures.
+The checks of tests/simulation/sim/checks run after every event. Disk writes and apply calls complete at once, unless
+the test holds them. Messages always wait for `deliver_all`, `deliver` or `drop`. These select messages by `src`, `dst`,
+`method` (such as "append_entries") and `part` ("request", "reply" or "notice").
 """
 
 from __future__ import annotations
@@ -32,12 +33,12 @@ from tests.simulation.rig.world import SteppedGroup
 
 
 class Group(SteppedGroup):
-    """The words of a story; `deliver_all`, `beat`, `crash` and `run_until` are in `SteppedGroup`."""
+    """The actions of a test. `deliver_all`, `beat`, `crash` and `run_until` are inherited."""
 
     # -- elections ----------------------------------------------------------------------------------------------------
 
     def timeout(self, number: int) -> None:
-        """The election timer of this member fires: time moves to its deadline, and no other timer is looked at."""
+        """Advances the clock to this member's election deadline, and fires only that timer."""
         member = self._member(number)
         deadline = member.running().election_timer.deadline
         assert deadline is not None, f"member {number} leads, it has no election timer"
@@ -45,7 +46,7 @@ class Group(SteppedGroup):
         self._event(member, PeerEngine.election_due)
 
     def elect(self, number: int) -> None:
-        """This member's timer fires and it wins. Others have not heard a leader for long enough by then."""
+        """Makes this member the leader: lets an election timeout pass, fires its timer, and delivers all messages."""
         self.clock.time_ms += self.config.election_timeout_ms_max
         self.timeout(number)
         self.deliver_all()
@@ -58,7 +59,7 @@ class Group(SteppedGroup):
         return self._propose(self._member(number), join_batches([raw_batch([command])]))
 
     def submit(self, number: int, *attempts: Attempt) -> list[int]:
-        """Attempts of clients at this member's application, which may share an entry; their tickets for `answer`."""
+        """Submits clients' attempts to this member's application. Returns their tickets, for `answer`."""
         member = self._member(number)
         tickets = [member.submit(attempt) for attempt in attempts]
         assert member.application is not None
@@ -91,7 +92,7 @@ class Group(SteppedGroup):
     # -- administration -----------------------------------------------------------------------------------------------
 
     def change(self, number: int, wanted: Change, made_for: int | None = None) -> ChangeStarted | ChangeRejected:
-        """Ask this member for a change of what is in force there, or was at an index of its log."""
+        """Requests a membership change, based on the current configuration or the one at index `made_for`."""
         member = self._member(number)
         if made_for is None:
             made_for = member.running().state.configurations.in_force_index
@@ -105,7 +106,7 @@ class Group(SteppedGroup):
         return member.change_answers[event.question_id]
 
     def transfer(self, number: int, to: int | None) -> int:
-        """Ask this member to hand leadership over; a number for its `transfer_answers`."""
+        """Requests a leadership transfer. Returns its key in the member's `transfer_answers`."""
         member = self._member(number)
         self._transfer_count += 1
         event = TransferRequested(
@@ -227,7 +228,7 @@ class Group(SteppedGroup):
         self.tell(f"{number} is empty")
 
     def put_on_disk(self, number: int, *entries: Entry, term: int | None = None) -> None:
-        """Write entries, and a term, behind the log of a member that is down: a past that need not be played."""
+        """Appends entries and a term to the disk of a member that is down, to set up a history without running it."""
         member = self._member(number)
         assert member.engine is None, f"member {number} runs"
         storage = self.disks.open(member.member_id)
@@ -245,7 +246,7 @@ class Group(SteppedGroup):
         self.disks.kill(member.member_id)
 
     def crash_application(self, number: int) -> None:
-        """Its state is gone; calls to it fail."""
+        """Kills the application, which loses its state."""
         member = self._member(number)
         member.application = None
         member.application_held = False
@@ -260,14 +261,14 @@ class Group(SteppedGroup):
         self._member(number).application_held = True
 
     def release_application(self, number: int) -> None:
-        """It works again."""
+        """Lets the application handle its calls again."""
         self._member(number).application_held = False
         self._work()
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def save(self, number: int) -> SaveAnswer | None:
-        """Somebody asks this member for a snapshot. What he is told, None: nothing so far, for something is held."""
+        """Requests a snapshot. Returns the answer, or None while a held disk or application delays it."""
         member = self._member(number)
         self._save_count += 1
         save = self._save_count
@@ -280,7 +281,7 @@ class Group(SteppedGroup):
         self._member(number).restore_held = True
 
     def release_restore(self, number: int) -> None:
-        """It attaches."""
+        """Lets the restored application attach."""
         self._member(number).restore_held = False
         self.start_application(number)
 
@@ -292,13 +293,13 @@ class Group(SteppedGroup):
     # -- looking ------------------------------------------------------------------------------------------------------
 
     def log(self, number: int) -> str:
-        """Its log as the paper draws it: the terms, from its base on."""
+        """Returns the terms of the member's log entries, as in "1 1 2"."""
         state = self.state(number)
         first = state.log.base.index + 1
         return " ".join(str(state.log.term_at(LogIndex(index))) for index in range(first, state.log.last.index + 1))
 
     def commit(self, number: int) -> int:
-        """Its commit index."""
+        """Returns the member's commit index."""
         return self.state(number).commit_index
 
     def applied(self, number: int) -> list[bytes]:
@@ -307,11 +308,11 @@ class Group(SteppedGroup):
         return [] if application is None else list(application.journal.commands)
 
     def failure(self, number: int) -> str | None:
-        """Why this member stopped itself."""
+        """Returns why the member stopped itself, if it did."""
         return self._member(number).failure
 
     def leader(self) -> int | None:
-        """Who leads in the highest term, among those that run."""
+        """Returns the running leader with the highest term."""
         leading = [
             (self.state(number).current_term, number)
             for number, member in self.members.items()

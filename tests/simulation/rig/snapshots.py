@@ -1,8 +1,4 @@
-"""The snapshots of one member of a pumped group: its files, and slices on their way out of them and in.
-
-Here:   `Snapshots`.
-Never:  when anything happens (member.py, world.py), what must be true (tests/simulation/sim/checks).
-"""
+"""Writes, serves and reads the snapshot files of one member of the rig (rig.py), slice by slice."""
 
 from __future__ import annotations
 
@@ -28,13 +24,13 @@ from tests.simulation.rig.application import Application
 from tests.simulation.sim.checks import Checks
 
 RESTORE_BYTES: Final = 100
-"""Of a slice that an application reads, so that there are several."""
+"""The slice size for a restore, small enough that a snapshot has several slices."""
 GONE: Final = b""
-"""Answers a read of a snapshot that is not there."""
+"""The reply to a read of a snapshot that no longer exists."""
 
 
 class Snapshots:
-    """Of one process."""
+    """The snapshot reader and writer of one peer process."""
 
     def __init__(self, storage: Storage, clock: Clock, checks: Checks) -> None:
         self._directory_id = storage.recovered.incarnation.directory_id
@@ -46,7 +42,7 @@ class Snapshots:
         """By job: what its file holds so far."""
 
     def do(self, order: FileOrder) -> Callable[[PeerEngine], None]:
-        """One order of the engine; what that is to be told afterwards."""
+        """Runs one file operation. Returns a function that reports the result to the engine."""
         filed = self._writer.do(order)
         if isinstance(order, StoreSlice) and filed.step is FileStep.WRITTEN:
             self._unnamed.setdefault(order.job, (order.meta, []))[1].append(bytes(order.data))
@@ -67,7 +63,7 @@ class Snapshots:
         return GONE if found is None else encode_slice(*found)
 
     def fetched(self, job: int, data: bytes | None) -> Callable[[PeerEngine], None]:
-        """What another peer answered to a read of its snapshot; None: nothing."""
+        """Returns a function that passes another peer's slice to the engine. `data` is None if the call failed."""
         now_ms = self._clock.now_ms()
         if data is None:
             return lambda engine: engine.snapshots.slice_lost(job, now_ms)

@@ -1,11 +1,11 @@
-"""Changes of the membership and transfers through the product's engine: messages as bytes, ends as answers."""
+"""Tests leadership transfers and membership changes in a Raft group that is driven step by step (rig.py)."""
 
 from __future__ import annotations
 
 import pytest
 
 from raft_actors.core.effects import ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Member
 from raft_actors.core.events import AddMember, RemoveMember
 from raft_actors.core.types import MemberId
 from tests.simulation.rig.rig import Group
@@ -27,7 +27,7 @@ def test_leadership_moves_in_one_exchange_without_a_timeout(size: int) -> None:
     assert group.applied(2) == [b"x", b"y"]
 
 
-def test_without_an_answer_it_is_given_up_and_commands_are_taken_again() -> None:
+def test_an_unanswered_transfer_is_abandoned_and_the_leader_accepts_commands_again() -> None:
     group = Group(3)
     group.elect(1)
     group.cut(1, 2)
@@ -60,7 +60,7 @@ def test_a_leader_removes_itself_and_the_others_continue() -> None:
 
 
 def added() -> Group:
-    """1 leads three members and has added the directory 4, which is empty and not invited yet."""
+    """Returns a group of three whose leader, member 1, has added the empty member 4 but not yet invited it."""
     group = Group(3, spare=1)
     group.empty(4)
     group.elect(1)
@@ -68,12 +68,12 @@ def added() -> Group:
     group.deliver_all()
     four = group.members[MemberId(4)].directory_id
     assert four is not None
-    line = Line(member_id=MemberId(4), directory_id=four, voter=False)
+    line = Member(member_id=MemberId(4), directory_id=four, voter=False)
     assert isinstance(group.change(1, AddMember(member=line)), ChangeStarted)
     return group
 
 
-def test_a_directory_that_is_listed_is_invited_and_fed() -> None:
+def test_an_added_member_is_invited_and_receives_the_log() -> None:
     group = added()
     group.pass_time(500)
     group.deliver_all()
@@ -94,7 +94,7 @@ def test_an_invitation_is_for_one_directory() -> None:
     assert group.members[MemberId(4)].engine is None, "it is another one that was invited"
 
 
-def test_whoever_belongs_to_a_group_ignores_an_invitation() -> None:
+def test_a_member_that_has_joined_ignores_another_invitation() -> None:
     group = added()
     group.pass_time(500)
     group.duplicate(method="join")

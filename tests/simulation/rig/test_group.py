@@ -1,4 +1,4 @@
-"""A group pumped by hand elects, replicates and restarts from its files, whatever its size and its disks."""
+"""Tests elections, replication, reads and restarts in a Raft group that is driven step by step (rig.py)."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def disks(request: pytest.FixtureRequest, tmp_path: Path) -> Disks:
 
 class TestEverySize:
     @pytest.mark.parametrize("size", SIZES)
-    def test_elects_commits_applies_and_reads(self, size: int) -> None:
+    def test_a_group_elects_commits_applies_and_reads(self, size: int) -> None:
         group = Group(size)
         group.elect(1)
         assert group.propose(1, b"x") == Started(index=1, term=1)
@@ -37,7 +37,7 @@ class TestEverySize:
         assert all(group.applied(number) == [b"x"] for number in group.members)
 
     @pytest.mark.parametrize("size", SIZES)
-    def test_needs_a_majority_and_no_more(self, size: int) -> None:
+    def test_a_commit_needs_exactly_a_majority(self, size: int) -> None:
         group = Group(size)
         group.elect(1)
         majority = size // 2 + 1
@@ -53,7 +53,7 @@ class TestEverySize:
             assert group.commit(1) == 1
 
     @pytest.mark.parametrize("size", SIZES)
-    def test_finds_a_leader_by_its_own_timers(self, size: int) -> None:
+    def test_election_timers_alone_produce_a_leader(self, size: int) -> None:
         group = Group(size, seed=size)
         group.run_until(lambda: group.leader() is not None, limit_ms=6000)
 
@@ -66,14 +66,14 @@ class TestEverySize:
         assert group.commit(1) == 0
         assert group.leader() is None
 
-    def test_an_early_reply_to_a_follower_names_the_leader(self) -> None:
+    def test_a_follower_rejects_a_proposal_and_names_the_leader(self) -> None:
         group = Group(3)
         group.elect(1)
         assert group.propose(2, b"x") == NotLeader(leader=1)
 
 
 class TestEveryDisk:
-    def test_all_are_killed_and_what_was_committed_is_there(self, disks: Disks) -> None:
+    def test_committed_entries_survive_a_crash_of_all_members(self, disks: Disks) -> None:
         group = Group(3, disks=disks)
         group.elect(1)
         for number in range(5):
@@ -99,7 +99,7 @@ class TestEveryDisk:
         group.run_until(lambda: group.role(1) is Role.FOLLOWER and group.commit(1) == group.commit(group.leader() or 0))
         assert group.applied(1) == [b"x"]
 
-    def test_a_wiped_member_holds_the_log_again_and_counts_nowhere(self, disks: Disks) -> None:
+    def test_a_wiped_member_does_not_count_towards_a_commit(self, disks: Disks) -> None:
         group = Group(3, disks=disks)
         group.elect(1)
         group.propose(1, b"x")
@@ -113,7 +113,7 @@ class TestEveryDisk:
 
 
 class TestFollowers:
-    def test_one_that_was_away_gets_everything(self) -> None:
+    def test_a_restarted_follower_catches_up(self) -> None:
         group = Group(3)
         group.elect(1)
         group.crash(3)
@@ -123,7 +123,7 @@ class TestFollowers:
         group.restart(3)
         group.run_until(lambda: len(group.applied(3)) == 20)
 
-    def test_a_tail_that_nobody_committed_is_replaced(self) -> None:
+    def test_an_uncommitted_tail_is_overwritten(self) -> None:
         group = Group(3)
         group.elect(1)
         group.isolate(1)
@@ -135,7 +135,7 @@ class TestFollowers:
         group.heal()
         group.run_until(lambda: group.log(1) == group.log(2) and group.applied(1) == [b"committed"])
 
-    def test_a_duplicate_whose_first_copy_is_on_its_way_to_the_disk_is_not_answered(self) -> None:
+    def test_a_duplicate_append_is_not_answered_before_the_original_is_durable(self) -> None:
         """It causes no write of its own, and still must wait for the write of the first copy."""
         group = Group(3)
         group.elect(1)
@@ -151,7 +151,7 @@ class TestFollowers:
         assert group.log(2) == ""
         group.run_until(lambda: group.commit(1) == 1)
 
-    def test_the_same_duplicate_is_answered_once_the_write_is_done(self) -> None:
+    def test_a_duplicate_append_is_answered_once_the_write_is_durable(self) -> None:
         group = Group(3)
         group.elect(1)
         group.crash(3)
@@ -163,7 +163,7 @@ class TestFollowers:
         group.deliver_all()
         assert group.commit(1) == 1
 
-    def test_appends_in_any_order_and_twice_leave_one_log(self) -> None:
+    def test_reordered_and_duplicated_appends_give_the_same_log(self) -> None:
         group = Group(3)
         group.elect(1)
         for number in range(6):
@@ -176,7 +176,7 @@ class TestFollowers:
 
 
 class TestLeaders:
-    def test_its_own_copy_counts_only_when_durable(self) -> None:
+    def test_a_leaders_own_entry_counts_only_when_durable(self) -> None:
         group = Group(3)
         group.elect(1)
         group.crash(3)
@@ -187,7 +187,7 @@ class TestLeaders:
         group.sync(1)
         assert group.commit(1) == 1
 
-    def test_its_own_vote_counts_only_when_durable(self) -> None:
+    def test_a_candidates_own_vote_counts_only_when_durable(self) -> None:
         group = Group(2)
         group.hold_disk(1)
         group.timeout(1)
@@ -220,7 +220,7 @@ class TestLeaders:
         group.deliver_all(src=1)
         group.run_until(lambda: all(group.applied(number) == [b"committed"] for number in group.members))
 
-    def test_one_that_hears_no_majority_gives_up(self) -> None:
+    def test_a_leader_without_a_majority_steps_down(self) -> None:
         group = Group(3)
         group.elect(1)
         group.isolate(1)
@@ -229,7 +229,7 @@ class TestLeaders:
 
 
 class TestReads:
-    def test_an_answer_to_an_older_beat_confirms_no_read(self) -> None:
+    def test_a_reply_to_an_older_heartbeat_confirms_no_read(self) -> None:
         """Delayed commit consistency: the old leader gets held answers after another one has committed."""
         group = Group(3)
         group.elect(1)
@@ -254,7 +254,7 @@ class TestReads:
         group.deliver(src=3, dst=1, part="reply")
         assert read.answer is None
 
-    def test_one_member_alone_does_not_answer(self) -> None:
+    def test_an_isolated_leader_serves_no_read(self) -> None:
         group = Group(3)
         group.elect(1)
         group.isolate(1)

@@ -1,6 +1,6 @@
-"""The schedules of docs/internals/hazards.md that concern a whole group, each played to the end.
+"""Replays dangerous orders of events ("schedules") in a Raft group that is driven step by step (rig.py).
 
-Filed by their numbers; what must be true after every event is checked by the group (tests/simulation/sim/checks).
+The number in a class name is the schedule's number in docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SECTOR_BYTES = 512
 
 
 def configuration_entry(index: int, *members: tuple[int, int], term: int = 1) -> Entry:
-    """Voters as (member, how often it was wiped)."""
+    """Builds a configuration entry. Each voter is given as (member id, number of wipes)."""
     lines = tuple(
         Member(member_id=MemberId(number), directory_id=directory_id(number, wipes), voter=True)
         for number, wipes in members
@@ -36,10 +36,10 @@ def configuration_entry(index: int, *members: tuple[int, int], term: int = 1) ->
     return Entry(id=EntryId(Term(term), LogIndex(index)), payload=Configuration(members=lines), stamp_ms=0)
 
 
-class TestWhyRejectingToVoteIsNotEnough:
-    """The schedule itself is tests/simulation/scenarios/wiped_voter.txt; here is its opposite."""
+class TestUnknownLeader:
+    """The counterpart of tests/simulation/scenarios/wiped_voter.txt: an unknown directory's requests are accepted."""
 
-    def test_who_was_away_while_the_leaders_directory_joined_obeys_it(self) -> None:
+    def test_a_follower_accepts_a_leader_that_joined_while_it_was_down(self) -> None:
         group = Group(3)
         for number in (1, 2, 3):
             group.crash(number)
@@ -57,8 +57,8 @@ class TestWhyRejectingToVoteIsNotEnough:
         group.run_until(lambda: group.applied(3) == [b"x"])
 
 
-class Test1WhoCounts:
-    def test_a_leader_with_a_learner_is_alone(self) -> None:
+class Test1OnlyVotersCount:
+    def test_a_learner_gives_a_leader_no_quorum(self) -> None:
         group = Group(4, learners=[4])
         group.elect(1)
         group.partition([1, 4], [2, 3])
@@ -106,7 +106,7 @@ class Test1WhoCounts:
 
 
 class Test4PageCache:
-    """SIGKILL between write and sync; recovery reads it from the page cache; it is answered; the power fails."""
+    """A member is killed before a sync, recovers the write from the page cache, acknowledges it, and loses power."""
 
     def test_a_vote_read_back_is_durable_before_it_is_given_again(self) -> None:
         disks = FaultyDisks()
@@ -142,7 +142,7 @@ class Test4PageCache:
         group.restart(2)
         assert group.log(2) == "1"
 
-    def test_all_are_killed_while_writing_and_then_lose_power(self) -> None:
+    def test_a_commit_survives_a_kill_during_the_write_and_a_later_power_cut(self) -> None:
         disks = FaultyDisks()
         group = Group(3, disks=disks)
         group.elect(1)
@@ -167,13 +167,15 @@ class Test6Bootstrap:
         Member(member_id=MemberId(number), directory_id=directory_id(number), voter=True) for number in (1, 2, 3)
     )
 
-    def test_the_same_directories_make_the_same_cluster_whoever_starts_it(self) -> None:
+    def test_the_cluster_id_does_not_depend_on_the_order_of_members(self) -> None:
         assert cluster_id_of("g", self.MEMBERS, b"s") == cluster_id_of("g", reversed(self.MEMBERS), b"s")
 
     @pytest.mark.parametrize(
         ("group", "wiped", "settings"), [("h", 0, b"s"), ("g", 1, b"s"), ("g", 0, b"t")], ids=["name", "disk", "limits"]
     )
-    def test_anything_else_makes_another_one(self, group: str, wiped: int, settings: bytes) -> None:
+    def test_the_cluster_id_depends_on_name_settings_and_directories(
+        self, group: str, wiped: int, settings: bytes
+    ) -> None:
         third = Member(member_id=MemberId(3), directory_id=directory_id(3, wiped), voter=True)
         other = cluster_id_of(group, (*self.MEMBERS[:2], third), settings)
         assert other != cluster_id_of("g", self.MEMBERS, b"s")
@@ -198,7 +200,7 @@ class Test6Bootstrap:
 
 class Test9IdleMark:
     @pytest.mark.parametrize("seed", range(12))
-    def test_a_power_cut_behind_an_idle_mark_is_no_damage(self, seed: int) -> None:
+    def test_a_power_cut_after_an_idle_mark_is_not_reported_as_damage(self, seed: int) -> None:
         disks = FaultyDisks()
         group = Group(1, disks=disks)
         group.elect(1)
@@ -213,7 +215,7 @@ class Test9IdleMark:
         group.run_until(lambda: group.applied(1)[:1] == [b"x"])
 
     def test_bytes_that_look_like_a_log_are_a_value_like_any_other(self) -> None:
-        """Else a stored value that holds log bytes would be a mark behind a torn tail: damage, and the member fails."""
+        """Otherwise recovery would take the value for a sync mark after a torn write, and report damage."""
         disks = FaultyDisks()
         group = Group(1, disks=disks)
         group.elect(1)
@@ -236,7 +238,7 @@ def without_its_first_sector(change: Change) -> Change | None:
 
 
 class Test10GapAndLateRegistration:
-    def test_calls_that_change_their_order_leave_one_history(self) -> None:
+    def test_reordered_apply_calls_are_applied_in_log_order(self) -> None:
         group = Group(1)
         group.elect(1)
         group.hold_application(1)
@@ -270,7 +272,7 @@ class Test10GapAndLateRegistration:
         group.restart(1)
         group.run_until(lambda: group.applied(1) == [b"a", b"b"])
 
-    def test_a_proposal_ends_with_its_entry(self) -> None:
+    def test_a_proposal_is_answered_when_its_entry_is_applied(self) -> None:
         """(c): its number comes in the very call that brings the entry, so neither can overtake the other."""
         group = Group(3)
         group.elect(1)
@@ -281,8 +283,8 @@ class Test10GapAndLateRegistration:
         assert group.answer(1, ticket) == done(b"1", 1)
 
 
-class Test22AnAnswerFromElsewhere:
-    def test_what_the_next_leader_commits_is_not_answered_by_the_one_before(self) -> None:
+class Test22OnlyTheCommittingLeaderAnswers:
+    def test_an_old_leader_does_not_answer_for_an_entry_that_the_next_leader_commits(self) -> None:
         """Both servers hold the batch. The next leader's application may lag, and a read by lease there miss it."""
         group = Group(3)
         group.elect(1)
@@ -299,7 +301,7 @@ class Test22AnAnswerFromElsewhere:
 
 
 class Test13BoundedDisturbances:
-    def test_a_leader_hears_itself(self) -> None:
+    def test_a_leader_rejects_pre_votes(self) -> None:
         """Appends to 2 are lost, votes are not: without the rule 1 and 2 would depose each other in turn."""
         group = Group(2)
         group.elect(1)
@@ -357,7 +359,7 @@ class Test13BoundedDisturbances:
         assert group.role(1) is Role.PRE_CANDIDATE
 
     def test_an_older_start_of_a_directory_is_not_counted(self) -> None:
-        """A disk restored from an old copy has forgotten what it promised; part of it is found out so."""
+        """A disk restored from an old copy has lost its promises. The start count detects some such copies."""
         group = Group(3)
         group.elect(1)
         group.crash(3)

@@ -1,4 +1,7 @@
-"""Schedules 2, 3 and 11 through the whole group: a batch is applied once, whatever is sent again."""
+"""Tests that client sessions apply a retried or delayed batch at most once, in a group driven step by step (rig.py).
+
+The number in a class name is that of the schedule in docs/internals/hazards.md.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +56,7 @@ class Test3AckedBelow:
         assert group.answer(1, held) == Retired()
         assert group.applied(1) == [b"c1", b"c2"]
 
-    def test_a_command_given_up_as_unknown_is_fenced_by_what_follows(self) -> None:
+    def test_an_abandoned_command_is_not_applied_after_a_later_one(self) -> None:
         """The old leader's copy is overwritten, the client gives up, continues, and then the late copy arrives."""
         group = Group(3)
         group.elect(1)
@@ -71,7 +74,7 @@ class Test3AckedBelow:
 
 
 class Test11WhichSessionsAreDropped:
-    def test_members_drop_the_same_ones_lowest_use_and_client_first(self) -> None:
+    def test_all_members_evict_sessions_by_last_use_and_then_client_id(self) -> None:
         group = Group(3, sessions=SessionLimits(sessions_max=2))
         group.elect(1)
         group.submit(1, attempt(1, by="b"), attempt(1, by="a"))
@@ -80,7 +83,7 @@ class Test11WhichSessionsAreDropped:
         group.run_until(lambda: all(len(group.applied(number)) == 4 for number in group.members))
         assert group.applied(3) == [b"b1", b"a1", b"c1", b"b2"]
 
-    def test_a_day_on_the_leaders_clock_while_nobody_led_expires_nobody(self) -> None:
+    def test_time_without_a_leader_expires_no_session(self) -> None:
         group = Group(3)
         group.elect(1)
         group.submit(1, attempt(1))

@@ -1,4 +1,7 @@
-"""Schedule 8 through the whole group: who computed something else is found, and nobody waits for ever."""
+"""Tests that comparing state hashes detects and stops a member whose state machine has diverged.
+
+The group is driven step by step (rig.py). This is schedule 8 of docs/internals/hazards.md.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ INTERVAL = 4
 
 
 class Wrong(Journal):
-    """Not deterministic: it answers differently from the others."""
+    """A state machine whose results differ from those of the other members."""
 
     def apply(self, index: int, command: bytes) -> bytes:
         return super().apply(index, command) + b"!"
@@ -35,7 +38,7 @@ def group_of(size: int = 3, *, wrong: int) -> Group:
 
 
 def up_to_the_checkpoint(group: Group, leader: int) -> None:
-    """All apply it; the reports are under way."""
+    """Has all members apply entries up to the next checkpoint. Their hash reports stay in flight."""
     for _ in range(INTERVAL):
         group.propose(leader, b"x")
     group.deliver_all(method="append_entries")
@@ -62,7 +65,7 @@ def test_a_leader_that_differs_fails() -> None:
     group.run_until(lambda: group.leader() in (2, 3))
 
 
-def test_while_nobody_knows_who_is_right_nobody_is_answered_and_nobody_fails() -> None:
+def test_without_a_majority_for_one_hash_requests_are_rejected_and_no_member_fails() -> None:
     group = group_of(wrong=2)
     group.elect(1)
     group.crash(3)
@@ -76,7 +79,7 @@ def test_while_nobody_knows_who_is_right_nobody_is_answered_and_nobody_fails() -
     assert isinstance(group.propose(1, b"y"), Started)
 
 
-def test_who_did_not_hear_what_was_agreed_hears_it_when_it_reports_again() -> None:
+def test_a_member_that_missed_the_agreed_hash_learns_it_on_its_next_report() -> None:
     group = group_of(wrong=3)
     group.elect(1)
     up_to_the_checkpoint(group, 1)
@@ -87,7 +90,7 @@ def test_who_did_not_hear_what_was_agreed_hears_it_when_it_reports_again() -> No
 
 
 def test_a_new_leader_learns_what_an_old_one_had_agreed() -> None:
-    """2 knows it alone, and so has nothing open to report; 1 and 3 differ."""
+    """Only member 2 knows the agreed hash, so it has nothing to report. Members 1 and 3 differ."""
     group = group_of(wrong=3)
     group.elect(2)
     up_to_the_checkpoint(group, 2)

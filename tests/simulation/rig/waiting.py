@@ -1,8 +1,4 @@
-"""What waits in a pumped group: the clock, what an engine asked for, readers.
-
-Here:   `ManualClock`, `Waiting`, `Read`.
-Never:  when anything continues (world.py, rig.py).
-"""
+"""Small types of the rig (rig.py): its manual clock, a pending read, and a member's queues of pending work."""
 
 from __future__ import annotations
 
@@ -18,7 +14,7 @@ from tests.simulation.rig.network import Flight
 
 
 class ManualClock:
-    """Stands still until the rig moves it."""
+    """A clock that only the rig advances."""
 
     def __init__(self) -> None:
         self.time_ms = 10_000
@@ -29,10 +25,10 @@ class ManualClock:
 
 @dataclass(slots=True, kw_only=True)
 class Read:
-    """A read at the peer's door, and its answer once there is one."""
+    """A read request to a peer, and its answer once there is one."""
 
     must_see: int
-    """Committed, and perhaps acknowledged, when the read arrived."""
+    """The commit index when the read arrived. The read must see at least this much."""
     answer: application_messages.ReadAnswer | None = None
 
 

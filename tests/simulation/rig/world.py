@@ -1,8 +1,4 @@
-"""The pump of a group: members, their clock and network, one event at a time, and the checks after each.
-
-Here:   `SteppedGroup`: starts and ends of processes, arrivals, timers, what happens at once when it is not held.
-Never:  the words of a story (rig.py), what must be true (tests/simulation/sim/checks), rules of its own.
-"""
+"""The core of the rig (rig.py): runs a group's members one event at a time, and the safety checks after each event."""
 
 from __future__ import annotations
 
@@ -13,7 +9,7 @@ from dataclasses import replace
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.config import RaftConfig
 from raft_actors.core.entries import Configuration, Genesis
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import HelloReceived, IncarnationEnded, RequestReceived
 from raft_actors.core.state import State
 from raft_actors.core.types import MemberId, Role
@@ -42,13 +38,13 @@ from tests.support.storage.faulty_files import MachineStopped
 
 STEP_MS = 10
 TURNS_MAX = 20_000
-"""Messages in one `deliver_all`; more means that the members never come to rest."""
+"""The most messages in one `deliver_all`. More means that the members exchange messages forever."""
 
 
 class SteppedGroup:
     """Members 1 to `size`, all but the `learners` voting, started on empty disks with the same genesis.
 
-    Behind them come `spare` places, where nobody is until `empty` puts a directory there.
+    `spare` further slots are unused until `empty` starts a process there.
     """
 
     def __init__(
@@ -80,7 +76,9 @@ class SteppedGroup:
         """Starts these members, each a voter or not, on empty disks."""
         storages = {number: self.disks.open(number) for number in listed}
         lines = tuple(
-            Line(member_id=number, directory_id=storages[number].recovered.incarnation.directory_id, voter=voter)
+            ConfiguredMember(
+                member_id=number, directory_id=storages[number].recovered.incarnation.directory_id, voter=voter
+            )
             for number, voter in listed.items()
         )
         settings = encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b""))
@@ -96,14 +94,14 @@ class SteppedGroup:
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def tell(self, line: str) -> None:
-        """One line of what happened."""
+        """Adds a line to the trace."""
         self.story.append(line)
 
     def _member(self, number: int) -> Member:
         return self.members[MemberId(number)]
 
     def _event(self, member: Member, act: Callable[[PeerEngine], None]) -> None:
-        """One event at one member, the checks of what it changed, and then what is not held."""
+        """Runs one event at a member, then the checks, and then all work that is not held."""
         try:
             act(member.running())
             self._note_progress()
@@ -148,7 +146,7 @@ class SteppedGroup:
         return self._member(number).running().state
 
     def role(self, number: int) -> Role:
-        """Its role."""
+        """The role of a running member."""
         return self.state(number).role
 
     # -- processes -----------------------------------------------------------------------------------------------------
@@ -211,10 +209,7 @@ class SteppedGroup:
     def deliver_all(
         self, *, src: int | None = None, dst: int | None = None, method: str | None = None, part: str | None = None
     ) -> None:
-        """Messages that match arrive, oldest first, and those that follow from them, until none is left.
-
-        Members then look once at what nothing else makes them look at, as they do every few tens of milliseconds.
-        """
+        """Delivers the matching messages, oldest first, and those that they cause. Also ticks each member once."""
         ticked = False
         for _ in range(TURNS_MAX):
             flight = next(self.network.select(src=src, dst=dst, method=method, part=part), None)
@@ -233,7 +228,7 @@ class SteppedGroup:
                 self._event(member, PeerEngine.tick)
 
     def trace_flight(self, flight: Flight, what: str = "") -> None:
-        """A message arrives, or is lost; an invitation is news only where somebody waits for one."""
+        """Traces a delivered or lost message. An invitation is traced only if its target waits for one."""
         if flight.method != "join" or (flight.part is Part.REQUEST and self._member(flight.dst).empty is not None):
             self.tell(f"{what}{flight}")
 
@@ -265,7 +260,7 @@ class SteppedGroup:
             self._event(member, self._arrival(member, flight, flight.data))
 
     def _invited(self, member: Member, flight: Flight) -> None:
-        """Taken by the very directory that it is for, while that is empty, as `Peer.join` does; no news otherwise."""
+        """Accepts an invitation if it names this member's empty directory, as `Peer.join` does."""
         assert flight.data is not None
         join, storage = decode_join(flight.data), member.empty
         runs = member.engine is not None or storage is not None
@@ -321,7 +316,7 @@ class SteppedGroup:
         self.run_until(lambda: False, limit_ms=ms, must=False)
 
     def run_until(self, reached: Callable[[], bool], *, limit_ms: int = 20_000, must: bool = True) -> None:
-        """Let time pass until `reached`; that it is within `limit_ms` is what a caller demands."""
+        """Advances time until `reached()` is true. With `must`, fails after `limit_ms`."""
         end_ms = self.clock.time_ms + limit_ms
         while not reached():
             if self.clock.time_ms >= end_ms:

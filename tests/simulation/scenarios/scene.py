@@ -1,7 +1,6 @@
-"""The group of one story, and everyone in it who waits for an answer.
+"""`Scene`: the state of a running scenario, which is its Raft group and the requests that wait for answers.
 
-Here:   `Scene`: commands to words, who asked what, one line when it ended; what all words need.
-Never:  what a word does (words.py, disk_words.py), how a file is read (test_scenarios.py).
+test_scenarios.py explains the scenario files.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ from tests.simulation.rig.waiting import Read
 from tests.support.storage.faulty_files import FaultyFiles
 
 HEARTBEAT_MS = 120
-"""The moments of the stories are told for this interval, whatever the product's own is."""
+"""The expected outputs assume this interval, whatever the product's default is."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -40,9 +39,9 @@ class Asked:
     label: str
     member: Member
     application: Application | None
-    """Where it waits; when this one is gone, there is no answer."""
+    """The application at which the request waits. If that dies, there is no answer."""
     start: int
-    """Which process of the peer; a read ends with it."""
+    """The peer's start count. A read ends when the peer restarts."""
     ticket: int | None = None
     """At the application; None: a read that the peer has not confirmed."""
     read: Read | None = None
@@ -50,7 +49,7 @@ class Asked:
 
 @dataclass(slots=True, kw_only=True)
 class Scene:
-    """What the words of a story act on."""
+    """The state on which a scenario's commands act."""
 
     monkeypatch: pytest.MonkeyPatch
     asked: list[Asked] = field(default_factory=list)
@@ -60,7 +59,7 @@ class Scene:
     copies: dict[MemberId, tuple[FaultyFiles, LogState]] = field(default_factory=dict)
     """Disks that were copied, and what was known to be durable there."""
     transfers: list[tuple[Member, int]] = field(default_factory=list)
-    """That have not ended."""
+    """The leadership transfers in progress."""
     _group: Group | None = None
 
     @property
@@ -88,7 +87,7 @@ class Scene:
         )
 
     def member(self, word: str) -> Member:
-        """By its number."""
+        """Returns the member with this id."""
         return self.group.members[MemberId(int(word))]
 
     def application(self, word: str) -> Application:
@@ -98,7 +97,7 @@ class Scene:
         return application
 
     def files(self, word: str) -> FaultyFiles:
-        """The file system of this member; the story began with `disks=faulty`."""
+        """The file system of this member; the scenario must begin with `disks=faulty`."""
         assert isinstance(self.group.disks, FaultyDisks), "a story with files begins with `group SIZE disks=faulty`"
         return self.group.disks.files(MemberId(int(word)))
 
@@ -114,7 +113,7 @@ class Scene:
             self.asked.append(asked)
 
     def read(self, number: int) -> None:
-        """A client asks what this member's application has applied, and nothing older than now will do."""
+        """Starts a linearizable read of all applied commands at this member."""
         member = self.group.members[MemberId(number)]
         self.read_count += 1
         label = f"read {self.read_count}"
@@ -127,7 +126,7 @@ class Scene:
         self.transfers.append((self.group.members[MemberId(number)], self.group.transfer(number, to)))
 
     def tell_ended(self) -> None:
-        """One line for everyone who waits no more."""
+        """Adds a trace line for each request that has ended."""
         for member, transfer in list(self.transfers):
             if transfer in member.transfer_answers:
                 self.transfers.remove((member, transfer))
@@ -170,14 +169,14 @@ class Scene:
     # -- disks that are copied ----------------------------------------------------------------------------------------
 
     def copy_disk(self, word: str) -> None:
-        """Somebody copies the data directory."""
+        """Saves a copy of the member's data directory."""
         directory_id = self.member(word).directory_id
         assert directory_id is not None
         image = self.group.checks.image_of(directory_id)
         self.copies[MemberId(int(word))] = (self.files(word).copy(), image)
 
     def put_back(self, word: str) -> None:
-        """Somebody puts the copy in the place of the directory of a member that is down."""
+        """Replaces the directory of a member that is down by the saved copy."""
         files, image = self.copies[MemberId(int(word))]
         present = self.files(word)
         vars(present).update(vars(copy.deepcopy(files)))
@@ -194,12 +193,12 @@ def _plain(results: bytes) -> str:
     return " ".join(result.decode() for result in split_fragments(results))
 
 
-Word: TypeAlias = Callable[[Scene, list[str]], list[str] | None]
-"""Gets the rest of the line; gives lines to tell beside what the group told."""
+Handler: TypeAlias = Callable[[Scene, list[str]], list[str] | None]
+"""A command's handler. It gets the arguments, and may return extra lines of output."""
 
 
-def each(act: Callable[[Group, int], object]) -> Word:
-    """The word that does this to every member named."""
+def each(act: Callable[[Group, int], object]) -> Handler:
+    """Returns a command that applies `act` to each member in its arguments."""
 
     def word(scene: Scene, words: list[str]) -> None:
         for number in words:

@@ -1,9 +1,17 @@
-"""Stories as text: a command, `----`, and what happened, line by line; a comment tells the story.
+"""Runs each .txt file of this folder as a scenario on a Raft group (tests/simulation/rig), and compares the output.
 
-Here:   how a file is read, played and written down.
-Never:  the commands (words.py); verdicts: what must be true after every event is checked by the group itself.
+A scenario is a list of blocks: an optional comment, a command, `----`, and the expected output. The commands are
+defined in commands.py, disk_commands.py and change_commands.py. The notation:
 
-`RAFT_SCENARIOS_REWRITE=1 pytest tests/simulation/scenarios` writes down what happens now; the diff is the review.
+    1, 2, 3       members
+    3'            the new directory of member 3, after its disk was wiped
+    c1, c1#2      the first command of client c, and its second attempt
+    2/5           the entry of term 2 at index 5
+    log=[1 1 2]   the terms of a log's entries
+    Schedule 4    a section of docs/internals/hazards.md
+    Bug B16       a known Raft bug, listed in the same document
+
+`RAFT_SCENARIOS_REWRITE=1 pytest tests/simulation/scenarios` rewrites the expected output. Review the diff.
 """
 
 from __future__ import annotations
@@ -15,8 +23,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.simulation.scenarios.commands import COMMANDS
 from tests.simulation.scenarios.scene import Scene
-from tests.simulation.scenarios.words import COMMANDS
 
 HERE = Path(__file__).parent
 REWRITE = "RAFT_SCENARIOS_REWRITE"
@@ -25,7 +33,7 @@ SEPARATOR = "----"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Step:
-    """One command of a story."""
+    """One command of a scenario, with its expected output."""
 
     comment: str
     command: str
@@ -33,7 +41,7 @@ class Step:
 
 
 def steps_of(text: str) -> Iterator[Step]:
-    """Blocks are parted by empty lines."""
+    """Parses a scenario. Empty lines separate its blocks."""
     for block in text.strip().split("\n\n"):
         lines = block.split("\n")
         comment = [line for line in lines if line.startswith("#")]
@@ -44,7 +52,7 @@ def steps_of(text: str) -> Iterator[Step]:
 
 
 def run(scene: Scene, command: str) -> tuple[str, ...]:
-    """What happened."""
+    """Runs one command, and returns its output."""
     name, *words = command.split()
     if name == "group":
         scene.begin(words)
@@ -56,7 +64,7 @@ def run(scene: Scene, command: str) -> tuple[str, ...]:
 
 
 @pytest.mark.parametrize("path", sorted(HERE.glob("*.txt")), ids=lambda path: path.stem)
-def test_the_story_goes_as_it_is_told(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_scenario_gives_its_expected_output(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Scene(monkeypatch=monkeypatch)
     blocks = []
     steps = list(steps_of(path.read_text()))

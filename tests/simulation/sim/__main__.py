@@ -1,13 +1,12 @@
-"""`python -m tests.simulation.sim run | replay SEED | speed`: many worlds, one of them again, how fast they are.
+"""The command line of the Raft simulator: `python -m tests.simulation.sim run | replay SEED | speed`.
 
-Here:   the command line, the campaign, the measure of speed.
-Never:  what a world is (world.py), a unit of the campaign (seeds.py).
+A "world" is one simulated run, determined by its seed (world.py).
 
     run --seeds 200000 --workers 2       continues where it was interrupted; a row in docs/results/sim.csv
     run --seeds 500 --events 20000       long worlds, as the campaign sim-20000
     run --first 200001 --minutes 30      worlds that an earlier run has not played
     run --json --first 7 --seeds 100     until the first finding, which is the last line that is printed
-    replay 63 --events 400 --all         the whole story of one world
+    replay 63 --events 400 --all         the whole trace of one world
     speed --rounds 3                     events per second of one core, and where the time goes
 """
 
@@ -35,7 +34,7 @@ from tests.simulation.sim.world import Simulation, WorldFailed
 
 EVENTS: Final = 400
 EVENTS_PER_UNIT: Final = 10_000
-"""Some six seconds of one core: a run that gives way to everybody ends each within its deadline, too."""
+"""About six seconds of one core, so that a unit meets its deadline even at the lowest priority."""
 UNIT_DEADLINE_S: Final = 600.0
 CODE: Final = (
     "raft_actors",
@@ -46,7 +45,7 @@ CODE: Final = (
     "tests/support/storage/faulty_files.py",
 )
 SEEDS_FOR_ALL: Final = 20_000
-"""So many seeds must have met everything that watch.py wants seen; a smaller run is a sample."""
+"""From this many seeds on, a campaign must reach every situation in `watch.MUST_BE_SEEN`."""
 SPEED_SEEDS: Final = 60
 ROWS_OF_PROFILE: Final = 25
 
@@ -80,7 +79,7 @@ def _run(parsed: argparse.Namespace) -> int:
 
 
 def _run_until_found(first: int, seeds: int | None, events: int) -> int:
-    """One after the other; the first finding ends it. What was done is said even when its time is over."""
+    """Runs seeds until the first finding. Prints the progress as JSON, also on SIGTERM."""
     said: dict[str, object] = {"seeds_run": 0}
 
     def leave(_number: int, _frame: FrameType | None) -> None:

@@ -1,7 +1,6 @@
-"""What a simulated peer's administrator asks of it and hears: changes of the membership, transfers of leadership.
+"""The part of a simulated peer that takes membership changes and leadership transfers, and checks their answers.
 
-Here:   the part of the engine's `Ports` that ends them; each ends once, and as the product promises.
-Never:  who asks for what, and when (administrator.py).
+Each request must be answered exactly once. administrator.py makes the requests.
 """
 
 from __future__ import annotations
@@ -22,22 +21,22 @@ RULE = "answered is what was asked"
 
 
 class Administration:
-    """Of one process."""
+    """A mixin of `PeerProcess`."""
 
     member: Member
     engine: PeerEngine
 
     def __init__(self) -> None:
         self._change: tuple[int, LogIndex, LogIndex, Change] | None = None
-        """Under way: its number, what it was made for, what was in force, what it is."""
+        """The change in progress: its id, the index that it is based on, the current index, and the change."""
         self._asked = 0
         self.transfers_open: set[int] = set()
-        """That have not ended."""
+        """The ids of the transfers in progress."""
         self.configured_at = LogIndex(0)
-        """Where the configuration stood that was in force last."""
+        """The index of the peer's latest configuration."""
 
     def ask_change(self, made_for: LogIndex, change: Change) -> None:
-        """Somebody wants another configuration."""
+        """Requests a membership change."""
         self._asked += 1
         self._change = (self._asked, made_for, self.engine.state.configurations.in_force_index, change)
         self.engine.ask(self._asked, partial(ChangeRequested, made_for=made_for, change=change))
@@ -45,7 +44,7 @@ class Administration:
             raise Violation(RULE, f"change {self._asked} was not answered")
 
     def answered(self, answer: Answer) -> None:
-        """What was asked for has ended."""
+        """Receives the engine's answer to a change or a transfer."""
         if isinstance(answer, TransferEnded):
             self._transfer_ended(answer)
         else:
@@ -72,7 +71,7 @@ class Administration:
         world.administrator.started(self.member, change)
 
     def ask_transfer(self, to: DirectoryId | None) -> int:
-        """Somebody wants another leader. A number that is in `transfers_open` until it has ended."""
+        """Requests a leadership transfer. Returns an id, which is in `transfers_open` until the transfer ends."""
         self._asked += 1
         self.transfers_open.add(self._asked)
         self.engine.ask(self._asked, partial(TransferRequested, to=to))

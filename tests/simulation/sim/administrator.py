@@ -1,12 +1,7 @@
-"""Who changes the membership of a simulated group and hands leadership over: people, and whoever fills its places.
+"""The simulator's operator and keeper: requests random membership changes and leadership transfers.
 
-Here:   `Administrator`: what is asked of whom, when it arrives, once or twice; what the keeper sees and does.
-Never:  what the keeper wants next (raft_actors/cluster/keeper/plan.py), whether it is done (raft_actors/core), how it
-        ends (administration.py), lost disks (nemesis.py).
-
-Careless in time: what is asked for may arrive seconds late, twice, at a peer that does not lead any more, made for a
-configuration of long ago. Careful in one thing alone: no change is made that leaves a configuration without a majority
-that have their disks. That would be a group that nobody can help, by no fault of the product.
+A request may arrive seconds late, twice, at a former leader, or based on an old configuration. But no change is made
+after which a majority of the voters would lack their disks, because no Raft group could recover from that.
 """
 
 from __future__ import annotations
@@ -16,15 +11,15 @@ from typing import TYPE_CHECKING, Any, Final
 from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lost_learners, lost_voters, next_steps
 from raft_actors.core.effects import ChangeRejection, TransferEnded
 from raft_actors.core.entries import Configuration
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, LogIndex, MemberId, Role
 from raft_actors.peer.membership import membership_of
 from raft_actors.peer.status import PeerState
 from tests.simulation.sim.checks import Violation
-from tests.simulation.sim.ending import Ending
 from tests.simulation.sim.timeline import SECOND_US
+from tests.simulation.sim.trigger import Trigger
 
 if TYPE_CHECKING:
     from tests.simulation.sim.member import Member
@@ -32,33 +27,33 @@ if TYPE_CHECKING:
     from tests.simulation.sim.world import Simulation
 
 KEEPER: Final = 0.65
-"""Of so many times he wants what a keeper would want next, or one place more."""
+"""The share of actions that do what the keeper would do next, or add a slot."""
 TRANSFER: Final = 0.15
-"""Of so many a transfer, otherwise any change."""
+"""The share of actions that are transfers. The remaining actions are arbitrary changes."""
 OTHERS_ASKED: Final = 0.15
-"""Of so many calls each goes to anybody, not to a leader."""
+"""The share of requests that go to a random member instead of a leader."""
 OLD: Final = 0.1
-"""Of so many changes each is made for a configuration that never was, or was before."""
+"""The share of changes that are based on an old or nonexistent configuration."""
 TWICE: Final = 0.15
-ON_ITS_WAY_US: Final = (100, 100, 20_000, 300_000, 5_000_000)
-"""A call takes up to one of these."""
+DELAY_US: Final = (100, 100, 20_000, 300_000, 5_000_000)
+"""A request's delay is at most one of these, chosen at random."""
 REPLACE_AFTER_S: Final = 2.0
 """Silence of a voter after which the keeper takes it out of the log."""
 ZOMBIE: Final = 0.5
-"""Of so many directories that are quarantined each keeps its machine, and its process."""
+"""The share of quarantined directories whose process keeps running."""
 
 
 class Administrator:
-    """Of one world."""
+    """Makes the administrative requests of one simulation."""
 
     def __init__(self, world: Simulation) -> None:
         self._world = world
         self._rng = world.rng
         self._options = world.options
         self._seen: dict[MemberId, Seen] = {}
-        """At the keeper's last look."""
+        """The members' states at the keeper's last poll."""
         self._since: dict[MemberId, tuple[tuple[PeerState | None, DirectoryId | None] | None, int]] = {}
-        """What each said last, and since when it does."""
+        """Each member's last reported state, and since when it has had that state."""
         self._liveness = LivenessTracker()
         self._lost_before: frozenset[DirectoryId] = frozenset()
         if self._options.administered:
@@ -67,18 +62,18 @@ class Administrator:
     def _later(self) -> None:
         if self._world.resting:
             return
-        ending = Ending(self._act, ())
-        self._world.nemesis.at_time(int(self._rng.expovariate(1 / self._options.admin_every_us)), ending)
-        self._world.nemesis.at_event(int(self._rng.expovariate(1 / self._options.admin_every_events)), ending)
+        trigger = Trigger(self._act, ())
+        self._world.nemesis.at_time(int(self._rng.expovariate(1 / self._options.admin_every_us)), trigger)
+        self._world.nemesis.at_event(int(self._rng.expovariate(1 / self._options.admin_every_events)), trigger)
 
     def _act(self) -> None:
         if self._world.resting:
             return
-        member, draw = self._whom(), self._rng.random()
+        member, draw = self._choose_member(), self._rng.random()
         if member is None or member.engine is None:
             pass
         elif draw < KEEPER:
-            self._ask(member, self.wish(member))
+            self._ask(member, self.next_keeper_change(member))
         elif draw < KEEPER + TRANSFER:
             state = member.engine.state
             to = self._rng.choice([None, *(line.directory_id for line in state.configurations.in_force.served())])
@@ -87,7 +82,7 @@ class Administrator:
             self._ask(member, self._any_change(member.engine.state.configurations.in_force))
         self._later()
 
-    def _whom(self) -> Member | None:
+    def _choose_member(self) -> Member | None:
         running = [member for member in self._world.members.values() if member.engine is not None]
         leaders = [member for member in running if member.engine and member.engine.state.role is Role.LEADER]
         asked = running if not leaders or self._rng.random() < OTHERS_ASKED else leaders
@@ -95,11 +90,13 @@ class Administrator:
 
     # -- what is wanted -----------------------------------------------------------------------------------------------
 
-    def wish(self, leader: Member) -> Change | None:
-        """What the keeper wants next, by the product's own decision, from what the members said at its look before and
-        what the leader says now. It takes a leader's word only if nothing newer was committed, as a read would tell."""
+    def next_keeper_change(self, leader: Member) -> Change | None:
+        """Returns the next change that the real keeper's planner wants, given the previous poll and the leader's view.
+
+        The leader's view is used only if no newer configuration is committed, which a linearizable read would ensure.
+        """
         assert leader.engine is not None, "who is down knows nothing"
-        seen, self._seen = self._seen, self._look()
+        seen, self._seen = self._seen, self._poll()
         view = membership_of(leader.engine.state, leader.clock.now_ms())
         if view is None or leader.engine.state.configurations.in_force != self._world.checks.newest_configuration:
             return None
@@ -117,11 +114,11 @@ class Administrator:
         changes: list[Change] = [step for step in steps if not isinstance(step, End | Fill)]
         if not steps and not self._world.resting:
             listed = {line.member_id for line in view.lines}
-            changes = [_place(number) for number in self._world.members if number not in listed]  # more members
+            changes = [_add_slot(number) for number in self._world.members if number not in listed]  # more members
         return self._rng.choice(changes) if changes else None
 
-    def _look(self) -> dict[MemberId, Seen]:
-        """What each member's actor says of itself."""
+    def _poll(self) -> dict[MemberId, Seen]:
+        """Returns the state that each member reports."""
         now_us = self._world.timeline.now_us
         seen = {}
         for number, member in self._world.members.items():
@@ -145,8 +142,9 @@ class Administrator:
         return PeerState.RUNNING if member.is_listed else PeerState.RECOVERING
 
     def _end(self, number: MemberId, seen: Seen) -> None:
-        """What lies in this place is quarantined, if it is still what was seen; an empty one comes (ADR 13). A deposed
-        leader may have added it where that is not committed: as a learner, which will never answer."""
+        """Quarantines the slot's directory if it is still the one seen, and starts an empty one (ADR 13). A deposed
+        leader may have added it where that is not committed: as a learner, which will never answer.
+        """
         member = self._world.members[number]
         if seen.state in (None, PeerState.UNINITIALISED) or member.directory_id != seen.directory_id:
             return
@@ -162,7 +160,7 @@ class Administrator:
             member.start_peer()
 
     def possible_changes(self, configuration: Configuration) -> list[Change]:
-        """That a leader could make of this one, and that leave enough disks."""
+        """Returns the valid changes of this configuration after which a majority still has disks."""
         wanted = self._wanted(configuration)
         possible = {change for change in set(wanted) if self._is_possible(configuration, change)}
         return [change for change in wanted if change in possible]
@@ -172,7 +170,7 @@ class Administrator:
         return isinstance(following, Configuration) and self._world.has_disks(following)
 
     def _any_change(self, configuration: Configuration) -> Change | None:
-        """Whatever somebody may want; now and then what no leader makes."""
+        """Returns a random change, which is sometimes invalid."""
         is_careless = self._rng.random() < OLD
         changes = self._wanted(configuration) if is_careless else self.possible_changes(configuration)
         return self._rng.choice(changes) if changes else None
@@ -185,10 +183,10 @@ class Administrator:
         ]
         for member in self._world.everybody():
             source = configuration.members[member.number % len(configuration.members)].member_id
-            wanted += [_place(member.number), BeginMove(source=source, target=member.number)]
+            wanted += [_add_slot(member.number), BeginMove(source=source, target=member.number)]
             wanted += [RemoveSlot(member_id=member.number)]
             if member.directory_id is not None:
-                wanted += _seat(member) * 3
+                wanted += _add_learner(member) * 3
                 wanted += [Promote(directory_id=member.directory_id)] * 3
         return [*wanted, Annotate(annotations=b"" if configuration.annotations else b"notes")]
 
@@ -204,7 +202,7 @@ class Administrator:
             self._call(member, self.change, made_for, change)
 
     def _call(self, member: Member, act: Any, *arguments: Any) -> None:
-        delay_us = self._rng.randint(0, self._rng.choice(ON_ITS_WAY_US))
+        delay_us = self._rng.randint(0, self._rng.choice(DELAY_US))
         self._world.timeline.after(delay_us, None, self._arrives, member.number, act, arguments)
 
     def _arrives(self, number: MemberId, act: Any, arguments: tuple[Any, ...]) -> None:
@@ -217,7 +215,7 @@ class Administrator:
             act(peer, *arguments)
 
     def change(self, peer: PeerProcess, made_for: LogIndex, change: Change) -> bool:
-        """It arrives. False: it is not made, for it would leave too few disks."""
+        """Delivers the request. Returns False, and does nothing, if the change would leave too few disks."""
         following = after_change(peer.engine.state.configurations.in_force, change)
         if isinstance(following, Configuration) and not self._world.has_disks(following):
             return False
@@ -265,11 +263,11 @@ class Administrator:
         process.configured_at = LogIndex(index)
 
 
-def _place(number: MemberId) -> Change:
-    return AddMember(member=Line(member_id=number, directory_id=EMPTY_SLOT, voter=False))
+def _add_slot(number: MemberId) -> Change:
+    return AddMember(member=ConfiguredMember(member_id=number, directory_id=EMPTY_SLOT, voter=False))
 
 
-def _seat(member: Member) -> list[Change]:
+def _add_learner(member: Member) -> list[Change]:
     if member.directory_id is None:
         return []
-    return [AddMember(member=Line(member_id=member.number, directory_id=member.directory_id, voter=False))]
+    return [AddMember(member=ConfiguredMember(member_id=member.number, directory_id=member.directory_id, voter=False))]

@@ -1,7 +1,7 @@
-"""Faults that wait for a step of a snapshot, and those that end with one.
+"""Times the simulator's faults by the progress of snapshots.
 
-Here:   `Ambushes`.
-Never:  which faults there are (nemesis.py), what a step is (steps.py).
+An "ambush" is a fault that fires when a member reaches a given step of a snapshot (steps.py). A member is "outrun" when
+it stays isolated until another member has compacted the entries that it lacks, so that it needs a snapshot.
 """
 
 from __future__ import annotations
@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from tests.simulation.sim.ending import Ending
 from tests.simulation.sim.steps import Step
+from tests.simulation.sim.trigger import Trigger
 
 if TYPE_CHECKING:
     from tests.simulation.sim.member import Member
@@ -18,27 +18,27 @@ if TYPE_CHECKING:
 
 
 class Ambushes:
-    """What strikes or ends comes next, not within what happens now."""
+    """The pending triggers. A triggered action runs as the next event, never inside the current one."""
 
     def __init__(self, world: Simulation) -> None:
         self._world = world
         self._strike: tuple[Step, Callable[[Member], None]] | None = None
-        """Happens to the member that takes this step next."""
-        self._outrun: list[tuple[Member, Ending]] = []
-        """Members that miss what the others do, until no log goes back to theirs."""
+        """The fault for the next member that reaches this step."""
+        self._outrun: list[tuple[Member, Trigger]] = []
+        """The isolated members, each with the action that reconnects it."""
 
     def wait_for(self, step: Step, strike: Callable[[Member], None]) -> None:
-        """One ambush at a time."""
+        """Arms a fault for this step, in place of any earlier one."""
         self._strike = (step, strike)
 
-    def until_outrun(self, member: Member, ending: Ending) -> None:
-        """It ends when another member forgets what this one lacks."""
-        self._outrun.append((member, ending))
+    def until_outrun(self, member: Member, trigger: Trigger) -> None:
+        """Runs `trigger` once another member has compacted entries that `member` lacks."""
+        self._outrun.append((member, trigger))
 
     @property
     def outruns(self) -> bool:
         """Whether a member is being outrun."""
-        return any(not ending.is_over for _, ending in self._outrun)
+        return any(not trigger.is_over for _, trigger in self._outrun)
 
     def stepped(self, step: Step, member: Member) -> None:
         """A member has taken this step."""
@@ -48,19 +48,19 @@ class Ambushes:
             (_, strike), self._strike = self._strike, None
             self._world.tell("", f"-- strikes {member.member_id}: {step.value}")
             self._world.watch.count(f"struck when {step.value}")
-            self._at_once(Ending(strike, (member,)))
+            self._at_once(Trigger(strike, (member,)))
         if step is Step.COMPACTED and self._outrun:
             self._compacted(member)
 
     def _compacted(self, member: Member) -> None:
         assert member.engine is not None, "a compaction of a member that is down"
         base = member.engine.state.log.base.index
-        for other, ending in list(self._outrun):
-            if ending.is_over:
-                self._outrun.remove((other, ending))
+        for other, trigger in list(self._outrun):
+            if trigger.is_over:
+                self._outrun.remove((other, trigger))
             elif other is not member and (other.engine is None or other.engine.state.log.last.index < base):
-                self._outrun.remove((other, ending))
-                self._at_once(ending)
+                self._outrun.remove((other, trigger))
+                self._at_once(trigger)
 
-    def _at_once(self, ending: Ending) -> None:
-        self._world.timeline.after(0, None, ending.happen)
+    def _at_once(self, trigger: Trigger) -> None:
+        self._world.timeline.after(0, None, trigger.happen)

@@ -1,8 +1,4 @@
-"""One call of a client as a server holds it, and the copies that a network has made of it.
-
-Here:   `Call`, `Copies`.
-Never:  what is answered (server.py).
-"""
+"""Bookkeeping of a simulated server: a client's pending call, and the duplicates that the network made of it."""
 
 from __future__ import annotations
 
@@ -15,10 +11,10 @@ Reply: TypeAlias = Callable[[bytes], object]
 
 
 class Copies:
-    """The copies of one call of a client that a network has made.
+    """Restricts the duplicates of one call to a single host.
 
-    Ray runs a call once, in one process, so no process can tell that an earlier one had a copy. A host can: it
-    remembers the attempts that it had. So all copies that run do so in the memory of one host.
+    Ray runs a call in only one process, and only that process's host remembers the attempt. So the simulator must not
+    deliver a duplicate to a restarted server.
     """
 
     __slots__ = ("_host", "_ran")
@@ -28,7 +24,7 @@ class Copies:
         self._host: ApplicationHost | None = None
 
     def may_run(self, host: ApplicationHost | None) -> bool:
-        """Whether one more copy is looked at."""
+        """Whether this duplicate may be delivered to `host`."""
         if not self._ran:
             self._ran, self._host = True, host
             return True

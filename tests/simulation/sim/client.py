@@ -1,7 +1,5 @@
-"""One client process: the product's client logic, what its sender thread does, and what its users want.
-
-Here:   `ClientProcess`: operations begun, calls made, outcomes told to the checks.
-Never:  attempts, hints, patience, sessions (raft_actors/client), whether an outcome is right (checks).
+"""A simulated client process: runs random operations through the real `ClientEngine`, and reports
+them to the checks.
 """
 
 from __future__ import annotations
@@ -54,20 +52,20 @@ OPERATIONS: Final = (
     "stale",
 )
 KINDS: Final = {"get": OperationKind.READ, "scan": OperationKind.READ, "stale": OperationKind.STALE}
-"""Of those that are no commands."""
-LOOK_AROUND_US: Final = (50_000, 2_000_000)
-"""Between two looks of a client at who belongs to the group."""
+"""The operations that are not commands."""
+REFRESH_US: Final = (50_000, 2_000_000)
+"""The interval at which a client refreshes its list of members."""
 CONDITIONAL: Final = 0.3
-"""Of the puts: only if the key has the version that this client saw last."""
+"""The share of puts that require the version that this client saw last."""
 MORE_GETS: Final = 0.6
 """Share of the operations that become gets in a world with lease reads, which take few of its events."""
 SCANNED_MAX: Final = 2
 """Keys of one scan: more would hardly ever stay as they are until a commit."""
 TWOFOLD: Final = 0.5
-"""Of the commits: they write a second key."""
+"""The share of commits that write a second key."""
 
 Heard: TypeAlias = Result | Mapping[str, Found]
-"""What a client is told; of a scan by key, missing ones too."""
+"""An operation's result. For a scan it maps each key, including missing ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,13 +86,13 @@ class Wanted:
     value: str | None
     if_version: int | None = None
     depends_on: Seen | None = None
-    """Of a commit."""
+    """The condition of a commit."""
     also: str | None = None
     """Of a commit: another key that gets this value."""
 
 
 class ClientProcess(Process):
-    """From its start to its end; a successor draws another client id."""
+    """One client process. Its successor has another client id."""
 
     def __init__(self, world: Simulation, label: str) -> None:
         super().__init__(label)
@@ -104,14 +102,14 @@ class ClientProcess(Process):
         self._known = tuple(line.member_id for line in world.genesis.configuration.members)
         self.engine.know(self._known)
         self.handles: dict[MemberId, Member] = {}
-        """Of machines that have a successor, by the place that was theirs."""
+        """Stale handles of replaced machines, by slot."""
         self.under_way: dict[int, Wanted] = {}
         self._versions: dict[str, int] = {}
-        """By key, as seen last."""
+        """The last seen version of each key."""
         self._scanned: Seen | None = None
-        """By the last scan, if no commit depended on it."""
+        """The result of the last scan, until a commit uses it."""
         self.resting = False
-        """It begins nothing on its own any more."""
+        """If set, the client starts no more random operations."""
         self._beginning = False
         self._open_calls: dict[int, ServerCall] = {}
         self._number = 0
@@ -119,7 +117,7 @@ class ClientProcess(Process):
         self._timeline = world.timeline
         self._later()
         if world.options.administered:
-            self._look_around_later()
+            self._refresh_members_later()
         if world.options.leased:
             LeaseHolder(self)
             Consumer(self)
@@ -128,11 +126,11 @@ class ClientProcess(Process):
 
     # -- members ------------------------------------------------------------------------------------------------------
 
-    def _look_around_later(self) -> None:
-        self._timeline.after(self.world.rng.randint(*LOOK_AROUND_US), self, self._look_around)
+    def _refresh_members_later(self) -> None:
+        self._timeline.after(self.world.rng.randint(*REFRESH_US), self, self._refresh_members)
 
-    def _look_around(self) -> None:
-        """Somebody says who belongs to the group, as far as he knows."""
+    def _refresh_members(self) -> None:
+        """Refreshes the list of members from a random running member."""
         said = [member.engine.state for member in self.world.members.values() if member.engine is not None]
         if said:
             configuration = self.world.rng.choice(said).configurations.in_force
@@ -141,12 +139,12 @@ class ClientProcess(Process):
                 self._known = known
                 self.world.watch.count("clients learned other members")
             self.engine.know(known)
-        self._look_around_later()
+        self._refresh_members_later()
 
     # -- users --------------------------------------------------------------------------------------------------------
 
     def _later(self) -> None:
-        """Begin another operation after a while, where there is room for it; each that ends makes room."""
+        """Schedules another operation, unless the most allowed are in flight."""
         if not self._beginning and not self.resting and len(self.under_way) < self.world.options.in_parallel:
             self._beginning = True
             least, most = self.world.options.operation_gap_us
@@ -169,7 +167,7 @@ class ClientProcess(Process):
         self._later()
 
     def _depend(self, other: str | None) -> Seen | None:
-        """On what was scanned last, or else on another key."""
+        """Returns a commit's condition: on the last scan, or else on another key."""
         seen, self._scanned = self._scanned, None
         if seen is None and other is not None:
             version = self._versions.get(other, 0)
@@ -185,7 +183,7 @@ class ClientProcess(Process):
         depends_on: Seen | None = None,
         also: str | None = None,
     ) -> int:
-        """A user wants something; its number in `under_way` until it ends."""
+        """Starts an operation, and returns its key in `under_way`."""
         number = self.world.next_operation()
         value = f"{self.name}.{number} " if op in ("append", "put", "commit") else None
         self.under_way[number] = wanted = Wanted(op, key, value, if_version, depends_on, also)
@@ -200,7 +198,7 @@ class ClientProcess(Process):
         return number
 
     def begin_operation(self, operation: Operation) -> None:
-        """Its waiter is a number in `under_way`, or is called with the outcome."""
+        """Starts an operation whose waiter is a key of `under_way`, or a callback."""
         self.engine.begin([operation])
         self._pump()
 
@@ -302,7 +300,7 @@ class ClientProcess(Process):
 
 
 def request_of(wanted: Wanted) -> bytes:
-    """What the machine gets; a write's bytes are its own, as its value is."""
+    """Encodes the operation. Each written value is unique, and so is its command."""
     value = Encoded(bytes([ValueKind.STR]) + (wanted.value or "").encode())
     match wanted.op:
         case "append":
@@ -329,7 +327,7 @@ def _outcome(wanted: Wanted, answer: Answer) -> tuple[Outcome, Result | Page | N
 
 
 def result_of(wanted: Wanted, answer: bytes) -> Result | Page:
-    """What the machine's bytes say."""
+    """Decodes the state machine's answer."""
     match wanted.op:
         case "append" | "put" | "commit":
             return written(request_of(wanted), answer)

@@ -1,10 +1,6 @@
-"""Python's cyclic collector, kept out of the way while worlds run.
+"""Speeds up the simulator by running Python's cyclic garbage collector only between simulations.
 
-Here:   `each_seed`, `each_world`: one after the other, and the collector at times when it has little to look at.
-Never:  what a world is (world.py).
-
-A world's parts know each other, so it is garbage that only the collector finds. Left to itself the collector looks at
-all of it again and again while it is in use, which takes a fifth of the time.
+A simulation is one large reference cycle. Scanning it again and again while it runs would take a fifth of the time.
 """
 
 from __future__ import annotations
@@ -17,11 +13,11 @@ from typing import Final
 from tests.simulation.sim.world import Simulation
 
 WORLDS_KEPT: Final = 10
-"""So many are left lying before they are cleared away, some ten megabytes."""
+"""The number of simulations between two collections. They take about ten megabytes."""
 
 
 def each_seed(seeds: Iterable[int]) -> Iterator[int]:
-    """For whoever makes a world of each and keeps none of them: few are in memory at a time."""
+    """Yields the seeds, and collects garbage only between them."""
     if sys.implementation.name != "cpython":  # PyPy frees everything by its collector
         yield from seeds
         return

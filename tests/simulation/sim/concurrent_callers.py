@@ -1,6 +1,6 @@
-"""Many callers in one client process, which contend for locks, barriers, items and tokens.
+"""A simulator workload: bursts of commands that contend for locks, barriers, queue items and tokens.
 
-See also: their commands (tests/support/model/commands.py), and what must be true of them (checks/primitives.py).
+tests/support/model/commands.py generates the commands, and checks/primitives.py checks their results.
 """
 
 from __future__ import annotations

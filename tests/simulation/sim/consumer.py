@@ -1,8 +1,4 @@
-"""A client's work at the one queue of its world: it puts items there, claims them, and says that they are done.
-
-Here:   `Consumer`, of one client process.
-Never:  what must be true of queues (checks/queues.py).
-"""
+"""A simulator workload: a client puts, claims and acknowledges queue items. checks/queues.py checks the results."""
 
 from __future__ import annotations
 
@@ -36,15 +32,15 @@ T = TypeVar("T")
 NAME: Final = b"queue"
 DECLARED: Final = Declared({"tries": TRIES_MAX}, is_first_use=True)
 PAUSE_US: Final = (20_000, 400_000)
-"""Between two things that a consumer does."""
+"""The pause between two actions."""
 PUTS: Final = 0.4
-"""Of these."""
+"""The share of actions that are puts."""
 FORGETS: Final = 0.2
-"""Of the items: their consumer stands still, as far as the store can tell."""
+"""The share of claims that the consumer abandons."""
 
 
 class Consumer:
-    """Has at most one item in hand."""
+    """A producer and consumer that holds at most one claim."""
 
     def __init__(self, client: ClientProcess) -> None:
         self._client = client
@@ -55,12 +51,12 @@ class Consumer:
         self._until_ms = 0
         self._waits = False
         self.item: bytes | None = None
-        """In hand."""
+        """The claimed item."""
         self._later()
 
     @property
     def is_sure(self) -> bool:
-        """Whether it takes the item in hand for its own, by its own clock."""
+        """Whether the claim is still valid by the client's own clock."""
         return self._client.alive and self.item is not None and self._client.clock.now_ms() < self._until_ms
 
     def _later(self) -> None:
@@ -95,10 +91,10 @@ class Consumer:
         claim = encode_claim(ClaimItems(NAME, DECLARED, TTL_MS, ack=lease_id if done else 0), limits=LIMITS)
         self._ask(claim, partial(self._claimed, done, sent_ms, seen))
 
-    def _ask(self, command: bytes, told: partial[None]) -> None:
-        """`told` hears of the outcome."""
+    def _ask(self, command: bytes, on_result: partial[None]) -> None:
+        """Sends the command, and calls `on_result` with its outcome."""
         deadline_ms = self._client.clock.now_ms() + TTL_MS
-        self._client.begin_operation(Operation(OperationKind.COMMAND, command, TTL_MS, deadline_ms, waiter=told))
+        self._client.begin_operation(Operation(OperationKind.COMMAND, command, TTL_MS, deadline_ms, waiter=on_result))
 
     # -- answers ------------------------------------------------------------------------------------------------------
 
@@ -112,7 +108,7 @@ class Consumer:
         self._hear(done, answer, decode_number)
 
     def _hear(self, done: bytes | None, answer: Result, decode: Callable[[bytes], T]) -> T | None:
-        """The answer, if there is one, and what it says of the item that this consumer had."""
+        """Decodes the answer, if there is one, and reports whether the item `done` was acknowledged."""
         if isinstance(answer, OperationError):
             if done is not None and answer.outcome == "not_done":
                 self._queues.not_done(done)

@@ -1,8 +1,6 @@
-"""A peer's disk daemon in simulated time: write groups one after the other, and the mark behind the last one.
+"""Simulates a peer's disk thread: it batches writes into groups, takes time for each, and then notifies the engine.
 
-Here:   `DiskDaemon`: what has gathered makes one group, it takes as long as the disk takes, the engine hears of it;
-        compactions, each in its turn.
-Never:  what a storage does with a group (raft_actors/storage), what a crash leaves of one under way (disks.py).
+Like the real thread, it also runs compactions in order, and writes a sync mark when the log is idle.
 """
 
 from __future__ import annotations
@@ -21,20 +19,20 @@ if TYPE_CHECKING:
 
 
 class DiskDaemon:
-    """Of one process."""
+    """The disk thread of one peer process."""
 
     def __init__(self, process: PeerProcess) -> None:
         self.writing: list[Record] | None = None
-        """On its way to the disk."""
+        """The write group in progress."""
         self.tells_durable = False
-        """What leaves now, leaves because a write is durable."""
+        """True while the engine is being notified of a durable write."""
         self._process = process
         self._member = process.member
         self._world = process.member.world
         self._timeline = self._world.timeline
         self._waiting: list[Persist | Compact] = []
         self._compacting: LogIndex | None = None
-        """A compaction is under way, up to there."""
+        """The target index of the compaction in progress."""
         self._marked = True
         if (disk_bytes := self._world.options.disk_bytes) is not None:
             if not self._member.disk.files.counts_files:
@@ -51,15 +49,15 @@ class DiskDaemon:
         self._timeline.after(round(MEASURE_S * 1e6), self._process, self._measure_for_ever)
 
     def write(self, persist: Persist) -> None:
-        """As soon as the group before is durable."""
+        """Queues a write."""
         self._put(persist)
 
     def compact(self, to: LogIndex) -> None:
-        """Behind the writes before."""
+        """Queues a compaction after the pending writes."""
         self._put(Compact(to=to))
 
     def finish(self) -> None:
-        """Do what is under way, or as much of it as the disk lets happen: the process ends."""
+        """At a crash, performs the current work as far as the disk allows."""
         if self.writing is not None:
             self._process.storage.write(self.writing)
         elif self._compacting is not None:
@@ -75,7 +73,7 @@ class DiskDaemon:
             self._begin()
 
     def _begin(self) -> None:
-        """What has gathered makes one group, as in the product's disk daemon; a compaction waits for its turn."""
+        """Starts the next compaction, or one group of the writes that have queued up."""
         first, delay_us = self._waiting[0], self._process.disk_us(self._world.options.disk_us)
         if isinstance(first, Compact):
             del self._waiting[0]
@@ -123,7 +121,7 @@ class DiskDaemon:
         self._next()
 
     def _next(self) -> bool:
-        """Continue with what waits. False: nothing does."""
+        """Starts any pending work. Returns whether the disk is busy."""
         if self._waiting and not self._is_busy:
             self._begin()
         return self._is_busy

@@ -1,8 +1,4 @@
-"""The disk of one simulated member: how a process, a machine or the disk itself ends while a write is under way.
-
-Here:   `Disk`, on the rig's disks: kills, power cuts, rejected writes, damage, each in the middle of something.
-Never:  when a write begins or ends (peer.py), when a fault happens (nemesis.py).
-"""
+"""The disk of a simulated member, with its faults: kills and power cuts during a write, I/O errors and bit flips."""
 
 from __future__ import annotations
 
@@ -28,15 +24,15 @@ from tests.support.storage.faulty_files import (
 )
 
 CALLS_IN_A_WRITE: Final = 3
-"""System calls among which one is rejected."""
+"""An injected error hits one of this many next system calls."""
 CALLS_IN_A_WORK: Final = 5
-"""Among which a process may end: a write makes two of them, one that begins a new segment or names a snapshot more."""
+"""A crash hits one of this many next system calls. A write makes two, and a new segment or a snapshot more."""
 CALLS_IN_AN_OPEN: Final = 12
 REJECTIONS: Final = (errno.EIO, errno.ENOSPC)
 
 
 class Disk:
-    """What one member's process writes to. It outlives the process."""
+    """One member's disk, which outlives its processes."""
 
     def __init__(self, disks: Disks, member_id: MemberId, rng: random.Random) -> None:
         self._disks = disks
@@ -45,7 +41,7 @@ class Disk:
         self._rng = rng
         self.storage: Storage | None = None
         self._settled: set[str] = set()
-        """Log files that a start found and has continued, up to its end: all that counts in them was synced."""
+        """The log files before the newest at the last start. All their records are synced."""
 
     @property
     def is_files(self) -> bool:
@@ -58,10 +54,10 @@ class Disk:
         return self._files
 
     def open(self) -> Storage:
-        """A process starts. Raises what the storage raises, and `MachineStopped` when `stop_while_opening` was said."""
+        """Opens the storage. Raises its errors, or `MachineStopped` after `stop_while_opening`."""
         self.storage = self._disks.open(self._member_id)
         if self._files is not None:
-            self._files.stop_at = None  # it was quicker
+            self._files.stop_at = None  # the open finished before the crash
             self._settled = set(self._log_names()[:-1])
         return self.storage
 
@@ -70,7 +66,7 @@ class Disk:
         return sorted(name for name in self._files.cached_names if name.startswith("log-"))
 
     def stop_while_opening(self) -> None:
-        """The next `open` ends with its process, somewhere inside."""
+        """Makes the process crash during the next `open`."""
         if self._files is not None:
             self._files.stop_at = self._rng.randrange(CALLS_IN_AN_OPEN)
 
@@ -81,7 +77,7 @@ class Disk:
             self._files.error = self._rng.choice(REJECTIONS)
 
     def end(self, works: Sequence[Callable[[], object]], *, power_cut: bool) -> None:
-        """The process ends in the middle of these works: all of each is there afterwards, or a part, or none."""
+        """Crashes the process during these operations. Each completes fully, partly or not at all."""
         for work in works:
             self._do_some(work)
         self.storage = None
@@ -107,7 +103,7 @@ class Disk:
         return self._rng.choice(kinds)
 
     def damage(self) -> str | None:
-        """Flip a bit in the oldest log file, if a start has continued it; what was flipped, None: nothing was.
+        """Flips a bit in the oldest log file, if that is in `_settled`. Returns a description, or None.
 
         Others are left alone: a flip in the last group, before a mark says that it was synced, is beyond what is
         promised (docs/internals/divergence.md). A newer file alone says nothing: a start that ended too early leaves

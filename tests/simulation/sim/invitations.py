@@ -1,8 +1,4 @@
-"""Invitations on their way from one peer to members that have no log yet, in simulated time.
-
-Here:   `Invitations`: calls like others, which end without an answer; `CallId`, by which calls between peers are known.
-Never:  whom a leader invites, and when (raft_actors/peer/membership.py), who takes an invitation (member.py).
-"""
+"""Simulates the `join` calls with which a leader invites members that have no log yet."""
 
 from __future__ import annotations
 
@@ -28,18 +24,18 @@ class Invitation:
 
 
 CallId: TypeAlias = RpcId | Fetch | Invitation
-"""Of Raft, for a slice of a snapshot, an invitation."""
+"""Identifies a call between peers: a Raft RPC, a fetch of a snapshot slice, or an invitation."""
 
 
 class Invitations:
-    """Of one process."""
+    """The open invitations of one peer process."""
 
     def __init__(self, process: PeerProcess) -> None:
         self._process = process
         self._open: set[Invitation] = set()
 
     def invite(self, to: MemberId, directory_id: DirectoryId) -> None:
-        """As `Ports` says."""
+        """Implements `Ports.invite`."""
         process, world, invitation = self._process, self._process.member.world, Invitation(to)
         callee = world.callee(process, to)
         self._open.add(invitation)
@@ -52,7 +48,7 @@ class Invitations:
         )
 
     def ended(self, invitation: Invitation) -> None:
-        """Whatever came of it; Ray ends a call once."""
+        """Reports the end of the call to the engine, only once, as Ray does."""
         if invitation in self._open:
             self._open.remove(invitation)
             self._process.engine.invitations.ended(invitation.to)

@@ -1,10 +1,7 @@
-"""The keys that the clients of a world use.
+"""Chooses the keys of the simulated clients, and retires a key before its history gets too expensive to check.
 
-Here:   `Keys`: some at a time; one is given up for a fresh one before its history is too hard to judge.
-Never:  what is asked of a key (client.py), judging (analysis/checker/search.py).
-
-Two deletes of one key are the same bytes, so the machines cannot tell which of those of unknown outcome they ran: each
-doubles what the judge has to try. And a search over thousands of calls goes far before it finds that it went wrong.
+The linearizability search slows down with the length of a history. Also, each delete of unknown outcome doubles it: all
+deletes of a key have the same bytes, so the state machines' record cannot tell which were applied.
 """
 
 from __future__ import annotations
@@ -14,22 +11,21 @@ from collections import Counter
 from typing import Final
 
 DELETES_IN_DOUBT_MAX: Final = 3
-"""Of one key, under way or of unknown outcome."""
+"""The limit for one key's deletes that are in flight or have an unknown outcome."""
 CALLS_MAX: Final = 300
-"""Of one key; a world of some hundred events makes fewer."""
+"""The limit for one key's calls. A short simulation stays below it."""
 
 
 PREFIX: Final = "k"
-"""Of all keys."""
 
 
 def before(key: str) -> str:
-    """Behind this text a scan begins that finds the key, or first some that were given up in the place before it."""
+    """Returns a `start_after` for a scan that finds `key`, possibly after some retired keys."""
     return f"{key[:-1]}{chr(ord(key[-1]) - 1)}"
 
 
 class Keys:
-    """Names in use, and those that were."""
+    """The active and the retired keys."""
 
     def __init__(self, count: int) -> None:
         self.in_use = [f"{PREFIX}{number}" for number in range(count)]
@@ -38,7 +34,7 @@ class Keys:
         self._deletes_in_doubt: Counter[str] = Counter()
 
     def draw(self, rng: random.Random) -> str:
-        """One of those in use."""
+        """Returns a random active key."""
         place = rng.randrange(len(self.in_use))
         key = self.in_use[place]
         if self._calls[key] >= CALLS_MAX or self._deletes_in_doubt[key] >= DELETES_IN_DOUBT_MAX:
@@ -47,8 +43,7 @@ class Keys:
         return key
 
     def within(self, first: str, until: str | None) -> list[str]:
-        """Those in use that a scan from the first one on looks at; `until`: the last one that it found, if it ended
-        there."""
+        """Returns the active keys that a scan from `first` covers, up to `until` if the scan stopped there."""
         return [key for key in self.in_use if key > before(first) and (until is None or key <= until)]
 
     def asked(self, key: str, *, is_delete: bool) -> None:
@@ -57,5 +52,5 @@ class Keys:
         self._deletes_in_doubt[key] += is_delete
 
     def delete_ended(self, key: str) -> None:
-        """With a known outcome."""
+        """Records that a delete has ended with a known outcome."""
         self._deletes_in_doubt[key] -= 1

@@ -1,8 +1,4 @@
-"""A client's lease: taken, renewed and written with, as the product's holders do it (kv/recipes/lease.py).
-
-Here:   `LeaseHolder`, of one client process.
-Never:  what must be true of leases (checks/leases.py).
-"""
+"""A simulator workload: a client acquires, renews and writes with leases. checks/leases.py checks the results."""
 
 from __future__ import annotations
 
@@ -26,18 +22,18 @@ if TYPE_CHECKING:
 
 LIMITS: Final = Limits(lease_ttl_ms_min=1_000)
 TTL_MS: Final = 1_000
-"""The shortest that these worlds allow. Each plays some ten seconds."""
+"""The shortest TTL allowed here, since a simulation covers only about ten seconds."""
 PAUSE_US: Final = (100_000, 1_000_000)
 """Before a client takes another lease."""
 VALUE: Final = Encoded(b"\x01x")
-STANDS: Final = 0.7
-"""Of the leases: they are places in the line."""
+CONTENDS: Final = 0.7
+"""The share of leases that contend for the semaphore."""
 GIVES_BACK: Final = 0.1
-"""Of the looks at a lease: it is ended by its holder."""
+"""The probability that the holder ends its lease at a step."""
 
 
 class LeaseHolder:
-    """Holds one lease after the other, most of them as a place in the one line of this world."""
+    """Holds one lease after another, most of them as a contender of the simulation's one semaphore."""
 
     def __init__(self, client: ClientProcess) -> None:
         self._client = client
@@ -45,24 +41,24 @@ class LeaseHolder:
         self._lease_id = 0
         self._until_ms = 0
         self.is_in = False
-        """It was told that it has a permit."""
+        """Whether the holder was told that it has a permit."""
         self._later(*PAUSE_US)
 
     @property
     def is_sure(self) -> bool:
-        """Whether it takes its lease for alive, by its own clock. A process that ended is sure of nothing."""
+        """Whether the process is alive, and the lease is still valid by its own clock."""
         return self._client.alive and self._lease_id != 0 and self._client.clock.now_ms() < self._until_ms
 
     def _later(self, least_us: int, most_us: int) -> None:
-        self._world.timeline.after(self._world.rng.randint(least_us, most_us), self._client, self._look)
+        self._world.timeline.after(self._world.rng.randint(least_us, most_us), self._client, self._poll)
 
-    def _look(self) -> None:
-        """Take one, renew it, or give it back; and write with it."""
+    def _poll(self) -> None:
+        """Acquires, renews or ends a lease, and writes with it."""
         if self._client.resting:
             return  # as if it had died
         sent_ms = self._client.clock.now_ms()
         if not self._lease_id:
-            if self._world.rng.random() < STANDS:
+            if self._world.rng.random() < CONTENDS:
                 permits = self._world.options.leased
                 enter = encode_enter(entry("line", TTL_MS, permits=permits), limits=LIMITS)
                 self._ask(OperationKind.URGENT, enter, partial(self._granted, sent_ms, True))
@@ -91,10 +87,10 @@ class LeaseHolder:
         renewal_us = TTL_MS * 1000 // RENEWED_PER_TTL
         self._later(renewal_us // 2, renewal_us)
 
-    def _ask(self, kind: OperationKind, command: bytes, told: partial[None]) -> None:
-        """`told` hears of the outcome."""
+    def _ask(self, kind: OperationKind, command: bytes, on_result: partial[None]) -> None:
+        """Sends the command, and calls `on_result` with its outcome."""
         deadline_ms = self._client.clock.now_ms() + TTL_MS
-        self._client.begin_operation(Operation(kind, command, TTL_MS, deadline_ms, waiter=told))
+        self._client.begin_operation(Operation(kind, command, TTL_MS, deadline_ms, waiter=on_result))
 
     def _give_up(self) -> None:
         self._lease_id, self.is_in = 0, False
@@ -114,7 +110,7 @@ class LeaseHolder:
         self._later(0, 0)
 
     def _stands(self, lease_id: int, answer: Result) -> None:
-        """Where it stands in the line; an error: nowhere, or nobody knows."""
+        """Handles the answer to a query for the holder's position in the semaphore's queue."""
         if isinstance(answer, OperationError) or lease_id != self._lease_id:
             return
         try:
@@ -136,7 +132,7 @@ class LeaseHolder:
             self._until_ms = max(self._until_ms, sent_ms + TTL_MS)
 
     def _written(self, lease_id: int, answer: Result) -> None:
-        """Rejected only if the lease was over when it was applied, and so is now."""
+        """Checks that a write is rejected only if the holder knows that its lease is over."""
         if isinstance(answer, OperationError):
             return
         try:

@@ -1,8 +1,4 @@
-"""The socket between a peer and the application beside it: in order, without loss, and over when either process ends.
-
-Here:   `Link`.
-Never:  what is said over it (peer.py, server.py).
-"""
+"""Simulates the socket between a peer and its application: ordered, lossless, and closed when either process ends."""
 
 from __future__ import annotations
 
@@ -28,7 +24,7 @@ class Link:
         self._peer_reads_us = self._server_reads_us = 0
 
     def to_server(self, act: Act, *arguments: Any, work: bool = False) -> None:
-        """One frame for the application; `work`: it has something to do before it can take it."""
+        """Sends a frame to the application. `work` adds processing time to the delay."""
         if self.is_open:
             self._server_reads_us = self._send(self._server_reads_us, self.server, act, arguments, work=work)
 
@@ -38,7 +34,7 @@ class Link:
             self._peer_reads_us = self._send(self._peer_reads_us, self.peer, act, arguments)
 
     def close(self) -> None:
-        """Either side ends it, or with it its process; both read what was sent before."""
+        """Closes the link. Both sides still receive what was sent before."""
         if self.is_open:
             self.to_server(self.server.link_ended, self)
             self.to_peer(self.peer.application_gone, self)

@@ -1,8 +1,4 @@
-"""The state machine of a simulated application, and the world hears of each command.
-
-Here:   `WatchedMachine`, around whichever machine the world has.
-Never:  the machines (kv/server/machine.py, tests/campaigns/catalogue/ledger.py), the host around it (server.py).
-"""
+"""Wraps a simulated application's state machine, to report each applied command and expired lease to the checks."""
 
 from __future__ import annotations
 
@@ -17,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class WatchedMachine:
-    """The world's machine; it remembers which entry first carried a command to it, and tells the checks."""
+    """The wrapper. It also records the index at which each command was first applied."""
 
     def __init__(self, settings: bytes, member: Member) -> None:
         self.machine = create_machine(member.world.machine, settings)

@@ -1,7 +1,6 @@
-"""A place in the group: its disk, its clock, and the processes that come and go there.
+"""A simulated machine: its disk and clock, and the starts and stops of its peer and application processes.
 
-Here:   `Member`: starts and ends of the peer and of the application beside it, and what reaches nobody.
-Never:  when they start or end (nemesis.py), what they do (peer.py, server.py).
+`Member` also routes incoming calls, and fails or holds them while the process is down.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ if TYPE_CHECKING:
     from tests.simulation.sim.world import Simulation
 
 HELD_MAX: Final = 64
-"""Calls that wait for a process to come back; more than a window lets out."""
+"""The most calls that are held for a process that is down. This exceeds a call window."""
 
 
 class Member:
@@ -37,16 +36,16 @@ class Member:
     def __init__(
         self, world: Simulation, member_id: MemberId, disk: Disk, *, begins: bool, number: MemberId | None = None
     ) -> None:
-        """`begins`: an empty directory gets the group's record at once, as `bootstrap` gives it."""
+        """With `begins`, an empty directory gets the genesis at once, as in a bootstrap."""
         self.world = world
         self.member_id = member_id
-        """Of this machine; no other one ever has it."""
+        """The id of this machine, which is never reused."""
         self.number = number or member_id
-        """Of its place: what the group knows it by."""
+        """The slot number, by which the group knows the member."""
         self.name = f"{self.number}" + "'" * (member_id // 10)
         self.disk = disk
         self.empty: Storage | None = None
-        """Of a process that waits to be invited."""
+        """The storage of a process that waits for an invitation."""
         self._begins = begins
         options = world.options
         self.clock = SkewedClock(
@@ -57,7 +56,7 @@ class Member:
         """A process that has a successor, lives on and holds the directory."""
         self.server: ServerProcess | None = None
         self.directory_id: DirectoryId | None = None
-        """Of the disk that is there; None: nobody has opened it."""
+        """The id of the current disk, or None before it is first opened."""
         self.failed = False
         """Its log is damaged: it stays down."""
         self.damaged = False
@@ -85,13 +84,13 @@ class Member:
 
     @property
     def engine(self) -> PeerEngine | None:
-        """The running peer's."""
+        """The running peer's engine."""
         process = self.peer or self.old
         return None if process is None else process.engine
 
     @property
     def host(self) -> ApplicationHost | None:
-        """The running application's."""
+        """The running application's host."""
         return None if self.server is None else self.server.host
 
     # -- the peer -----------------------------------------------------------------------------------------------------
@@ -164,7 +163,7 @@ class Member:
         return None
 
     def end_peer(self, how: str, *, power_cut: bool = False) -> None:
-        """The process is gone with all it held; who waits for it will learn so."""
+        """Kills the peer process, and fails the calls that wait for it."""
         peer, self.peer, self.old = self.peer or self.old, None, None
         if peer is None:
             if power_cut or self.empty is not None:
@@ -203,20 +202,22 @@ class Member:
         self._begins = self.world.options.strangers
 
     def supersede(self) -> None:
-        """Its process is taken for dead, as with its raylet: the name leads to another one, which begins on the same
-        directory and finds it locked, until the old one has ended."""
+        """Treats the live process as dead, as after the loss of its raylet.
+
+        A successor takes its name, and finds the directory locked until the old process ends.
+        """
         self.is_given_up()
         self.old, self.peer = self.peer, None
         self.start_peer()
 
     def bury(self) -> None:
-        """Whatever was about to start it again."""
+        """Switches the machine off permanently, which also cancels scheduled restarts."""
         self.buried = True
         self.end_peer("is buried")
         self.end_server("is buried")
 
     def is_given_up(self) -> None:
-        """There is a successor: whoever looks the name up learns that this process is dead. It may be not."""
+        """Fails the calls to a process that has a successor, even if it still runs."""
         peer = self.peer
         calls = [] if peer is None else [(asked.caller, asked.rpc_id) for asked in peer.asked.values()]
         for act, arguments in () if peer is None else peer.backlog:
@@ -234,7 +235,7 @@ class Member:
             self.server = ServerProcess(self)
 
     def end_server(self, how: str) -> None:
-        """It is gone with its state; its peer and its callers will learn so."""
+        """Kills the application process, which loses its state."""
         server, self.server = self.server, None
         if server is None:
             return
@@ -278,8 +279,8 @@ class Member:
             return
         self._run(storage)
 
-    def is_told(self, act: Any) -> None:
-        """A notice of another peer, which nobody waits for."""
+    def notify(self, act: Any) -> None:
+        """Delivers a one-way message from another peer."""
         peer = self.peer
         if peer is None:
             return

@@ -1,11 +1,7 @@
-"""When faults begin and end: by the clock or by the count of events, when another member leads, when a leader writes.
+"""Schedules the simulator's faults: by time, by event count, after an election, or during a leader's write.
 
-Here:   `Moments`.
-Never:  which faults (nemesis.py).
-
-A fault begins and ends by the clock or by the count of events, whichever comes first. By the clock alone, a world of
-some hundred events would spend them on the heartbeats of a leader that has nothing to do; by events alone, nothing
-would ever be late.
+Most faults start and end by time or by event count, whichever comes first. With time alone, a short simulation would
+spend its events on idle heartbeats. With events alone, no timeout would expire.
 """
 
 from __future__ import annotations
@@ -15,37 +11,37 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raft_actors.core.types import Role
-from tests.simulation.sim.ending import FAULT_EVENTS, FAULT_US, Ending
+from tests.simulation.sim.trigger import FAULT_EVENTS, FAULT_US, Trigger
 
 if TYPE_CHECKING:
     from tests.simulation.sim.member import Member
     from tests.simulation.sim.world import Simulation
 
 STRANDED_TIMEOUTS: Final = (1.0, 5.0)
-"""How long a leader is alone, in longest election timeouts, if nobody is elected in its place."""
+"""How long a leader stays cut off if no successor is elected, in units of the longest election timeout."""
 SUCCEEDED_EVENTS: Final = 60
-"""Up to so many events after another one was elected; it takes some 20 until that one has committed something."""
+"""The most events that a fault lasts after a successor's election. A first commit takes about 20."""
 NEVER: Final = 1 << 60
 
 
 class Moments:
-    """Of one world."""
+    """The scheduling part of `Nemesis`."""
 
     def __init__(self, world: Simulation) -> None:
         self._world = world
         self._rng = world.rng
         self._timeline = world.timeline
         self._options = world.options
-        self._by_event: list[tuple[int, int, Ending]] = []
-        self._endings = 0
-        self._until_another_leads: list[Ending] = []
-        self._ambush: Ending | None = None
-        """Happens as soon as a leader has something that is not committed."""
+        self._by_event: list[tuple[int, int, Trigger]] = []
+        self._trigger_count = 0
+        self._until_another_leads: list[Trigger] = []
+        self._ambush: Trigger | None = None
+        """The action to run as soon as a leader has an uncommitted entry."""
         self.due_event = NEVER
-        """The count of events at which it wants to look."""
+        """The event count at which `poll` must be called next."""
 
-    def look(self) -> None:
-        """So many events have happened; what is due comes next, not within what happens now."""
+    def poll(self) -> None:
+        """Schedules the actions that are due at the current event count, to run after this event."""
         while self._by_event and self._by_event[0][0] <= self._world.event_count:
             self.at_time(0, heapq.heappop(self._by_event)[2])
         if self._ambush is not None and any(map(_is_writing, self._leaders())):
@@ -62,38 +58,38 @@ class Moments:
     def leader_elected(self) -> None:
         """Another member leads now."""
         succeeded, self._until_another_leads = self._until_another_leads, []
-        for ending in succeeded:
-            self.at_event(self._rng.randint(0, SUCCEEDED_EVENTS), ending)
+        for trigger in succeeded:
+            self.at_event(self._rng.randint(0, SUCCEEDED_EVENTS), trigger)
 
     def _after_a_while(self, act: Callable[..., object], *arguments: object) -> None:
-        ending = Ending(act, arguments)
-        self.at_time(self._rng.randint(0, self._rng.choice(FAULT_US)), ending)
-        self.at_event(self._rng.randint(0, self._rng.choice(FAULT_EVENTS)), ending)
+        trigger = Trigger(act, arguments)
+        self.at_time(self._rng.randint(0, self._rng.choice(FAULT_US)), trigger)
+        self.at_event(self._rng.randint(0, self._rng.choice(FAULT_EVENTS)), trigger)
 
-    def at_time(self, delay_us: int, ending: Ending) -> None:
-        """It happens so much later."""
-        self._timeline.after(delay_us, None, ending.happen)
+    def at_time(self, delay_us: int, trigger: Trigger) -> None:
+        """Schedules the action after a delay."""
+        self._timeline.after(delay_us, None, trigger.happen)
 
-    def at_event(self, delay_events: int, ending: Ending) -> None:
-        """It happens so many events later."""
-        self._endings += 1
-        heapq.heappush(self._by_event, (self._world.event_count + delay_events + 1, self._endings, ending))
+    def at_event(self, delay_events: int, trigger: Trigger) -> None:
+        """Schedules the action after a number of events."""
+        self._trigger_count += 1
+        heapq.heappush(self._by_event, (self._world.event_count + delay_events + 1, self._trigger_count, trigger))
         self._set_due()
 
-    def _at_a_write(self, ending: Ending) -> None:
-        """It happens as soon as a leader has something that is not committed; one at a time."""
-        self._ambush = ending
+    def _at_a_write(self, trigger: Trigger) -> None:
+        """Schedules the action for when a leader has an uncommitted entry, in place of any earlier one."""
+        self._ambush = trigger
         self._set_due()
 
     def _until_succeeded(self, act: Callable[..., object], *arguments: object) -> None:
-        ending = Ending(act, arguments)
+        trigger = Trigger(act, arguments)
         timeouts = self._rng.uniform(*STRANDED_TIMEOUTS)
-        self.at_time(int(timeouts * self._options.config.election_timeout_ms_max * 1000), ending)
-        self._until_another_leads.append(ending)
+        self.at_time(int(timeouts * self._options.config.election_timeout_ms_max * 1000), trigger)
+        self._until_another_leads.append(trigger)
 
     def _waits_for_a_leader(self) -> bool:
         """Whether nobody leads, or one that is alone and has no successor yet."""
-        return self._leader() is None or any(not ending.is_over for ending in self._until_another_leads)
+        return self._leader() is None or any(not trigger.is_over for trigger in self._until_another_leads)
 
     def _leaders(self) -> list[Member]:
         members = self._world.everybody()

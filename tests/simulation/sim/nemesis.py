@@ -1,8 +1,6 @@
-"""Who injects faults: faults at random times, each of which ends by itself after a while.
+"""The simulator's fault injector: starts random network, process and disk faults, and ends each after a while.
 
-Here:   `Nemesis`, one method for each kind that options.py names.
-Never:  at which moment something happens (moments.py), what a fault does to a message
-        (raft_actors/network/fault_plan.py), to a process (member.py) or to a disk (disks.py).
+`Nemesis` has one method for each fault in `options.FAULTS` and `options.FILE_FAULTS`.
 """
 
 from __future__ import annotations
@@ -13,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 from raft_actors.network.fault_rules import Node, Rule
 from tests.simulation.sim.ambushes import Ambushes
 from tests.simulation.sim.client import ClientProcess
-from tests.simulation.sim.ending import Ending
 from tests.simulation.sim.moments import Moments
 from tests.simulation.sim.steps import Step
 from tests.simulation.sim.timeline import Process
+from tests.simulation.sim.trigger import Trigger
 
 if TYPE_CHECKING:
     from tests.simulation.sim.member import Member
@@ -24,18 +22,20 @@ if TYPE_CHECKING:
     from tests.simulation.sim.world import Simulation
 
 OUTRUN_US: Final = 8_000_000
-"""Or for so long, if no snapshot is taken."""
-PATIENCE: Final = 0.8
-"""Of so many faults that would strike while nobody leads, or a stranded one does, each waits for the next leader:
-else few worlds get far, and hardly ever have two leaders."""
+"""The longest isolation in `outrun`, in case no snapshot is taken."""
+POSTPONED: Final = 0.8
+"""The share of faults that are postponed while there is no working leader.
+
+Without that, few simulations would get far, or ever have two leaders.
+"""
 ZOMBIES_MAX: Final = 5
-"""Of one place."""
+"""The most replaced machines for one slot."""
 BEFORE_KILL_US: Final = 500_000
 """Until a directory that was damaged is opened again."""
 
 
 class Nemesis(Moments):
-    """Strikes until it is told to rest."""
+    """Injects faults until the simulation heals."""
 
     def __init__(self, world: Simulation) -> None:
         super().__init__(world)
@@ -46,15 +46,15 @@ class Nemesis(Moments):
     def _later(self) -> None:
         if self._world.resting:
             return
-        ending = Ending(self._strike, ())
-        self.at_time(int(self._rng.expovariate(1 / self._options.fault_every_us)), ending)
-        self.at_event(int(self._rng.expovariate(1 / self._options.fault_every_events)), ending)
+        trigger = Trigger(self._strike, ())
+        self.at_time(int(self._rng.expovariate(1 / self._options.fault_every_us)), trigger)
+        self.at_event(int(self._rng.expovariate(1 / self._options.fault_every_events)), trigger)
 
     def _strike(self) -> None:
-        if self._waits_for_a_leader() and self._rng.random() < PATIENCE:
+        if self._waits_for_a_leader() and self._rng.random() < POSTPONED:
             self._until_succeeded(self._later)
             return
-        if self.ambushes.outruns and self._rng.random() < PATIENCE:
+        if self.ambushes.outruns and self._rng.random() < POSTPONED:
             self._save(self._leader())  # else hardly anybody would ever be outrun
             self._later()
             return
@@ -84,7 +84,7 @@ class Nemesis(Moments):
         self._end_later(rules)
 
     def isolate(self) -> None:
-        """One member, from all."""
+        """Isolates a random member."""
         self._isolate(self._member())
 
     def _isolate(self, member: Member) -> None:
@@ -92,19 +92,18 @@ class Nemesis(Moments):
         self._end_later(self._world.plan.isolate(int(member.member_id), held=self._holds()))
 
     def ambush(self) -> None:
-        """A leader is struck when it has something that is not committed."""
+        """Kills or cuts off a leader when it has an uncommitted entry."""
         strikes = (self.strand_leader, self.strand_leader, self.kill_leader, self.isolate_leader)
-        self._at_a_write(Ending(self._begin, (self._rng.choice(strikes),)))
+        self._at_a_write(Trigger(self._begin, (self._rng.choice(strikes),)))
 
     def isolate_leader(self) -> None:
-        """A leader, from all."""
+        """Isolates a leader."""
         leader = self._leader()
         if leader is not None:
             self._isolate(leader)
 
     def strand_leader(self) -> None:
-        """The leader and some clients on one side, perhaps with a member that follows it, a majority on the other: what
-        it appends is never committed, another one is elected without it, and what it knows grows old."""
+        """Partitions the leader, some clients and perhaps a follower from a majority, which elects another leader."""
         leader = self._leader()
         others = [int(member.member_id) for member in self._world.targets() if member is not leader]
         if leader is None or not others:
@@ -144,9 +143,9 @@ class Nemesis(Moments):
         if member is self._leader():
             return
         self._note("outrun", str(member.member_id))
-        ending = Ending(self._end, (self._world.plan.isolate(int(member.member_id)),))
-        self.at_time(OUTRUN_US, ending)
-        self.ambushes.until_outrun(member, ending)
+        trigger = Trigger(self._end, (self._world.plan.isolate(int(member.member_id)),))
+        self.at_time(OUTRUN_US, trigger)
+        self.ambushes.until_outrun(member, trigger)
         if self._rng.random() < 0.5:
             step = self._rng.choice((Step.SERVED, Step.FETCHED, Step.FETCHED))
             strike = self._rng.choice((self.kill_leader, self.strand_leader, self.isolate_leader))
@@ -184,26 +183,26 @@ class Nemesis(Moments):
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def kill_peer(self) -> None:
-        """SIGKILL; Ray starts it again."""
+        """Kills a peer, which restarts later."""
         self._kill(self._member())
 
     def kill_leader(self) -> None:
-        """The same, of a leader."""
+        """Kills a leader's peer."""
         leader = self._leader()
         if leader is not None:
             self._kill(leader)
 
     def strike_snapshot(self) -> None:
-        """A member is struck at some step of a snapshot: its process, its machine, its application, its links."""
+        """At a random step of a snapshot, kills the member's peer or application, cuts its power, or isolates it."""
         strikes = (self._kill, self._kill, self._cut_power, self._cut_power, self._kill_server, self._isolate)
         self.ambushes.wait_for(self._rng.choice(list(Step)), self._rng.choice(strikes))
 
     def strike_source(self) -> None:
-        """Who sends a snapshot is gone in the middle of it."""
+        """Kills or isolates a member while it sends a snapshot."""
         self.ambushes.wait_for(Step.SERVED, self._rng.choice((self._kill, self._cut_power, self._isolate)))
 
     def ask_for_snapshot(self) -> None:
-        """Somebody asks a member for a snapshot by hand."""
+        """Requests a snapshot from a random member."""
         self._save(self._member())
 
     def _save(self, member: Member | None) -> None:
@@ -230,11 +229,11 @@ class Nemesis(Moments):
         self._after_a_while(member.start_server)
 
     def power_cut(self) -> None:
-        """One machine, with all that was not synced."""
+        """Cuts the power of one machine."""
         self._cut_power(self._member())
 
     def power_cut_all(self) -> None:
-        """All machines at once."""
+        """Cuts the power of all machines at once."""
         for member in self._world.everybody():
             self._cut_power(member)
 
@@ -245,27 +244,27 @@ class Nemesis(Moments):
         self._after_a_while(member.start_server)
 
     def pause_peer(self) -> None:
-        """SIGSTOP, and SIGCONT later: everything that came meanwhile is there at once."""
+        """Pauses a peer, which gets its backlog at once when it resumes."""
         self._pause(self._member().peer)
 
     def pause_server(self) -> None:
-        """The same, of an application."""
+        """Pauses an application."""
         self._pause(self._member().server)
 
     def pause_servers(self) -> None:
-        """The same, of all applications at once: their peers continue, and no renewal reaches the log."""
+        """Pauses all applications at once: their peers continue, and no renewal reaches the log."""
         for member in self._world.members.values():
             self._pause(member.server)
 
     def pause_holder(self) -> None:
-        """The same, of a leader's application, which may hold a read lease; perhaps its peer is killed meanwhile."""
+        """Pauses a leader's application, which may hold a read lease; perhaps its peer is killed meanwhile."""
         if (leader := self._leader()) is not None:
             self._pause(leader.server)
             if self._rng.random() < 0.5:
                 self._kill(leader)
 
     def pause_client(self) -> None:
-        """The same, of a client."""
+        """Pauses a client."""
         self._pause(self._rng.choice(self._world.clients))
 
     def _pause(self, process: Process | None) -> None:
@@ -297,7 +296,7 @@ class Nemesis(Moments):
         self._after_a_while(setattr, member, "stalled", False)
 
     def wipe(self) -> None:
-        """A disk is replaced by an empty one, and nobody is told. Of so many that the others still are a majority."""
+        """Silently replaces a disk by an empty one, provided that a majority keeps its disks."""
         member = self._member()
         if self._world.may_lose_a_disk(member):
             self._world.watch.count("disk lost")
@@ -305,8 +304,7 @@ class Nemesis(Moments):
             self._after_a_while(member.start_peer)
 
     def replace_machine(self) -> None:
-        """Another machine with an empty disk comes in the place of one, which perhaps is stopped, or dead, or neither.
-        Later on it wakes up, ends, and begins again: its promises stand, its name leads to another one."""
+        """Replaces a machine by one with an empty disk. The old machine may keep running, pause or restart."""
         old = self._rng.choice(list(self._world.members.values()))
         many = sum(zombie.number == old.number for zombie in self._world.zombies) >= ZOMBIES_MAX
         if old.idle or many or not self._world.may_lose_a_disk(old):
@@ -330,7 +328,7 @@ class Nemesis(Moments):
             member.end_peer("ends at last")
 
     def replace(self, old: Member) -> None:
-        """It has a successor now, and haunts the group for a while."""
+        """Replaces the machine, which may keep sending messages for a while."""
         self._world.watch.count("machine replaced")
         if old.peer is not None:
             self._world.watch.count("machine replaced that lives on")

@@ -1,10 +1,7 @@
-"""Calls between processes: how a leg of a call travels, what its caller learns when there is no answer.
+"""The simulated network: delays, drops, duplicates or holds each message, as the fault plan decides.
 
-Here:   `Network`: the plan's outcomes turned into arrivals; held messages; the two ends of a call.
-Never:  which faults there are (raft_actors/network/fault_rules.py), what a call means to who gets it.
-
-As with Ray, a call ends at most once for its caller: with the first reply that arrives, or with the news that there
-will be none. A request may arrive more than once, and each copy is worked on.
+As in Ray, a call ends at most once for its caller: with the first reply, or with a failure. A request may arrive more
+than once, and each duplicate is handled.
 """
 
 from __future__ import annotations
@@ -42,7 +39,8 @@ class Network:
         content: object,
         lost: Callable[[int], object] | None,
     ) -> None:
-        """One leg of a call: `arrive(content)` happens to `process` (None: whoever is there) once for each copy.
+        """Sends a request or a reply: `arrive(content)` happens to `process` (None: whoever is there) once for each
+        copy.
 
         `lost(delay_us)`: it never arrives, and the caller learns that so much later.
         """
@@ -64,7 +62,7 @@ class Network:
         return self._least_us + int(self._rng.random() * self._span_us)
 
     def let_go(self) -> None:
-        """Rules have changed: what is not held any more travels."""
+        """Releases the held messages that the current rules no longer hold."""
         held, self._held = self._held, []
         for item in held:
             message, delays_ms, process, arrive, content = item

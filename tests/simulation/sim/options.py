@@ -1,7 +1,6 @@
-"""What kind of world a seed is: drawn once, before anything happens, and printed by a failure.
+"""The parameters of one simulation, such as group size, delays, limits and faults, drawn at random from its seed.
 
-Here:   `Options` and how they are drawn (swarm testing: each seed has some of the faults, never all at full strength).
-Never:  what happens from one moment to the next.
+This is swarm testing: each seed enables only some of the faults. A failure prints its options.
 """
 
 from __future__ import annotations
@@ -17,20 +16,20 @@ from raft_actors.config import RaftConfig
 Range: TypeAlias = tuple[int, int]
 
 SIZES: Final = (1, 2, 3, 3, 3, 3, 4, 5, 5, 6, 7)
-"""Small odd groups are what is run; all others up to 7 must be right too."""
+"""Weighted towards the usual sizes, 3 and 5."""
 SLOTS_MAX: Final = 7
 SLOW_US: Final = 20_000
-"""Where calls take so long, clients are patient and heartbeats rare, or most events would be theirs."""
+"""From this latency on, retries and heartbeats are made rarer, or they would use up most events."""
 RATE_ONE: Final = 1000
-"""A clock that runs as the world does."""
+"""The rate of an exact clock."""
 LEASE_READING: Final = 0.3
 """Share of the worlds with lease reads."""
 BOUNDED_RATES: Final = (910, 1000, 1090)
-"""Of their clocks: as far apart as a read lease allows."""
+"""The clock rates with lease reads: as far apart as a read lease allows."""
 TICK_IDLE_US: Final = 150_000
-"""The owner looks once in a heartbeat interval, and soon where something waits for it."""
+"""The interval of an idle engine's ticks."""
 CROWDED: Final = 0.1
-"""Of so many worlds each client has much under way, so that its batches hold many commands."""
+"""The share of simulations in which clients have many operations in flight, so that batches are large."""
 GAPS_US: Final = ((0, 2000), (0, 10_000), (1000, 50_000), (10_000, 300_000))
 CROWDED_GAPS_US: Final = ((0, 0), (0, 200), (0, 2000))
 """Between two operations that a client begins."""
@@ -67,26 +66,25 @@ FAULTS: Final = (
 """Kinds of faults, each a method of nemesis.py."""
 TRAVELS: Final = ("outrun", "outrun", "outrun", "strike_snapshot", "strike_snapshot", "strike_source")
 FILE_FAULTS: Final = ("reject_write", "stop_while_opening", "damage", "damage_snapshot")
-"""Those that only the product's log files can have."""
+"""The faults that need real log files."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """One kind of world. Times in microseconds unless the name says otherwise."""
+    """The parameters of one simulation. Times are in microseconds unless the name says otherwise."""
 
     members: int
     learners: int
     places: int
-    """Members at first, and empty directories that wait to be invited, behind them."""
+    """The number of slots: the first members, and then empty directories that wait for an invitation."""
     administered: bool
-    """Somebody changes the membership and hands leadership over; members come and go."""
+    """Whether membership changes and leadership transfers are requested."""
     admin_every_us: int
-    """Between two things that he asks for, in the mean."""
+    """The mean time between two such requests."""
     admin_every_events: int
     """The same, in events; what comes first counts."""
     strangers: bool
-    """A directory that comes in the place of a lost one has the group's record at once, as one that was copied would:
-    it obeys, and counts nowhere. Otherwise it waits to be invited."""
+    """Whether a wiped directory gets the genesis at once, and follows without counting, or waits for an invitation."""
     promotion_lag_max: int
     compare_every: int
     """Entries between two at which members compare their state hashes."""
@@ -103,9 +101,9 @@ class Options:
     """A disk that stalls takes this long."""
     stall_probability: float
     tick_us: int
-    """Between two looks of a peer's owner at what nothing else shows; a follower applies then what is committed."""
+    """The interval of an engine's ticks, at which a follower applies committed entries."""
     inbox_us: Range
-    """From the disk's or the application's end of work to the owner's look at its inbox."""
+    """The delay until the engine learns that the disk or the application has finished."""
     socket_us: Range
     """From a peer to its application and back."""
     work_us: Range
@@ -126,16 +124,15 @@ class Options:
     in_parallel: int
     """Operations that one client has under way at most."""
     contended: bool
-    """Clients also send crowds of commands for the primitives, which a model judges. Never together with `leased`."""
+    """Clients also send bursts of commands for the primitives, which a model judges. Never together with `leased`."""
     leased: int
-    """Each client holds leases, too, most of them as places in a line with so many permits; 0: none does. Then all
-    clocks are wrong by 1 % at most."""
+    """The permits of the semaphore for lease_holder.py, or 0 for no leases. With leases, clocks drift 1 % at most."""
     hoarders: tuple[int, ...]
     """Members that take no snapshots by themselves, so that their logs go back further than those of the others."""
     filing_us: Range
     """What the disk takes for a slice of a snapshot."""
     naming_us: Range
-    """And for its name, before which all of it is synced."""
+    """The time to sync a snapshot and rename it into place."""
     lost_reference: float
     """Probability that the bytes of a slice are not in the object store any more."""
     drop: float
@@ -143,7 +140,7 @@ class Options:
     reorder: float
     delay_ms: int
     profiles: tuple[str, ...]
-    """labrpc's."""
+    """Network profiles of MIT's labrpc, such as "unreliable"."""
     fault_every_us: int
     """Between two faults, in the mean."""
     fault_every_events: int
@@ -156,7 +153,7 @@ class Options:
     """Size of each member's disk, in a world with `files`; None: disks never fill, and are not measured."""
 
     def lines(self) -> list[str]:
-        """For a reader."""
+        """Returns the options as lines of text."""
         return [f"  {field.name} = {getattr(self, field.name)!r}" for field in fields(self)]
 
 
@@ -182,7 +179,7 @@ CALM: Final[dict[str, Any]] = {
 
 
 def draw(rng: random.Random) -> Options:
-    """One kind of world from these random numbers."""
+    """Draws the options of one simulation."""
     members = rng.choice(SIZES)
     learners = 1 if members >= 3 and rng.random() < 0.1 else 0
     administered = rng.random() < 0.5

@@ -1,10 +1,6 @@
-"""One start of a peer: the product's engine, and what its threads do, as happenings in simulated time.
+"""A simulated peer process: the real `PeerEngine`, with scheduled events in place of its threads, sockets and Ray.
 
-Here:   `PeerProcess` (the engine's `Ports`, the calls of other peers and of its application), `WatchedEngine`, which
-        tells the world of every event.
-Never:  decisions of a peer (raft_actors), its timers (timers.py), writes (disk_daemon.py), snapshots
-        (snapshot_writer.py, transfers.py), invitations (invitations.py), when a process starts or ends (member.py),
-        what must be true (checks).
+`PeerProcess` implements the engine's `Ports`. `WatchedEngine` runs the checks after every event.
 """
 
 from __future__ import annotations
@@ -68,11 +64,11 @@ class Asked:
     received_ms: int
     request: Envelope
     own_last: EntryId
-    """Where the log ended that a vote request was held against."""
+    """The receiver's last entry when the request arrived."""
 
 
 class WatchedEngine(PeerEngine):
-    """The product's engine; after every event the world looks."""
+    """The real engine, which also reports each event to the simulation."""
 
     def __init__(self, process: PeerProcess, **parts: Any) -> None:
         self._process = process
@@ -118,30 +114,30 @@ class WatchedEngine(PeerEngine):
 
 
 class PeerProcess(Administration, Process):
-    """From its start to its end. Implements the engine's `Ports`."""
+    """One run of a peer's process. Implements the engine's `Ports`."""
 
     def __init__(self, member: Member, storage: Storage) -> None:
         Process.__init__(self, member.name)
         Administration.__init__(self)
         self.member = member
         self.handles: dict[MemberId, Member] = {}
-        """Of machines that have a successor, by the place that was theirs."""
+        """Stale handles of replaced machines, by slot."""
         self.invitations = Invitations(self)
         self.storage = storage
         self.link: Link | None = None
         """To the application that is attached."""
         self.links: list[Link] = []
-        """All connections there were; an ended one is closed again for nothing."""
+        """All links so far. Closing one twice is harmless."""
         self.open_calls: dict[RpcId, tuple[MemberId, int]] = {}
         """Calls to other peers that have not ended: to whom, and when they were made."""
         self.asked: dict[RequestId, Asked] = {}
         self.reads: dict[int, tuple[Link, int]] = {}
         self.proposals: dict[int, Callable[[application_messages.ProposeAnswer], object]] = {}
-        """Who waits for what comes of each."""
+        """The callback of each open proposal."""
         self.saves: set[int] = set()
         """Snapshots that were asked for by hand."""
         self.has_saved = False
-        """Somebody was told that there is one of what he wanted."""
+        """Whether a requested snapshot has succeeded."""
         self._disk = DiskDaemon(self)
         self._snapshot_writer = SnapshotWriterDaemon(self)
         self.transfers = Transfers(self)
@@ -205,17 +201,17 @@ class PeerProcess(Administration, Process):
 
     @property
     def naming(self) -> SnapshotMeta | None:
-        """Of the snapshot that gets its name right now."""
+        """The snapshot that is being renamed into place."""
         return self._snapshot_writer.naming
 
     def works(self) -> list[Callable[[], object]]:
-        """What its daemons are at, in any order."""
+        """Returns the unfinished disk operations, in random order."""
         works: list[Callable[[], object]] = [self._disk.finish, self._snapshot_writer.finish]
         self._rng.shuffle(works)
         return works
 
     def disk_us(self, usual: Range) -> int:
-        """How long its disk takes for what begins now."""
+        """Returns the duration of a disk operation that starts now."""
         options = self.member.world.options
         stalls = self.member.stalled or (options.stall_probability and self._rng.random() < options.stall_probability)
         least, most = options.stall_us if stalls else usual
@@ -225,7 +221,7 @@ class PeerProcess(Administration, Process):
         return took_us
 
     def hears(self, act: Act, *arguments: Any) -> None:
-        """News of another daemon: `act` happens when they come out of the inbox, in their order."""
+        """Runs a notification from another thread after the inbox delay, preserving the order."""
         inbox_us = self.member.world.options.inbox_us[1]
         if not inbox_us:
             act(*arguments)
@@ -350,12 +346,12 @@ class PeerProcess(Administration, Process):
     def _tell(self, to: MemberId, method: str, act: Any) -> None:
         callee = self.member.world.callee(self, to)
         message = Message(self.member.member_id, callee.member_id, method, REQUEST)
-        self.member.world.network.send(message, None, callee.is_told, act, None)
+        self.member.world.network.send(message, None, callee.notify, act, None)
 
     # -- application --------------------------------------------------------------------------------------------------
 
     def application_attaches(self, link: Link, request: application_messages.Attach) -> None:
-        """Whoever was attached is cut off."""
+        """Attaches an application, and disconnects the previous one."""
         before = self.link
         if before is not None and before is not link:
             before.close()
@@ -370,7 +366,7 @@ class PeerProcess(Administration, Process):
             self.engine.applied(call_id, answer)
 
     def application_proposes(self, link: Link, proposal: Proposal) -> None:
-        """It wants one entry in the log."""
+        """Handles a proposal from the application."""
         self.propose(
             proposal.data, lambda answer: self._proposal_ended(link, proposal.number, answer), proposal.write_class
         )
@@ -388,13 +384,13 @@ class PeerProcess(Administration, Process):
         known: Callable[[application_messages.ProposeAnswer], object],
         write_class: WriteClass = WriteClass.ORDINARY,
     ) -> None:
-        """Somebody wants one entry in the log, and is told what came of it, in this call."""
+        """Proposes an entry. `known` is called with the answer before this returns."""
         self._numbers = proposal_id = self._numbers + 1
         self.proposals[proposal_id] = known
         self.engine.propose(proposal_id, data, write_class)
 
     def application_reads(self, link: Link, number: int, request: application_messages.ReadRequest) -> None:
-        """It wants to know from which index on a state is new enough."""
+        """Handles the application's request for a read index."""
         self._numbers += 1
         read_id = self._numbers
         self.reads[read_id] = (link, number)

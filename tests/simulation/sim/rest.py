@@ -1,7 +1,7 @@
-"""A world after its faults: it must come to rest, and be of use again.
+"""The liveness phase of a simulation: after all faults are healed, the group must converge and work again.
 
-Here:   `Rest`: who leads, equal logs, fresh writes, snapshots and reads, each within its time.
-Never:  faults and their end (world.py), what must be true of a world at rest (checks).
+`Rest` requires a leader, equal logs, and successful writes, snapshots and reads, each within a time limit. Each
+`_lacking_*` method returns a description of what is still missing, or None.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ if TYPE_CHECKING:
     from tests.simulation.sim.world import Simulation
 
 PROGRESS_US: Final = 300 * SECOND_US
-"""A healed world that has not come to rest after so long never does: elections take seconds, clients give up sooner."""
+"""The time limit of each step. It is generous: elections take seconds."""
 QUIET_TIMEOUTS: Final = 4
 ASK_US: Final = 50_000
 """Between two changes that are asked for."""
-LOOK_US: Final = 10_000
-"""How often a healed world is asked whether it has come to rest."""
+POLL_US: Final = 10_000
+"""How often a condition is polled."""
 STILL_HAPPENINGS: Final = 200_000
-"""So many happenings without an event of any peer are no world any more."""
+"""After this many scheduled actions without an event at any peer, the simulation is stuck."""
 WRITE_TIMEOUT_MS: Final = 20_000
-"""Of the writes and reads that are demanded in the end."""
+"""The timeout of the final writes and reads."""
 EMPTY_LOG_BYTES: Final = 300
 """A log without entries still has a file with a header and a mark."""
 IDLE_MARK_BYTES: Final = 32
@@ -40,11 +40,11 @@ TERM_BYTES: Final = 450
 """A term and a vote, in two groups and perhaps two files. Only a later entry lets a snapshot cover them."""
 
 Lack: TypeAlias = Callable[[], str | None]
-"""What is not as it should be in the end, or None."""
+"""Returns what is still missing, or None."""
 
 
 class Rest:
-    """Of one world."""
+    """The liveness checks of one simulation."""
 
     def __init__(self, world: Simulation) -> None:
         self._world = world
@@ -94,7 +94,7 @@ class Rest:
         while (what := lacking()) is not None:
             if self._world.timeline.now_us > until_us:
                 raise Violation("progress", f"{what}, {PROGRESS_US // SECOND_US} s after all was healed")
-            if not self._world.timeline.play_for(LOOK_US, STILL_HAPPENINGS):
+            if not self._world.timeline.play_for(POLL_US, STILL_HAPPENINGS):
                 raise Violation("progress", f"{what}, and time stands still")
 
     def _lacking_leader(self) -> str | None:
@@ -172,16 +172,18 @@ class Rest:
         return {item.value.data for item in state.items if item.value is not None}
 
     def _reasons_to_go(self) -> int:
-        """How often a leader may have gone that was not disturbed: it was asked to hand over (somebody who was told to
-        campaign may do so after that was given up), its application was slow, or a follower's disk, for which its
-        answers wait."""
+        """Counts the legitimate causes of a leader change: transfers, even abandoned ones, slow applications and slow
+        disks.
+        """
         counts = self._world.watch.counts
         transfers = sum(count for what, count in counts.items() if what.startswith("transfer "))
         return transfers + counts["leader stepped down without application"] + counts["disk stalled for long"]
 
     def _lacking_calm(self) -> str | None:
-        """Who still waits for calls that were lost before the healing. While they take all slots to a member, it gets
-        only probes, which may come less often than it has elections."""
+        """Reports a peer that still waits for calls that were lost before the healing.
+
+        While they take all slots to a member, it gets only probes, which may come less often than it has elections.
+        """
         before_us = self._world.timeline.now_us - self._world.options.config.rpc_deadline_ms * 1000
         whole = {member.member_id: member.peer for member in self._world.whole_members()}
         for member_id, peer in whole.items():
@@ -191,7 +193,7 @@ class Rest:
         return self._lacking_rest()
 
     def _be_quiet(self) -> None:
-        """For some election timeouts, where somebody lives on who does not belong to the group any more."""
+        """If a removed member still runs, lets several election timeouts pass."""
         if any(member.peer is not None and not member.is_listed for member in self._world.everybody()):
             self._world.watch.count("removed directory beside a group at rest")
             quiet_us = QUIET_TIMEOUTS * self._world.options.config.election_timeout_ms_max * 1000
@@ -217,7 +219,7 @@ class Rest:
             self._asked_us = self._world.timeline.now_us
             leader = self._the_leader()
             if leader is not None and leader.peer is not None:
-                wish = self._world.administrator.wish(leader)
+                wish = self._world.administrator.next_keeper_change(leader)
                 if wish is not None:
                     made_for = leader.peer.engine.state.configurations.in_force_index
                     self._world.administrator.change(leader.peer, made_for, wish)

@@ -1,7 +1,6 @@
-"""An application that continues from a snapshot of the peer beside it: what the actor does, in simulated time.
+"""Simulates how an application restores a snapshot: it reads the slices from its peer, and then builds a new host.
 
-Here:   `Restoring`: one slice after the other over the link, then a new host; from the beginning if anything ends it.
-Never:  what a peer reads (raft_actors/peer/snapshot_files.py), what a state is (raft_actors/application/host.py).
+An interrupted restore starts over.
 """
 
 from __future__ import annotations
@@ -21,15 +20,15 @@ SLICE_TIMEOUT_US = 2_000_000
 
 
 class Restoring:
-    """Of one server process; one snapshot at a time."""
+    """The restore of one server process."""
 
     def __init__(self, server: ServerProcess) -> None:
         self._server = server
         self._world = server.member.world
         self._asked = 0
-        """Number of the question under way, or of the last one."""
+        """The number of the latest slice request."""
         self._news: Restore | None = None
-        """What is being read."""
+        """The snapshot that is being read."""
         self._asker = DirectoryId(bytes(DIRECTORY_ID_BYTES))
         self._behind = 0
         self._state: list[memoryview] = []

@@ -1,7 +1,6 @@
-"""One unit of a campaign: some worlds. Apart from the command line: workers do not import a package's `__main__` again.
+"""Runs one unit of the simulator's campaign, which is a range of seeds.
 
-Here:   `run_unit`.
-Never:  what a world is (world.py).
+This is not in `__main__.py`, because worker processes cannot import that.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from tests.simulation.sim.world import WorldFailed
 
 
 def run_unit(unit: int, *, first_seed: int, seeds_per_unit: int, events: int) -> UnitResult:
-    """Some worlds; each that fails is a finding."""
+    """Runs the unit's simulations. Each failure becomes a finding."""
     counters: Counter[str] = Counter()
     findings = []
     first = first_seed + unit * seeds_per_unit

@@ -1,11 +1,7 @@
-"""One start of an application actor: what raft_actors/application/actor.py does on its event loop, in simulated time.
+"""A simulated application process: the real `ApplicationHost`, with scheduled events in place of asyncio and Ray.
 
-Here:   `ServerProcess`: attaching, slices of its state, calls of clients and of the peer, deadlines, around the
-        product's host.
-Never:  what is applied, who waits, what happens once (raft_actors/application/host.py and its parts).
-
-The actor itself is asyncio and Ray, so its few decisions are said here again: when it attaches, which state continues,
-which reads share a question to the peer. How it continues from a snapshot stands in restoring.py.
+This file repeats the few decisions of raft_actors/application/actor.py: when to attach, which state to keep, and which
+reads share one request for a read index. restoring.py restores snapshots.
 """
 
 from __future__ import annotations
@@ -55,7 +51,7 @@ NO_STATE: Final = Unknown(why="this member has no state yet")
 
 
 class ServerProcess(Process):
-    """From its start to its end."""
+    """One run of an application's process."""
 
     def __init__(self, member: Member) -> None:
         super().__init__(f"s{member.member_id}")
@@ -69,7 +65,7 @@ class ServerProcess(Process):
         self._cluster_id: ClusterId | None = None
         self._link: Link | None = None
         self._watched: PeerProcess | None = None
-        """Who let us attach last."""
+        """The peer process to which this server last attached."""
         self._epoch: Epoch | None = None
         self._answered = False
         """The peer answered to this epoch's attach."""
@@ -148,7 +144,7 @@ class ServerProcess(Process):
         for line in state.configurations.others(state.member_id):
             callee = self._world.members[line.member_id]
             message = Message(self.name, callee.member_id, "peer_ended", Part.REQUEST)
-            self._world.network.send(message, None, callee.is_told, lambda peer: peer.hear_end(state), None)
+            self._world.network.send(message, None, callee.notify, lambda peer: peer.hear_end(state), None)
 
     def end(self) -> None:
         """The process is gone: its callers learn so, and its peer."""
@@ -165,7 +161,7 @@ class ServerProcess(Process):
 
     @property
     def link(self) -> Link | None:
-        """To the peer."""
+        """The link to the peer."""
         return self._link
 
     def peer_attached(self, link: Link, answer: AttachAnswer) -> None:
@@ -198,7 +194,7 @@ class ServerProcess(Process):
         self.machine = self.host = None
 
     def fresh_host(self, settings: bytes) -> tuple[WatchedMachine, ApplicationHost]:
-        """Without state."""
+        """Returns a new, empty state machine and its host."""
         decoded = decode_settings(settings)
         machine = WatchedMachine(decoded.machine, self.member)
         return machine, ApplicationHost(machine, decoded.sessions, self._world.options.host)
@@ -261,7 +257,7 @@ class ServerProcess(Process):
                 link.to_peer(link.peer.application_proposes, link, proposal)
 
     def _preface(self) -> bytes | None:
-        """As of the store's server (kv/server/actor.py), where the world has a store."""
+        """Returns the command that precedes a new store's first write, as in kv/server/actor.py."""
         machine = self.machine and self.machine.machine
         if not isinstance(machine, KVMachine) or machine.write_count:
             return None
@@ -361,7 +357,7 @@ class ServerProcess(Process):
         self._expire_later(call.deadline_ms)
 
     def _read_index(self, known: Callable[[application_messages.ReadAnswer | None], object]) -> None:
-        """Ask the peer, once for all who wait. Who arrives while a question is under way shares the next one."""
+        """Requests a read index. Reads that arrive during a request share the next one."""
         if self._reads_under_way is not None:
             self._reads_next.append(known)
             return

@@ -1,8 +1,6 @@
-"""A peer's snapshot daemon in simulated time: one order after the other, beside the log's disk daemon.
+"""Simulates the peer's thread that writes snapshot files: one operation at a time, each with a disk delay.
 
-Here:   `SnapshotWriterDaemon`: an order takes as long as a write takes, the checks hear what was named, then the engine
-        does.
-Never:  what an order does (raft_actors/peer/snapshot_files.py), what a crash leaves of one under way (disks.py).
+A completed snapshot is reported to the checks first, and then to the engine.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class SnapshotWriterDaemon:
-    """Of one process."""
+    """The snapshot thread of one peer process."""
 
     def __init__(self, process: PeerProcess) -> None:
         self._process = process
@@ -29,12 +27,12 @@ class SnapshotWriterDaemon:
         self._doing: FileOrder | None = None
         self._waiting: deque[FileOrder] = deque()
         self._meta: SnapshotMeta | None = None
-        """Of the file that is being written."""
+        """The metadata of the file that is being written."""
         self._fragments: list[bytes] = []
-        """What is in it."""
+        """The contents of that file so far."""
 
     def file(self, order: FileOrder) -> None:
-        """When the orders before are done."""
+        """Queues a file operation."""
         self._waiting.append(order)
         if isinstance(order, NameSnapshot):
             self._world.snapshot_step(Step.ORDERED, self._process.member)
@@ -45,11 +43,11 @@ class SnapshotWriterDaemon:
 
     @property
     def naming(self) -> SnapshotMeta | None:
-        """Of the snapshot that gets its name right now."""
+        """The snapshot that is being renamed into place."""
         return self._meta if isinstance(self._doing, NameSnapshot) else None
 
     def finish(self) -> None:
-        """Do what is under way, or as much of it as the disk lets happen: the process ends."""
+        """At a crash, performs the current work as far as the disk allows."""
         if self._doing is not None:
             self._writer.do(self._doing)
 

@@ -1,8 +1,4 @@
-"""The steps of a snapshot at which a fault may strike.
-
-Here:   `Step`.
-Never:  which fault, and when (nemesis.py).
-"""
+"""The steps of taking, sending and restoring a snapshot, at which the simulator can inject a fault (ambushes.py)."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ PARTS: Final = [
 
 @pytest.mark.long
 @pytest.mark.parametrize(("row", "seeds"), PARTS)
-def test_a_row_on_many_groups(row: Row, seeds: range) -> None:
+def test_a_raft_row_passes_with_many_seeds(row: Row, seeds: range) -> None:
     for seed in each_seed(seeds):
         play_row(row, seed)
 
@@ -45,6 +45,6 @@ def test_a_row_on_many_groups(row: Row, seeds: range) -> None:
 @pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.catalogue)])
 @pytest.mark.parametrize("limit", LIMITS)
 @pytest.mark.parametrize("row", SERVICE_ROWS, ids=lambda row: row.name)
-def test_a_row_of_the_store_on_many_groups(row: ServiceRow, limit: int | None, seed: int) -> None:
+def test_a_key_value_row_passes(row: ServiceRow, limit: int | None, seed: int) -> None:
     for _ in each_seed([seed]):
         ServiceWorld(row, limit, seed).play()

@@ -1,11 +1,7 @@
-"""Every rule of tests/simulation/sim/checks can be broken: one thing is forged, and exactly that rule says so.
+"""Tests that the simulator's checks (checks/) detect violations of the rules on terms, logs, commits and disks.
 
-Here:   a group at rest (tests/simulation/rig) in which one field of one member is changed, disks that say what cannot
-        be; and that no rule was left out.
-Never:  calls, configurations, snapshots, machines, clients and the end (test_checks_of_*.py); whether the product keeps
-        the rules.
-
-Each of them begins with something that breaks no rule, and goes one step further.
+Each test starts from a valid state, corrupts one thing, and expects a violation of one rule with `breaks`. The first
+test makes sure that every rule has such a test in this folder.
 """
 
 from __future__ import annotations
@@ -47,7 +43,7 @@ def test_every_rule_is_broken_by_some_test() -> None:
 
 
 def first_arguments(function: str, paths: Iterable[Path]) -> set[str]:
-    """Of all calls of this function, those that are written out."""
+    """Returns the literal first arguments of all calls of `function` in these files."""
     calls = [
         node
         for path in paths
@@ -61,7 +57,7 @@ def first_arguments(function: str, paths: Iterable[Path]) -> set[str]:
 
 
 def leads(group: Group, number: int, term: int, *, voters: Iterable[int] | None = None) -> None:
-    """It takes itself for the leader of this term, whatever it is; all have voted for it, or these."""
+    """Forces the member to be the leader of `term`, with the votes of `voters`, by default all."""
     state = group.state(number)
     for voter in group.members if voters is None else voters:
         group.checks._disks.of(group.state(voter).directory_id).votes[term] = state.directory_id
@@ -77,32 +73,32 @@ def acknowledge(group: Group, number: int, index: int, term: int) -> None:
 def test_a_group_at_rest_breaks_no_rule() -> None:
     group = group_at_rest()
     for number in group.members:
-        run_checks(group, number, times=2 * checks.LOOK_EVERY)
+        run_checks(group, number, times=2 * checks.CHECK_EVERY)
     run_final_checks(group)
     assert group.checks.verdict() == []
 
 
 class TestTermsAndVotes:
-    def test_a_term_falls(self) -> None:
+    def test_detects_a_falling_term(self) -> None:
         group = group_at_rest()
         group.state(2).current_term = Term(0)
         with breaks("monotonic term"):
             run_checks(group, 2)
 
     @pytest.mark.parametrize("vote", [None, D2])
-    def test_a_vote_is_given_twice(self, vote: DirectoryId | None) -> None:
+    def test_detects_a_second_vote_in_a_term(self, vote: DirectoryId | None) -> None:
         group = group_at_rest()
         group.state(2).voted_for = vote
         with breaks("one vote per term"):
             run_checks(group, 2)
 
-    def test_two_lead_one_term(self) -> None:
+    def test_detects_two_leaders_in_a_term(self) -> None:
         group = group_at_rest()
         group.state(2).role = Role.LEADER
         with breaks("election safety"):
             run_checks(group, 2)
 
-    def test_a_leader_lacks_a_committed_entry(self) -> None:
+    def test_detects_a_leader_without_a_committed_entry(self) -> None:
         group = group_at_rest()
         group.isolate(3)
         second_entry(group)
@@ -111,7 +107,7 @@ class TestTermsAndVotes:
         with breaks("leader completeness"):
             run_checks(group, 3)
 
-    def test_an_entry_is_committed_that_a_later_leader_lacks(self) -> None:
+    def test_detects_a_commit_that_a_later_leader_lacks(self) -> None:
         group = group_at_rest()
         group.isolate(3)
         second_entry(group)
@@ -121,7 +117,7 @@ class TestTermsAndVotes:
         with breaks("leader completeness"):
             group.deliver(part="reply", dst=1)
 
-    def test_a_leader_takes_another_term_without_an_election(self) -> None:
+    def test_detects_a_leader_that_changes_term_without_an_election(self) -> None:
         group = group_at_rest()
         leads(group, 2, term=2)
         run_checks(group, 2)
@@ -130,7 +126,7 @@ class TestTermsAndVotes:
             run_checks(group, 1)
 
     @pytest.mark.parametrize("voters", [(2,), (1,)])
-    def test_a_leader_lacks_votes(self, voters: tuple[int, ...]) -> None:
+    def test_detects_a_leader_with_too_few_votes(self, voters: tuple[int, ...]) -> None:
         group = group_at_rest()
         leads(group, 2, term=2, voters=(2, 3))
         run_checks(group, 2)
@@ -138,7 +134,7 @@ class TestTermsAndVotes:
         with breaks("elected by voters"):
             run_checks(group, 2)
 
-    def test_a_leader_is_elected_by_a_directory_that_is_no_voter(self) -> None:
+    def test_detects_a_leader_elected_by_a_non_voter(self) -> None:
         group = group_at_rest()
         group.checks._disks.of(D4).votes[2] = group.state(2).directory_id
         leads(group, 2, term=2, voters=(2,))
@@ -147,7 +143,7 @@ class TestTermsAndVotes:
 
 
 class TestLogs:
-    def test_a_leader_loses_an_entry(self) -> None:
+    def test_detects_a_leader_that_truncates_its_log(self) -> None:
         group = group_at_rest()
         second_entry(group)
         group.state(1).log.truncate_from(LogIndex(2))
@@ -155,7 +151,7 @@ class TestLogs:
             run_checks(group, 1)
 
     @pytest.mark.parametrize(("number", "term", "of"), [(2, 1, 1), (1, 2, 1)])
-    def test_an_entry_that_no_leader_of_its_term_made(self, number: int, term: int, of: int) -> None:
+    def test_detects_an_entry_that_no_leader_created(self, number: int, term: int, of: int) -> None:
         group = group_at_rest()
         if term == 2:
             leads(group, number, term)
@@ -164,13 +160,13 @@ class TestLogs:
         with breaks("only a leader makes entries"):
             run_checks(group, number)
 
-    def test_a_committed_entry_is_truncated(self) -> None:
+    def test_detects_a_truncated_committed_entry(self) -> None:
         group = group_at_rest()
         group.state(2).log.truncate_from(LogIndex(1))
         with breaks("committed entries stay"):
             run_checks(group, 2)
 
-    def test_an_entry_is_changed_where_nobody_looks(self) -> None:
+    def test_the_final_check_detects_a_modified_old_entry(self) -> None:
         group = group_at_rest()
         entries = group.state(2).log._entries
         entries[0] = replace(entries[0], payload=Command(data=bytes(len(entries[0].payload.data))))  # type: ignore[union-attr]
@@ -178,27 +174,27 @@ class TestLogs:
         with breaks("log matching"):
             run_final_checks(group)
 
-    def test_a_configuration_is_in_force_that_is_not_in_the_log(self) -> None:
+    def test_detects_a_configuration_that_is_not_in_the_log(self) -> None:
         group = group_at_rest()
         group.state(2).configurations._history.append((LogIndex(1), configuration([1, 2])))
         group.propose(1, b"y")
         with breaks("configuration in force"):
             group.deliver_all()
 
-    def test_a_configuration_is_in_force_that_is_another_one_in_the_log(self) -> None:
+    def test_detects_a_configuration_that_differs_from_the_logs(self) -> None:
         group = group_at_rest()
         group.state(2).configurations._history[0] = (LogIndex(0), configuration([1, 2]))
         with breaks("configuration in force"):
-            run_checks(group, 2, times=checks.LOOK_EVERY)
+            run_checks(group, 2, times=checks.CHECK_EVERY)
 
-    def test_a_leader_forgets_what_it_has_to_send(self) -> None:
+    def test_detects_entries_that_a_leader_will_never_send(self) -> None:
         group = group_at_rest()
         second_entry(group)
         leading = group.state(1).leading
         assert leading is not None
         next(iter(leading.progress.values())).appends.clear()
         with breaks("sent or to be sent"):
-            run_checks(group, 1, times=checks.LOOK_EVERY)
+            run_checks(group, 1, times=checks.CHECK_EVERY)
 
     @pytest.mark.parametrize(
         ("held", "other"),
@@ -208,7 +204,9 @@ class TestLogs:
         ],
         ids=["another entry", "another entry before it"],
     )
-    def test_two_logs_differ_up_to_an_entry_that_both_hold(self, held: Sequence[Entry], other: Sequence[Entry]) -> None:
+    def test_detects_logs_that_differ_before_a_common_entry(
+        self, held: Sequence[Entry], other: Sequence[Entry]
+    ) -> None:
         checked = Checks()
         checked.wrote(D1, [Append(entries=tuple(held))])
         checked.wrote(D2, [Append(entries=tuple(held))])
@@ -224,29 +222,29 @@ class TestLogs:
         ],
         ids=["a gap", "terms fall", "time falls"],
     )
-    def test_a_log_is_out_of_order(self, entries: tuple[Entry, ...]) -> None:
+    def test_detects_a_log_out_of_order(self, entries: tuple[Entry, ...]) -> None:
         with breaks("log order"):
             Checks().wrote(D1, [Append(entries=entries)])
 
-    def test_members_begin_with_two_configurations(self) -> None:
+    def test_detects_two_different_first_configurations(self) -> None:
         with breaks("one genesis"):
             Group(3).checks.started(Group(5).members[MemberId(1)])
 
 
 class TestCommits:
-    def test_a_commit_index_falls(self) -> None:
+    def test_detects_a_falling_commit_index(self) -> None:
         group = group_at_rest()
         group.state(2).commit_index = LogIndex(0)
         with breaks("monotonic commit"):
             run_checks(group, 2)
 
-    def test_a_commit_index_passes_the_log(self) -> None:
+    def test_detects_a_commit_index_beyond_the_log(self) -> None:
         group = group_at_rest()
         group.state(2).commit_index = LogIndex(2)
         with breaks("commit within the log"):
             run_checks(group, 2)
 
-    def test_two_entries_are_committed_at_one_index(self) -> None:
+    def test_detects_two_entries_committed_at_one_index(self) -> None:
         group = group_at_rest()
         group.isolate(1)
         second_entry(group)
@@ -258,14 +256,14 @@ class TestCommits:
         with breaks("committed entries differ"):
             run_checks(group, 1)
 
-    def test_an_entry_is_committed_that_no_majority_holds(self) -> None:
+    def test_detects_a_commit_without_a_majority(self) -> None:
         group = group_at_rest()
         second_entry(group)
         group.state(1).commit_index = LogIndex(2)
         with breaks("committed is durable"):
             run_checks(group, 1)
 
-    def test_a_majority_loses_a_committed_entry(self) -> None:
+    def test_detects_a_majority_losing_a_committed_entry(self) -> None:
         group = group_at_rest()
         truncation: list[Record] = [Truncate(from_index=LogIndex(1))]
         group.checks.wrote(group.state(2).directory_id, truncation)
@@ -273,20 +271,20 @@ class TestCommits:
             group.checks.wrote(group.state(3).directory_id, truncation)
 
     @pytest.mark.parametrize(("index", "term"), [(1, 2), (2, 1)])
-    def test_a_write_is_acknowledged_at_a_place_that_is_not_committed(self, index: int, term: int) -> None:
+    def test_detects_an_acknowledged_write_that_is_not_committed(self, index: int, term: int) -> None:
         group = group_at_rest()
         acknowledge(group, 1, index=1, term=1)
         with breaks("acknowledged writes stay"):
             acknowledge(group, 2, index, term)
 
     @pytest.mark.parametrize(("number", "term"), [(2, 1), (1, 2)], ids=["a follower", "a term nobody led"])
-    def test_a_batch_is_said_to_be_done_where_no_peer_committed_it_as_the_leader(self, number: int, term: int) -> None:
+    def test_detects_an_acknowledgement_from_a_member_that_did_not_lead(self, number: int, term: int) -> None:
         group = group_at_rest()
         group.checks.done(1, 1, group.state(1).directory_id, "application 1")
         with breaks("who committed it answers"):
             group.checks.done(1, term, group.state(number).directory_id, f"application {number}")
 
-    def test_a_batch_is_said_to_be_done_that_the_next_leader_committed(self) -> None:
+    def test_detects_an_old_leader_acknowledging_the_next_leaders_commit(self) -> None:
         """Schedule 22: that leader's application may lag, and answer a read by lease without it."""
         group = group_at_rest()
         second_entry(group)
@@ -300,20 +298,20 @@ class TestCommits:
 
 
 class TestDisks:
-    def test_a_term_on_a_disk_falls(self) -> None:
+    def test_detects_a_falling_term_on_disk(self) -> None:
         checked = Checks()
         checked.wrote(D1, [promise(2)])
         with breaks("monotonic term"):
             checked.wrote(D1, [promise(1)])
 
     @pytest.mark.parametrize("vote", [None, D3])
-    def test_a_vote_on_a_disk_is_taken_back(self, vote: DirectoryId | None) -> None:
+    def test_detects_a_changed_vote_on_disk(self, vote: DirectoryId | None) -> None:
         checked = Checks()
         checked.wrote(D1, [promise(2), promise(2, D2), promise(2, D2)])
         with breaks("one vote per term"):
             checked.wrote(D1, [promise(2, vote)])
 
-    def test_a_disk_is_truncated_where_it_holds_nothing(self) -> None:
+    def test_detects_a_truncation_beyond_the_end_of_the_log(self) -> None:
         checked = Checks()
         checked.wrote(D1, [Append(entries=log_of(1)), Truncate(from_index=LogIndex(1))])
         with breaks("durable log"):
@@ -331,7 +329,7 @@ class TestDisks:
         ],
         ids=["an entry less", "an entry more", "another entry", "another vote", "an older term", "nothing"],
     )
-    def test_a_process_finds_something_else_than_was_durable(self, image: LogState) -> None:
+    def test_detects_a_recovery_that_differs_from_the_durable_state(self, image: LogState) -> None:
         checked = Checks()
         checked.wrote(D1, [promise(2, D2), Append(entries=log_of(1, 1))])
         checked.recovered(D1, checked.image_of(D1))
@@ -339,7 +337,7 @@ class TestDisks:
             checked.recovered(D1, image)
 
     @pytest.mark.parametrize("found", [1, 3, 2])
-    def test_a_group_that_was_on_its_way_is_there_or_not_as_a_whole(self, found: int) -> None:
+    def test_an_interrupted_write_group_must_be_recovered_whole_or_not_at_all(self, found: int) -> None:
         group = group_at_rest()
         member, state = group.members[MemberId(2)], group.state(2)
         entries = [state.log.entry_at(LogIndex(1)), *log_of(1, 1, after=1)]
@@ -352,34 +350,34 @@ class TestDisks:
             with breaks("recovery"):
                 group.checks.recovered(state.directory_id, image)
 
-    def test_a_directory_that_was_wiped_is_written(self) -> None:
+    def test_detects_a_write_to_a_wiped_directory(self) -> None:
         group = group_at_rest()
         directory_id = group.state(2).directory_id
         group.wipe(2)
         with breaks("wiped"):
             group.checks.wrote(directory_id, [promise(3)])
 
-    def test_a_directory_that_was_wiped_is_back(self) -> None:
+    def test_detects_the_recovery_of_a_wiped_directory(self) -> None:
         group = group_at_rest()
         directory_id = group.state(2).directory_id
         group.wipe(2)
         with breaks("wiped"):
             group.checks.recovered(directory_id, group.checks.image_of(directory_id))
 
-    def test_a_process_begins_in_another_term_than_its_disk(self) -> None:
+    def test_detects_a_start_in_another_term_than_on_disk(self) -> None:
         group = group_at_rest()
         group.checks.started(group.members[MemberId(2)])
         group.state(2).current_term = Term(2)
         with breaks("promises are kept"):
             group.checks.started(group.members[MemberId(2)])
 
-    def test_a_process_begins_without_an_entry_of_its_disk(self) -> None:
+    def test_detects_a_start_without_a_durable_entry(self) -> None:
         group = group_at_rest()
         group.state(2).log.truncate_from(LogIndex(1))
         with breaks("promises are kept"):
             group.checks.started(group.members[MemberId(2)])
 
-    def test_a_peer_takes_for_durable_what_is_on_its_way(self) -> None:
+    def test_detects_a_durable_index_ahead_of_the_disk(self) -> None:
         group = group_at_rest()
         group.hold_disk(1)
         second_entry(group)
@@ -387,7 +385,7 @@ class TestDisks:
         with breaks("durable is durable"):
             run_checks(group, 1)
 
-    def test_a_peer_takes_for_durable_what_it_does_not_hold(self) -> None:
+    def test_detects_a_durable_index_beyond_the_log(self) -> None:
         group = group_at_rest()
         group.state(2).durable_index = LogIndex(2)
         with breaks("durable is durable"):

@@ -1,8 +1,6 @@
-"""Rules of who belongs to the group and of handing leadership over can be broken: one thing is forged, and one rule
-says so.
+"""Tests that the simulator's checks detect invalid membership changes and leadership transfers.
 
-Here:   configurations that no leader makes, in a group at rest (tests/simulation/rig).
-Never:  whether the product keeps the rules.
+Most tests start from a valid state, forge one thing, and expect a violation of one rule with `breaks`.
 """
 
 from __future__ import annotations
@@ -12,8 +10,7 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.core.effects import Effect
-from raft_actors.core.entries import Configuration, Noop
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Configuration, Member, Noop
 from raft_actors.core.membership import _keep_progress
 from raft_actors.core.replication import append_as_leader, feed
 from raft_actors.core.types import EMPTY_SLOT, MemberId, Role
@@ -23,12 +20,12 @@ from tests.support.simulation.broken_worlds import D2, D4, breaks, group_at_rest
 
 
 class TestConfigurations:
-    def lines(self, group: Group) -> tuple[Line, ...]:
+    def lines(self, group: Group) -> tuple[Member, ...]:
         return group.genesis.configuration.members
 
     @pytest.mark.parametrize("replaced", [1, 2])
-    def test_two_members_change_at_once(self, replaced: int) -> None:
-        """One that goes, and one that goes while another one comes in its place."""
+    def test_detects_a_change_of_two_members_at_once(self, replaced: int) -> None:
+        """Two voters are removed, or one is swapped for another."""
         group = group_at_rest()
         one, two, three = self.lines(group)
         group.propose(1, b"y")
@@ -40,15 +37,14 @@ class TestConfigurations:
     def test_an_empty_slot_and_a_learner_are_one_change_each(self) -> None:
         group = group_at_rest()
         one, two, three = self.lines(group)
-        empty = Line(member_id=MemberId(3), directory_id=EMPTY_SLOT, voter=False)
+        empty = Member(member_id=MemberId(3), directory_id=EMPTY_SLOT, voter=False)
         configured(group, Configuration(members=(one, two, empty)))
         configured(group, Configuration(members=(one, two, replace(three, directory_id=D4, voter=False))))
         assert group.checks.newest_configuration.find_directory(D4) is not None
         assert group.checks.was_listed(three.directory_id)
         assert not group.checks.was_listed(D2)
 
-    def test_what_could_be_committed_is_known(self) -> None:
-        """An entry in one log alone; it can win nothing any more once something else stands in its place."""
+    def test_an_uncommitted_configuration_is_possible_until_it_is_overwritten(self) -> None:
         group = group_at_rest()
         one, two, _ = self.lines(group)
         smaller = Configuration(members=(one, two))
@@ -60,7 +56,7 @@ class TestConfigurations:
         group.deliver_all()
         assert group.checks.possible_configurations() == [group.genesis.configuration]
 
-    def test_who_was_no_voter_campaigns(self) -> None:
+    def test_detects_a_campaigning_learner(self) -> None:
         group = Group(3, learners=[3])
         for number in (2, 3):
             group.state(number).role = Role.PRE_CANDIDATE
@@ -68,7 +64,7 @@ class TestConfigurations:
         with breaks("only voters campaign"):
             run_checks(group, 3)
 
-    def test_a_leader_appends_while_it_hands_over(self) -> None:
+    def test_detects_an_append_during_a_transfer(self) -> None:
         group = group_at_rest()
         group.isolate(2)
         second_entry(group)
@@ -79,14 +75,14 @@ class TestConfigurations:
         with breaks("the log rests while leadership moves"):
             run_checks(group, 1)
 
-    def test_who_is_promoted_lacks_the_log(self) -> None:
+    def test_detects_the_promotion_of_a_lagging_member(self) -> None:
         group = group_at_rest()
         group.checks.promoted(group.state(2).directory_id, term=1, index=1)
         group.checks.promoted(D4, term=1, index=0)
         with breaks("who is promoted holds the log"):
             group.checks.promoted(group.state(2).directory_id, term=1, index=2)
 
-    def test_a_leader_is_deposed_for_nothing(self) -> None:
+    def test_detects_an_election_in_a_healthy_group(self) -> None:
         group = group_at_rest()
         group.checks.undisturbed(1)
         group.elect(2)
@@ -95,7 +91,7 @@ class TestConfigurations:
 
 
 def append_configuration(group: Group, number: int, payload: Configuration) -> None:
-    """Member `number`, which leads, has this in its log, whatever it is."""
+    """Has the leader `number` append a configuration, without validating it."""
     member = group.members[MemberId(number)]
 
     def act(engine: PeerEngine) -> None:
@@ -112,6 +108,6 @@ def append_configuration(group: Group, number: int, payload: Configuration) -> N
 
 
 def configured(group: Group, payload: Configuration) -> None:
-    """Member 1 leads, and this becomes committed."""
+    """Has the leader, member 1, commit a configuration."""
     append_configuration(group, 1, payload)
     group.deliver_all()

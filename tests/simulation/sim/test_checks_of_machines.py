@@ -1,8 +1,6 @@
-"""Every rule about machines and clients can be broken, and what is demanded in the end, as in test_checks.py.
+"""Tests that the simulator's checks detect faults of state machines, client histories, leases and the final state.
 
-Here:   machines and clients that say what cannot be; an application's queues that are too long; groups that are no
-        group at rest.
-Never:  logs, commits and disks (test_checks.py), calls (test_checks_of_calls.py).
+Each test starts from a valid state, forges one thing, and expects a violation of one rule with `breaks`.
 """
 
 from __future__ import annotations
@@ -46,20 +44,20 @@ def host_of(group: Group, number: int) -> ApplicationHost:
 
 
 class TestMachines:
-    def test_an_application_falls_back(self) -> None:
+    def test_detects_a_falling_applied_index(self) -> None:
         group = group_at_rest()
         host_of(group, 2).applied_index = LogIndex(0)
         with breaks("monotonic applied"):
             run_checks(group, 2)
 
-    def test_an_application_applies_what_is_not_committed(self) -> None:
+    def test_detects_an_uncommitted_entry_being_applied(self) -> None:
         group = group_at_rest()
         second_entry(group)
         host_of(group, 1).applied_index = LogIndex(2)
         with breaks("applied is committed"):
             run_checks(group, 1)
 
-    def test_a_machine_computes_something_else(self) -> None:
+    def test_detects_a_diverged_state(self) -> None:
         group = group_at_rest()
         application = member(group, 2).application
         assert application is not None
@@ -71,7 +69,7 @@ class TestMachines:
             group.deliver_all()
 
     @pytest.mark.parametrize(("command", "result"), [(b"put", b"other"), (b"other", b"1")])
-    def test_a_machine_runs_something_else(self, command: bytes, result: bytes) -> None:
+    def test_detects_a_different_command_or_result_at_one_index(self, command: bytes, result: bytes) -> None:
         checked = Checks()
         checked.ran(MemberId(1), "machine 1", 1, b"put", b"1")
         checked.ran(MemberId(2), "machine 2", 1, b"put", b"1")
@@ -79,43 +77,43 @@ class TestMachines:
             checked.ran(MemberId(3), "machine 3", 1, command, result)
 
     @pytest.mark.parametrize("index", [1, 2])
-    def test_a_command_runs_twice(self, index: int) -> None:
+    def test_detects_a_command_applied_twice(self, index: int) -> None:
         checked = Checks()
-        asks(checked, 1, b"put")
+        invoke(checked, 1, b"put")
         checked.ran(MemberId(1), "machine", 1, b"put", b"1")
         checked.ran(MemberId(1), "the next machine", 1, b"put", b"1")
         with breaks("exactly once"):
             checked.ran(MemberId(1), "the next machine", index, b"put", b"2")
 
-    def test_a_client_hears_another_result(self) -> None:
+    def test_detects_a_client_that_gets_a_wrong_result(self) -> None:
         checked = Checks()
-        asks(checked, 1, b"put")
+        invoke(checked, 1, b"put")
         checked.ran(MemberId(1), "machine", 1, b"put", b"1")
         with breaks("exactly once"):
             checked.clients.ended(1, at=1, outcome=Outcome.OK, raw=b"2")
 
-    def test_a_write_is_acknowledged_that_no_machine_ran(self) -> None:
+    def test_detects_an_acknowledged_write_that_was_never_applied(self) -> None:
         checked = Checks()
-        asks(checked, 1, b"put")
+        invoke(checked, 1, b"put")
         with breaks("acknowledged writes stay"):
             checked.clients.ended(1, at=1, outcome=Outcome.OK, raw=b"1")
 
-    def test_a_write_happened_of_which_a_client_hears_that_it_did_not(self) -> None:
+    def test_detects_an_applied_write_reported_as_not_done(self) -> None:
         checked = Checks()
-        asks(checked, 1, b"put")
+        invoke(checked, 1, b"put")
         checked.ran(MemberId(1), "machine", 1, b"put", b"1")
         with breaks("not done is definite"):
             checked.clients.ended(1, at=1, outcome=Outcome.NOT_DONE)
 
-    def test_a_write_happens_after_a_client_heard_that_it_never_will(self) -> None:
+    def test_detects_a_write_applied_after_it_was_reported_as_not_done(self) -> None:
         checked = Checks()
-        asks(checked, 1, b"put")
+        invoke(checked, 1, b"put")
         checked.clients.ended(1, at=1, outcome=Outcome.NOT_DONE)
         with breaks("not done is definite"):
             checked.ran(MemberId(1), "machine", 1, b"put", b"1")
 
 
-def asks(
+def invoke(
     checked: Checks,
     number: int,
     command: bytes | None = None,
@@ -141,58 +139,58 @@ def asks(
     )
 
 
-def hears(checked: Checks, number: int, result: Result | Mapping[str, Found] | None) -> None:
+def complete(checked: Checks, number: int, result: Result | Mapping[str, Found] | None) -> None:
     outcome = Outcome.UNKNOWN if result is None else Outcome.OK
     checked.clients.ended(number, at=2 * number + 1, outcome=outcome, result=result)
 
 
 class TestClients:
     @pytest.mark.parametrize(("found", "is_legal"), [(2, True), (1, False)])
-    def test_a_stale_read(self, found: int, is_legal: bool) -> None:
+    def test_detects_a_stale_read(self, found: int, is_legal: bool) -> None:
         checked = Checks()
         for number in (1, 2):
-            asks(checked, number)
-            hears(checked, number, Written(version=number))
-        asks(checked, 3, op=Op.GET)
-        hears(checked, 3, Found(value="a", version=found))
-        judged(checked, is_legal)
+            invoke(checked, number)
+            complete(checked, number, Written(version=number))
+        invoke(checked, 3, op=Op.GET)
+        complete(checked, 3, Found(value="a", version=found))
+        assert_verdict(checked, is_legal)
 
     @pytest.mark.parametrize(("ran", "found", "is_legal"), [(4, 4, True), (4, 5, False), (None, 4, False)])
-    def test_a_write_that_nobody_heard_of_is_read_with_the_version_that_it_got(
+    def test_a_write_of_unknown_outcome_must_be_read_with_its_real_version(
         self, ran: int | None, found: int, is_legal: bool
     ) -> None:
         checked = Checks()
-        asks(checked, 1, b"put")
+        invoke(checked, 1, b"put")
         if ran is not None:
             checked.ran(MemberId(1), "machine", 1, b"put", encode_number(ran))
-        hears(checked, 1, None)
-        asks(checked, 2, op=Op.GET)
-        hears(checked, 2, Found(value="a", version=found))
-        judged(checked, is_legal)
+        complete(checked, 1, None)
+        invoke(checked, 2, op=Op.GET)
+        complete(checked, 2, Found(value="a", version=found))
+        assert_verdict(checked, is_legal)
 
     @pytest.mark.parametrize(("found", "is_legal"), [("a", True), ("b", False)])
-    def test_a_conditional_put_that_nobody_heard_of_was_rejected(self, found: str, is_legal: bool) -> None:
+    def test_a_rejected_put_of_unknown_outcome_must_not_be_read(self, found: str, is_legal: bool) -> None:
         checked = Checks()
-        asks(checked, 1)
-        hears(checked, 1, Written(version=1))
-        asks(checked, 2, b"put", value="b", if_version=7)
+        invoke(checked, 1)
+        complete(checked, 1, Written(version=1))
+        invoke(checked, 2, b"put", value="b", if_version=7)
         rejection = VERSION_MISMATCH.of(current=1, expected=7)
         checked.ran(MemberId(1), "machine", 1, b"put", encode_rejection(rejection))
-        hears(checked, 2, None)
-        asks(checked, 3, op=Op.GET)
-        hears(checked, 3, Found(value=found, version=1))
-        judged(checked, is_legal)
+        complete(checked, 2, None)
+        invoke(checked, 3, op=Op.GET)
+        complete(checked, 3, Found(value=found, version=1))
+        assert_verdict(checked, is_legal)
 
     @pytest.mark.parametrize("changed", [False, True])
-    def test_a_commit_that_depended_on_another_key(self, changed: bool) -> None:
+    def test_detects_a_commit_whose_condition_on_another_key_was_false(self, changed: bool) -> None:
         """Key by key nothing is wrong: the commit and the second write overlap."""
         checked = Checks()
-        asks(checked, 1)
-        hears(checked, 1, Written(version=1))
-        asks(checked, 2)
-        asks(checked, 3, key="j", depends_on={"k": 1}, at=4)
-        hears(checked, 2, Written(version=2 if changed else 3))
-        hears(checked, 3, Written(version=3 if changed else 2))
+        invoke(checked, 1)
+        complete(checked, 1, Written(version=1))
+        invoke(checked, 2)
+        invoke(checked, 3, key="j", depends_on={"k": 1}, at=4)
+        complete(checked, 2, Written(version=2 if changed else 3))
+        complete(checked, 3, Written(version=3 if changed else 2))
         if not changed:
             assert len(checked.verdict()) == 2
         else:
@@ -200,30 +198,30 @@ class TestClients:
                 checked.verdict()
 
     @pytest.mark.parametrize("sees_half", [False, True])
-    def test_a_scan_while_a_commit_writes_two_keys(self, sees_half: bool) -> None:
+    def test_detects_a_scan_that_sees_half_of_a_commit(self, sees_half: bool) -> None:
         checked = Checks()
         for number in (1, 2):
-            asks(checked, number, key="j", also="k")
-        asks(checked, 3, op=Op.GET, key="j", at=4)
-        hears(checked, 1, Written(version=1))
-        hears(checked, 2, Written(version=3))
+            invoke(checked, number, key="j", also="k")
+        invoke(checked, 3, op=Op.GET, key="j", at=4)
+        complete(checked, 1, Written(version=1))
+        complete(checked, 2, Written(version=3))
         versions = {"j": 3, "k": 2 if sees_half else 4, "l": 0}
-        hears(checked, 3, {key: Found(value="a", version=version) for key, version in versions.items()})
+        complete(checked, 3, {key: Found(value="a", version=version) for key, version in versions.items()})
         if not sees_half:
             assert len(checked.verdict()) == 3
         else:
             with breaks("one order of all writes"):
                 checked.verdict()
 
-    def test_a_search_that_is_given_up_is_no_verdict(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_undecided_linearizability_search_is_a_violation(self, monkeypatch: pytest.MonkeyPatch) -> None:
         checked = Checks()
-        asks(checked, 1)
-        hears(checked, 1, Written(version=1))
+        invoke(checked, 1)
+        complete(checked, 1, Written(version=1))
         monkeypatch.setattr(clients, "STEPS_MAX", 0)
         with breaks("linearizability is decided"):
             checked.verdict()
 
-    def test_an_answer_is_forged_in_a_world(self) -> None:
+    def test_detects_a_forged_read_in_a_full_simulation(self) -> None:
         world = Simulation(3)
         world.run(100)
         history = world.checks.clients.history
@@ -244,13 +242,13 @@ class Holder:
 
 
 class TestLeases:
-    def test_a_lease_is_granted_twice(self) -> None:
+    def test_detects_a_lease_granted_twice(self) -> None:
         checked = Checks()
         checked.leases.held(1, Holder(is_sure=True))
         with breaks("a lease has one holder"):
             checked.leases.held(1, Holder(is_sure=True))
 
-    def test_two_have_one_permit(self) -> None:
+    def test_detects_two_holders_of_one_permit(self) -> None:
         checked = Checks()
         for lease_id in (1, 2):
             checked.leases.held(lease_id, Holder(is_sure=True, is_in=True))
@@ -258,7 +256,7 @@ class TestLeases:
         with breaks("no more holders than permits"):
             checked.leases.entered(1)
 
-    def test_a_machine_ends_a_lease_of_which_its_holder_is_sure(self) -> None:
+    def test_detects_an_expiry_that_the_holder_does_not_expect(self) -> None:
         checked, holder = Checks(), Holder(is_sure=False)
         checked.leases.held(1, holder)
         checked.leases.timed_out([1, 2], MemberId(1))
@@ -281,13 +279,13 @@ class TestItemsOfQueues:
             checked.queues.was_put(item)
         return checked
 
-    def test_an_item_is_done_twice(self) -> None:
+    def test_detects_an_item_acknowledged_twice(self) -> None:
         checked = self.checked()
         checked.queues.done(b"a")
         with breaks("an item is done once"):
             checked.queues.done(b"a")
 
-    def test_two_consumers_have_one_item(self) -> None:
+    def test_detects_two_consumers_of_one_item(self) -> None:
         checked, first = self.checked(), Consumer(b"a")
         checked.queues.claimed(first, 0)
         checked.queues.claimed(Consumer(b"b"), 0)
@@ -296,7 +294,7 @@ class TestItemsOfQueues:
         with breaks("an item is with one consumer"):
             checked.queues.claimed(Consumer(b"a"), 0)
 
-    def test_a_done_item_comes_again(self) -> None:
+    def test_detects_the_return_of_an_acknowledged_item(self) -> None:
         checked = self.checked()
         checked.queues.done(b"a")
         checked.queues.claimed(Consumer(b"a"), 0)  # asked before
@@ -307,7 +305,7 @@ class TestItemsOfQueues:
         with breaks("items are what was put"):
             checked.queues.claimed(Consumer(b"c"), 1)
 
-    def test_an_item_is_lost(self) -> None:
+    def test_detects_a_lost_item(self) -> None:
         checked = self.checked()
         checked.queues.at_rest({b"a", b"b"})
         checked.queues.finishing(b"a")
@@ -319,7 +317,7 @@ class TestItemsOfQueues:
             checked.queues.at_rest({b"b"})
 
 
-def judged(checked: Checks, is_legal: bool) -> None:
+def assert_verdict(checked: Checks, is_legal: bool) -> None:
     if is_legal:
         assert len(checked.verdict()) == 1
     else:
@@ -346,7 +344,7 @@ HOST_QUEUES: Final[dict[str, Callable[[ApplicationHost], object]]] = {
 
 
 def keep_results(host: ApplicationHost, count: int, results: bytes) -> None:
-    """Of as many batches with one command each, though nothing counts them."""
+    """Stores `count` results in the first session, without updating its counters."""
     first_session(host).applied[:] = [AppliedBatch(number, 0, 1, results) for number in range(count)]
 
 
@@ -365,7 +363,7 @@ def wait_for(host: ApplicationHost, tickets: int) -> None:
 
 class TestQueues:
     @pytest.mark.parametrize("what", HOST_QUEUES)
-    def test_a_queue_of_an_application_is_too_long(self, what: str) -> None:
+    def test_detects_an_overlong_queue_in_an_application(self, what: str) -> None:
         limits = HostLimits(
             proposals_in_flight_max=2,
             attempts_waiting_max=2,
@@ -383,11 +381,11 @@ class TestQueues:
         with breaks("bounded queues", what):
             bounds.check_host(host, "application 1")
 
-    def test_a_running_application_is_looked_at_now_and_then(self) -> None:
+    def test_an_applications_queues_are_checked_periodically(self) -> None:
         group = group_at_rest()
         host_of(group, 1)._proposals.waiting_count = 1
         with breaks("bounded queues"):
-            for _ in range(machines.LOOK_EVERY):
+            for _ in range(machines.CHECK_EVERY):
                 group.propose(1, b"x")
                 group.deliver_all()
 
@@ -395,19 +393,19 @@ class TestQueues:
 # -- the end ----------------------------------------------------------------------------------------------------------
 
 
-class TestRest:
-    def test_a_member_is_down(self) -> None:
+class TestFinalState:
+    def test_detects_a_member_that_is_down(self) -> None:
         group = group_at_rest()
         group.crash(2)
         with breaks("rest"):
             run_final_checks(group)
         run_final_checks(group, 1, 3)
 
-    def test_nobody_leads(self) -> None:
+    def test_detects_a_missing_leader(self) -> None:
         with breaks("one leader"):
             run_final_checks(Group())
 
-    def test_the_leader_is_of_an_older_term(self) -> None:
+    def test_detects_a_leader_of_an_older_term(self) -> None:
         group = group_at_rest()
         group.isolate(3)
         group.crash(3)
@@ -416,13 +414,13 @@ class TestRest:
         with breaks("one leader"):
             run_final_checks(group)
 
-    def test_logs_end_at_different_entries(self) -> None:
+    def test_detects_logs_of_different_lengths(self) -> None:
         group = group_at_rest()
         second_entry(group)
         with breaks("equal logs"):
             run_final_checks(group)
 
-    def test_a_member_does_not_know_what_is_committed(self) -> None:
+    def test_detects_a_lagging_commit_index(self) -> None:
         group = group_at_rest()
         second_entry(group)
         group.deliver_all()
@@ -438,19 +436,19 @@ class TestRest:
         ],
         ids=["applied", "a state hash", "a snapshot"],
     )
-    def test_machines_differ(self, tamper: Callable[[Any], object]) -> None:
+    def test_detects_different_state_machines(self, tamper: Callable[[Any], object]) -> None:
         group = group_at_rest()
         tamper(member(group, 2).application)
         with breaks("equal machines"):
             run_final_checks(group)
 
-    def test_an_application_is_down(self) -> None:
+    def test_detects_an_application_that_is_down(self) -> None:
         group = group_at_rest()
         group.crash_application(2)
         with breaks("equal machines"):
             run_final_checks(group)
 
-    def test_nothing_happens_any_more(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_detects_a_stuck_simulation(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(Timeline, "play", lambda *_: False)
         with pytest.raises(WorldFailed) as failed:
             Simulation(1).run(1)

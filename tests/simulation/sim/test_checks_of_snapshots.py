@@ -1,7 +1,7 @@
-"""Every rule about snapshots can be broken: one thing is forged, and exactly that rule says so.
+"""Tests that the simulator's checks detect invalid snapshots, compactions and restores.
 
-Here:   what a snapshot says and holds, names and compactions, logs that begin behind a snapshot, restored applications.
-Never:  whether the product keeps the rules (test_worlds.py, tests/simulation/rig).
+Most tests start from a valid state, forge one thing, and expect a violation of one rule with `breaks`. A snapshot is
+"named" when its file is renamed into place, which makes it durable.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def group_with_snapshots() -> Group:
 
 
 def snapshot_of(group: Group) -> tuple[SnapshotMeta, list[bytes]]:
-    """The newest of member 1."""
+    """Returns the metadata and the chunks of member 1's newest snapshot."""
     storage = member(group, 1).storage
     assert storage is not None
     source = storage.open_snapshot(LogIndex(5))
@@ -53,9 +53,9 @@ def test_a_group_with_snapshots_breaks_no_rule() -> None:
     run_final_checks(group)
 
 
-class TestWhatASnapshotIs:
+class TestSnapshotContents:
     @pytest.mark.parametrize("last", [(2, 5), (1, 6)], ids=["of another term", "not committed yet"])
-    def test_it_ends_with_what_is_not_committed(self, last: tuple[int, int]) -> None:
+    def test_detects_a_snapshot_of_an_uncommitted_entry(self, last: tuple[int, int]) -> None:
         group = group_with_snapshots()
         meta, fragments = snapshot_of(group)
         meta = replace(meta, last=EntryId(Term(last[0]), LogIndex(last[1])))
@@ -71,14 +71,14 @@ class TestWhatASnapshotIs:
         ],
         ids=["its time", "the place of its configuration", "its configuration"],
     )
-    def test_it_says_something_else_than_the_log(self, wrong: dict[str, object]) -> None:
+    def test_detects_metadata_that_differs_from_the_log(self, wrong: dict[str, object]) -> None:
         group = group_with_snapshots()
         meta, _ = snapshot_of(group)
         with breaks("a snapshot says what it is"):
             group.checks.maybe_named(group.state(2).directory_id, replace(meta, **wrong))  # type: ignore[arg-type]
 
     @pytest.mark.parametrize("position", [20, 30, -1], ids=["its place", "its state hash", "the machine's part"])
-    def test_its_state_is_another_one(self, position: int) -> None:
+    def test_detects_a_corrupted_state(self, position: int) -> None:
         group = group_with_snapshots()
         meta, fragments = snapshot_of(group)
         state = bytearray(b"".join(fragments))
@@ -86,7 +86,7 @@ class TestWhatASnapshotIs:
         with breaks("a snapshot holds the state it names"):
             group.checks.named(group.state(2).directory_id, meta, [bytes(state)])
 
-    def test_nobody_was_where_it_is(self) -> None:
+    def test_detects_a_snapshot_of_an_index_that_no_application_reached(self) -> None:
         group = group_with_snapshots()
         meta, fragments = snapshot_of(group)
         del group.checks._machines._state_hashes[5]
@@ -94,23 +94,22 @@ class TestWhatASnapshotIs:
             group.checks.named(group.state(2).directory_id, meta, fragments)
 
 
-class TestNames:
-    def test_an_older_one_gets_its_name_behind_a_newer_one(self) -> None:
+class TestSnapshotFiles:
+    def test_detects_a_snapshot_that_is_not_newer_than_the_last(self) -> None:
         group = group_with_snapshots()
         meta, fragments = snapshot_of(group)
         with breaks("snapshots stay"):
             group.checks.named(group.state(1).directory_id, meta, fragments)
 
-    def test_one_gets_its_name_before_the_term_is_durable(self) -> None:
+    def test_detects_a_snapshot_stored_before_its_commit_term_is_durable(self) -> None:
         group = group_with_snapshots()
         meta, fragments = snapshot_of(group)
         group.checks._disks.of(group.state(2).directory_id).term = 0
         with breaks("a name waits for the term"):
             group.checks.named(group.state(2).directory_id, meta, fragments)
 
-    def test_an_old_leader_may_hear_late_that_a_majority_has_it(self) -> None:
-        """Seed 177066 of the first 200,000 worlds: its own disk was slow, and by then a later leader had committed the
-        entry too. It is committed in either term, and the name waits for the earlier one."""
+    def test_a_snapshot_needs_only_the_earliest_term_in_which_its_entry_was_committed(self) -> None:
+        """An old leader with a slow disk can commit an entry after a later leader has committed it too."""
         group = group_with_snapshots()
         commits, peer = group.checks._commits, group.state(2)
         end, term = len(commits), peer.current_term
@@ -122,14 +121,14 @@ class TestNames:
         assert [commits.term_of(index) for index in (0, meta.last.index)] == [0, term]
         group.checks.named(peer.directory_id, meta, fragments)
 
-    def test_a_log_is_compacted_to_what_has_no_name(self) -> None:
+    def test_detects_a_compaction_without_a_snapshot(self) -> None:
         group = group_with_snapshots()
         directory_id = group.state(1).directory_id
         group.checks.compacted(directory_id, LogIndex(5))
         with breaks("snapshots stay"):
             group.checks.compacted(directory_id, LogIndex(3))
 
-    def test_a_start_finds_no_snapshot(self) -> None:
+    def test_detects_a_snapshot_missing_at_recovery(self) -> None:
         group = group_with_snapshots()
         group.crash(1)
         directory_id = member(group, 1).directory_id
@@ -137,13 +136,13 @@ class TestNames:
         with breaks("snapshots stay"):
             group.checks.recovered(directory_id, group.checks.image_of(directory_id), None)
 
-    def test_a_start_finds_one_that_was_never_named(self) -> None:
+    def test_detects_an_unknown_snapshot_at_recovery(self) -> None:
         group = group_with_snapshots()
         directory_id = group.state(2).directory_id
         with breaks("snapshots stay"):
             group.checks.recovered(directory_id, group.checks.image_of(directory_id), snapshot_of(group)[0])
 
-    def test_one_that_was_on_its_way_to_its_name_is_there_or_not(self) -> None:
+    def test_an_interrupted_snapshot_may_be_recovered_or_not(self) -> None:
         group = group_with_snapshots()
         meta, _ = snapshot_of(group)
         for found in (meta, None):
@@ -151,7 +150,7 @@ class TestNames:
             group.checks.maybe_named(directory_id, meta)
             group.checks.recovered(directory_id, group.checks.image_of(directory_id), found)
 
-    def test_one_that_was_damaged_may_be_missing_once(self) -> None:
+    def test_a_damaged_snapshot_may_be_missing_at_recovery(self) -> None:
         group = group_with_snapshots()
         directory_id = group.state(1).directory_id
         image = group.checks.image_of(directory_id)
@@ -159,18 +158,18 @@ class TestNames:
         group.checks.recovered(directory_id, image, None)
 
 
-class TestLogsBehindASnapshot:
-    def test_a_disk_is_reset_to_a_snapshot_that_it_does_not_have(self) -> None:
+class TestCompactedLogs:
+    def test_detects_a_reset_to_a_missing_snapshot(self) -> None:
         group = group_with_snapshots()
         with breaks("durable log"):
             group.checks.wrote(group.state(2).directory_id, [Reset(base=EntryId(Term(1), LogIndex(5)))])
 
-    def test_a_disk_is_reset_to_what_it_holds(self) -> None:
+    def test_detects_a_reset_of_a_log_that_holds_the_entry(self) -> None:
         group = group_with_snapshots()
         with breaks("durable log"):
             group.checks.wrote(group.state(1).directory_id, [Reset(base=EntryId(Term(1), LogIndex(5)))])
 
-    def test_a_start_finds_a_log_that_begins_behind_no_snapshot(self) -> None:
+    def test_detects_a_compacted_log_without_a_snapshot_at_recovery(self) -> None:
         group = group_with_snapshots()
         directory_id = group.state(2).directory_id
         whole = group.checks.image_of(directory_id)
@@ -179,19 +178,19 @@ class TestLogsBehindASnapshot:
             group.checks.recovered(directory_id, cut, None)
 
     @pytest.mark.parametrize("base", [(1, 6), (2, 5), (0, 5)])
-    def test_a_log_begins_behind_what_is_not_committed(self, base: tuple[int, int]) -> None:
+    def test_detects_an_uncommitted_log_base(self, base: tuple[int, int]) -> None:
         group = group_with_snapshots()
         group.state(2).log.reset(EntryId(Term(base[0]), LogIndex(base[1])), 0)
         with breaks("snapshots are of what is committed"):
             run_checks(group, 2)
 
-    def test_a_log_begins_before_what_is_committed_and_loses_it(self) -> None:
+    def test_detects_a_reset_that_drops_committed_entries(self) -> None:
         group = group_with_snapshots()
         group.state(2).log.reset(EntryId(Term(1), LogIndex(3)), 0)
         with breaks("committed entries stay"):
             run_checks(group, 2)
 
-    def test_a_start_drops_acknowledged_entries_for_a_snapshot(self) -> None:
+    def test_detects_a_recovery_that_drops_acknowledged_entries_for_a_snapshot(self) -> None:
         """Schedule 5 a: what a slow installation would drop."""
         group = group_with_snapshots()
         group.isolate(3)
@@ -206,7 +205,7 @@ class TestLogsBehindASnapshot:
             group.checks.recovered(directory_id, emptied, meta)
 
 
-def test_a_member_says_that_it_has_what_it_does_not_have() -> None:
+def test_detects_a_snapshot_reply_with_too_high_a_match_index() -> None:
     group = group_with_snapshots()
     leader, follower = group.state(1), group.state(2)
     meta, _ = snapshot_of(group)
@@ -217,7 +216,7 @@ def test_a_member_says_that_it_has_what_it_does_not_have() -> None:
         group.checks.answered(member(group, 2), RequestId(99), envelope(follower, MemberId(1), reply))
 
 
-def test_an_application_continues_from_another_state() -> None:
+def test_detects_a_restore_with_a_wrong_state_hash() -> None:
     group = group_with_snapshots()
     _, fragments = snapshot_of(group)
     two = member(group, 2)

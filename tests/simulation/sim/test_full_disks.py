@@ -1,4 +1,4 @@
-"""Groups on small disks (docs/internals/adr/0030): real peers, files, servers and client, in simulated time."""
+"""Tests in the simulator that a store rejects growth when its disks fill up, and recovers through deletes (ADR 30)."""
 
 from __future__ import annotations
 
@@ -159,7 +159,7 @@ def test_deletes_pass_and_heal_after_another_program_has_filled_every_disk() -> 
     store.put()
 
 
-def test_without_any_room_a_new_leader_serves_reads_and_no_lease_runs_out() -> None:
+def test_with_full_disks_a_new_leader_serves_reads_and_no_lease_expires() -> None:
     store = Store()
     for _ in range(40):
         store.put()
@@ -217,7 +217,7 @@ TINY_BYTES = (32 * 1024, 128 * 1024)
 
 
 @pytest.mark.slow
-def test_worlds_whose_disks_fill_at_random_lose_nothing_and_come_to_rest() -> None:
+def test_simulations_with_randomly_filling_disks_lose_nothing_and_converge() -> None:
     pressures: set[Pressure] = set()
     for seed in range(1, 9):
         world = Crowded(seed)

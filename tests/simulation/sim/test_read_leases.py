@@ -1,4 +1,7 @@
-"""Lease reads through a whole group: what the bound on clock rates is needed for, and who waits for a lease."""
+"""Tests lease reads in the simulator: they are safe within the allowed clock drift, and unsafe beyond it.
+
+The later tests cover what a read lease delays: a failover, a restarted server, and the followers.
+"""
 
 from __future__ import annotations
 

@@ -1,12 +1,12 @@
-"""Simulated time: processes that stand still, continue, and end in the middle of that."""
+"""Tests how the simulator's `Timeline` queues the events of a paused process, and delivers them when it resumes."""
 
 from __future__ import annotations
 
 from tests.simulation.sim.timeline import Process, Timeline
 
 
-def paused_while_three_came(every_us: int = 0) -> tuple[Timeline, Process, list[int]]:
-    """A process that stands still, what came meanwhile, and what it has seen of that."""
+def paused_with_backlog(every_us: int = 0) -> tuple[Timeline, Process, list[int]]:
+    """Returns a timeline, a paused process with three queued events, and the list of the events that it has handled."""
     timeline, process, seen = Timeline(), Process("p"), list[int]()
     process.paused = True
     for number in range(3):
@@ -16,15 +16,15 @@ def paused_while_three_came(every_us: int = 0) -> tuple[Timeline, Process, list[
 
 
 class TestAProcessThatIsPaused:
-    def test_what_came_meanwhile_is_there_at_once_in_its_order(self) -> None:
-        timeline, process, seen = paused_while_three_came(every_us=1)
+    def test_a_resumed_process_gets_its_backlog_at_once_and_in_order(self) -> None:
+        timeline, process, seen = paused_with_backlog(every_us=1)
         assert seen == []
         timeline.resume(process)
         timeline.play(3)
         assert (seen, timeline.now_us) == ([0, 1, 2], 2)
 
-    def test_paused_again_while_it_catches_up_it_continues_where_it_was(self) -> None:
-        timeline, process, seen = paused_while_three_came()
+    def test_a_second_pause_keeps_the_rest_of_the_backlog_in_order(self) -> None:
+        timeline, process, seen = paused_with_backlog()
         timeline.resume(process)
         timeline.play(1)
         process.paused = True
@@ -35,9 +35,9 @@ class TestAProcessThatIsPaused:
         timeline.play(20)
         assert seen == [0, 1, 2, 3]
 
-    def test_ended_while_it_catches_up_it_still_has_what_it_did_not_look_at(self) -> None:
-        """World 30078 of K1: those calls were told to nobody, and a caller waited for them for ever."""
-        timeline, process, seen = paused_while_three_came()
+    def test_a_process_that_dies_while_catching_up_keeps_the_unhandled_backlog(self) -> None:
+        """The simulator needs the backlog to fail those calls. Otherwise their callers would wait forever."""
+        timeline, process, seen = paused_with_backlog()
         timeline.resume(process)
         timeline.play(1)
         process.alive = False

@@ -1,4 +1,4 @@
-"""Worlds from seeds: a sample of them, that each is the same every time, and what a failure tells.
+"""Runs the Raft simulator (world.py) on a sample of seeds, and tests its determinism and its failure reports.
 
 These tests use seeds 1 to 100. `make campaign NAME=sim` runs any number of seeds.
 """
@@ -42,24 +42,24 @@ SOURCES = (
     "consumer",
     "concurrent_callers",
 )
-"""Files that count."""
+"""The modules that increment coverage counters."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(1, 41, 20))
-def test_a_sample_of_worlds(first: int) -> None:
+def test_a_sample_of_seeds_passes_all_checks(first: int) -> None:
     for world in each_world(range(first, first + 20)):
         world.run(EVENTS)
 
 
 @pytest.mark.slow
-def test_a_long_world() -> None:
+def test_a_long_simulation_passes_all_checks() -> None:
     Simulation(5).run(4_000)
 
 
 @pytest.mark.long
-def test_a_seed_is_a_world_in_every_process() -> None:
-    """Fifty seeds, twice, in processes whose hashes differ: everything that happens, happens again."""
+def test_a_seed_gives_the_same_trace_in_every_process() -> None:
+    """Runs fifty seeds in two processes with different hash seeds."""
     assert traces(hash_seed=1) == traces(hash_seed=2)
 
 
@@ -80,14 +80,14 @@ def traces(hash_seed: int) -> list[str]:
     return lines
 
 
-def test_two_seeds_are_two_worlds_and_one_is_one() -> None:
+def test_equal_seeds_give_equal_traces_and_other_seeds_differ() -> None:
     worlds = [Simulation(seed, kept=None) for seed in (7, 7, 8)]
     for world in worlds:
         world.run(50)
     assert worlds[0].trace() == worlds[1].trace() != worlds[2].trace()
 
 
-def test_a_failure_tells_seed_options_story_and_how_to_replay_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_reports_seed_options_trace_and_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(self: Watch, *_: object) -> None:
         raise Violation("a rule", "what was seen")
 
@@ -103,14 +103,14 @@ def test_a_failure_tells_seed_options_story_and_how_to_replay_it(monkeypatch: py
     assert failed.value.rule == "a rule"
 
 
-def test_a_bug_in_the_product_is_a_failure_of_the_world(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_exception_in_the_product_becomes_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raft_actors.peer.engine.PeerEngine.written", lambda *_: 1 // 0)
     outcome = run_unit(0, first_seed=1, seeds_per_unit=1, events=EVENTS)
     assert [finding.rule for finding in outcome.findings] == ["ZeroDivisionError"]
     assert outcome.findings[0].replay == "python -m tests.simulation.sim replay 1 --events 400"
 
 
-def test_a_world_that_never_comes_to_rest_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_simulation_that_never_converges_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.simulation.sim.timers.Timers._timer_fires", lambda *_: None)
     monkeypatch.setattr("tests.simulation.sim.rest.PROGRESS_US", 2_000_000)
     with pytest.raises(WorldFailed) as failed:
@@ -119,8 +119,8 @@ def test_a_world_that_never_comes_to_rest_fails(monkeypatch: pytest.MonkeyPatch)
     assert "nobody lead" in failed.value.what or "waits for" in failed.value.what
 
 
-def test_a_machine_that_is_buried_is_not_started_again() -> None:
-    """Seed 173335 of the first 200,000 worlds: a start that was under way brought back one that a successor had."""
+def test_a_permanently_stopped_machine_does_not_restart() -> None:
+    """A restart that was scheduled earlier must not revive a replaced machine."""
     world = Simulation(1)
     machine = next(machine for machine in world.members.values() if machine.peer is not None)
     machine.bury()
@@ -139,7 +139,7 @@ def test_every_size_is_drawn() -> None:
     assert {draw(random.Random(seed)).members for seed in range(200)} == {1, 2, 3, 4, 5, 6, 7}
 
 
-def test_what_must_be_seen_is_counted_under_that_name() -> None:
+def test_every_required_coverage_counter_is_incremented_somewhere() -> None:
     """A counter that nobody raises would fail a campaign of hours at its end."""
     here = Path(__file__).parent
     sources = "".join((here / f"{name}.py").read_text() for name in SOURCES)
@@ -149,8 +149,7 @@ def test_what_must_be_seen_is_counted_under_that_name() -> None:
 
 
 @pytest.mark.long
-def test_members_come_and_go() -> None:
-    """In some dozens of worlds, half of them administered, everything happens that an administrator may bring about."""
+def test_a_sample_of_seeds_covers_each_kind_of_membership_change() -> None:
     counts: Counter[str] = Counter()
     for world in each_world(range(41, 101)):
         world.run(EVENTS)
@@ -171,7 +170,7 @@ def test_members_come_and_go() -> None:
         assert counts[what] > 0, f"no {what}: {counts}"
 
 
-def test_every_number_of_places_is_drawn() -> None:
+def test_every_number_of_slots_is_drawn() -> None:
     drawn = [draw(random.Random(seed)) for seed in range(300)]
     assert {options.places for options in drawn if options.administered} == {1, 2, 3, 4, 5, 6, 7}
     assert all(options.places == options.members for options in drawn if not options.administered)

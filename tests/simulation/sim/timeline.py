@@ -1,10 +1,6 @@
-"""Simulated time: what happens when, and the clocks of processes, which run fast or slow.
+"""The simulator's event queue, with processes that can pause or die, and clocks that run fast or slow.
 
-Here:   the heap of happenings, `Process` (which may be paused or ended), `SkewedClock`.
-Never:  what happens (peer.py, server.py, client.py, nemesis.py).
-
-Time is counted in microseconds. What happens at the same time happens in the order in which it was scheduled, so one
-seed is one world.
+Time is in microseconds. Simultaneous events run in the order in which they were scheduled, so a run is deterministic.
 """
 
 from __future__ import annotations
@@ -19,24 +15,24 @@ SECOND_US: Final = 1_000_000
 
 
 class Process:
-    """Something that handles what happens to it one after the other, until it ends; paused, it handles it later."""
+    """A simulated process. While it is paused, its events collect in `backlog`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.alive = True
         self.paused = False
         self.backlog: list[tuple[Act, tuple[Any, ...]]] = []
-        """What it has not looked at. Whoever ends it tells those who wait for that."""
+        """The unhandled events. The code that kills the process must fail the calls among them."""
 
     def catch_up(self) -> None:
-        """Look at the first of what came while it was paused."""
+        """Handles the oldest event of the backlog."""
         if self.backlog:
             act, arguments = self.backlog.pop(0)
             act(*arguments)
 
 
 class Timeline:
-    """The heap. An item names the process that it happens to, or None for the world itself."""
+    """A heap of scheduled actions. Each belongs to a process, or to None for the simulation itself."""
 
     def __init__(self) -> None:
         self.now_us = 0
@@ -45,13 +41,12 @@ class Timeline:
         self._heap: list[tuple[int, int, Process | None, Act, tuple[Any, ...]]] = []
 
     def after(self, delay_us: int, process: Process | None, act: Act, *arguments: Any) -> None:
-        """`act(*arguments)` happens to the process, `delay_us` from now, if it still lives then."""
+        """Schedules `act(*arguments)` after `delay_us`. It is skipped if the process has died by then."""
         self._count += 1
         heappush(self._heap, (self.now_us + delay_us, self._count, process, act, arguments))
 
     def play(self, happenings_max: int) -> bool:
-        """One thing after the other happens, until one of them says `halt`. False: none did; so many have happened, or
-        nothing ever will."""
+        """Runs actions until one calls `halt`. Returns False if the queue empties or the limit is reached first."""
         heap, pop = self._heap, heappop
         self._halted = False
         for _ in range(happenings_max):
@@ -70,16 +65,16 @@ class Timeline:
         return False
 
     def play_for(self, delay_us: int, happenings_max: int) -> bool:
-        """The same, for so long at most."""
+        """Like `play`, but halts after `delay_us`."""
         self.after(delay_us, None, self.halt)
         return self.play(happenings_max)
 
     def halt(self) -> None:
-        """`play` ends with what happens now."""
+        """Makes `play` return after the current action."""
         self._halted = True
 
     def resume(self, process: Process) -> None:
-        """SIGCONT: everything that came meanwhile is there at once, in its order."""
+        """Resumes the process, which handles its backlog at once and in order."""
         process.paused = False
         for _ in process.backlog:
             self.after(0, process, process.catch_up)

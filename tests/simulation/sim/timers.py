@@ -1,8 +1,4 @@
-"""A peer's timers in simulated time: the election timer, heartbeats, and the owner's look at what nothing else shows.
-
-Here:   `Timers`.
-Never:  what is due (raft_actors/peer/engine.py), clocks (timeline.py).
-"""
+"""Simulates a peer's timers: the election timer, the heartbeat, and the engine's periodic tick."""
 
 from __future__ import annotations
 
@@ -14,11 +10,11 @@ if TYPE_CHECKING:
     from tests.simulation.sim.peer import PeerProcess
 
 TICK_SOON_US: Final = 20_000
-"""Sooner than a real owner's next tick, so that more happens in a world."""
+"""Shorter than the real interval, so that more happens in a simulation."""
 
 
 class Timers:
-    """Of one process, whose engine is there."""
+    """The timers of one peer process."""
 
     def __init__(self, process: PeerProcess) -> None:
         self._process = process
@@ -32,7 +28,7 @@ class Timers:
         self._tick_at(self._member.world.options.tick_us)
 
     def changed(self) -> None:
-        """The engine's deadline came nearer, or the role is another one."""
+        """Reschedules the timers after the engine's deadline or role has changed."""
         engine = self._process.engine
         deadline = engine.deadline()
         if deadline is not None:
@@ -69,7 +65,7 @@ class Timers:
         self._timeline.after(self.interval_us(), self._process, self._beat)
 
     def tick_soon(self) -> None:
-        """Something waits for the owner's next look."""
+        """Brings the next tick forward."""
         if self._tick_us > self._timeline.now_us + TICK_SOON_US:
             self._tick_at(int(self._rng.random() * TICK_SOON_US))
 

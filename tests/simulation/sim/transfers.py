@@ -1,8 +1,6 @@
-"""Slices of snapshots on their way to and from one peer, in simulated time.
+"""Simulates the transfer of snapshot slices between a peer, its application and other peers.
 
-Here:   `Transfers`: questions to its application and to other peers, and what is read here by them; references that
-        are lost.
-Never:  what is asked next (raft_actors/peer/snapshots.py), what a slice is (raft_actors/protocol/slices.py).
+A slice that is passed by reference may be lost from the object store.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ if TYPE_CHECKING:
 
 METHOD: Final = "read_snapshot"
 GONE: Final = "gone"
-"""Answers a question for a snapshot that is not there."""
+"""The reply to a request for a snapshot that no longer exists."""
 
 Found: TypeAlias = tuple[Slice, bytes]
 
@@ -37,12 +35,12 @@ class Fetch:
     job: int
     callee: Member
     source: PeerProcess | None
-    """Who ran there when the call was made."""
+    """The callee's process when the call was made."""
     by_reference: bool
 
 
 class Transfers:
-    """Of one process."""
+    """The slice transfers of one peer process."""
 
     def __init__(self, process: PeerProcess) -> None:
         self._process = process
@@ -69,7 +67,7 @@ class Transfers:
     # -- its own application ------------------------------------------------------------------------------------------
 
     def ask_application(self, asked: AskSlice) -> None:
-        """As `Ports` says."""
+        """Implements `Ports.ask_application`."""
         link = self._process.link
         if link is not None:
             self._asks(asked.job)
@@ -96,7 +94,7 @@ class Transfers:
     # -- other peers --------------------------------------------------------------------------------------------------
 
     def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
-        """As `Ports` says."""
+        """Implements `Ports.ask_peer`."""
         self._asks(job)
         world = self._world
         callee = world.callee(self._process, to)
@@ -155,5 +153,5 @@ class Transfers:
             return None
 
     def sweep(self) -> None:
-        """Now and then."""
+        """Runs the reader's periodic cleanup."""
         self._reader.sweep()

@@ -1,7 +1,6 @@
-"""What a world met on its way: situations counted, so that a long run can say what it has really tested.
+"""The simulator's coverage counters: how often each rare situation has occurred.
 
-Here:   `Watch`, its counters, which of them a campaign must not leave at 0.
-Never:  verdicts (checks). A counter tells that something happened, a check that it was right.
+A large campaign fails if a counter of `MUST_BE_SEEN` stays at 0, because that situation was then never tested.
 """
 
 from __future__ import annotations
@@ -108,7 +107,7 @@ MUST_BE_SEEN: Final = (
     *(f"change rejected: {reason.value}" for reason in ChangeRejection if reason is not ChangeRejection.LAST_VOTER),
     *(f"transfer {end.value}" for end in TransferEnd),
 )
-"""Of a campaign of 200,000 seeds."""
+"""The situations that a large campaign must reach."""
 
 _CHECK_QUORUM: Final = "voters answered lately"
 """In the reason that a leader gives when it steps down (core/election.py)."""
@@ -116,28 +115,28 @@ _APPLICATION: Final = "its application is away"
 """The same (raft_actors/peer/engine.py)."""
 
 Observed: TypeAlias = tuple[Term, LogIndex | None]
-"""Before a reply: the term, and where the leader would continue with who replies."""
+"""The term, and the leader's next index for the sender, before a reply is handled."""
 
 
 class Watch:
-    """Of one world."""
+    """The counters of one simulation."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
 
     def count(self, what: str) -> None:
-        """It happened once more."""
+        """Counts one occurrence."""
         self.counts[what] += 1
 
     # -- replies ------------------------------------------------------------------------------------------------------
 
     def before_reply(self, state: State, event: ReplyReceived) -> Observed:
-        """What the reply may change."""
+        """Captures the state that the reply may change."""
         progress = None if state.leading is None else state.leading.progress.get(event.envelope.directory_id)
         return state.current_term, None if progress is None else progress.next_index
 
     def after_reply(self, state: State, event: ReplyReceived, observed: Observed) -> None:
-        """What it changed, or did not."""
+        """Counts the effects of a reply."""
         term_before, next_before = observed
         envelope = event.envelope
         match envelope.message:

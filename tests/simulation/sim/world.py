@@ -1,10 +1,8 @@
-"""A group, its clients and everything between them in one thread, from one seed.
+"""The Raft simulator: runs a group, its clients, network and disks in one thread. One run is called a "world".
 
-Here:   `Simulation`: how it is made, what its parts tell it; faults until enough has happened, then none and progress.
-Never:  what happens (timeline.py and the processes), which faults (nemesis.py), what must be true (checks).
-
-A seed is a world: options, delays, faults and what clients want are drawn from one `random.Random`, and what happens at
-the same time happens in the order in which it was scheduled. So a failure is replayed by its seed.
+A run injects faults for a given number of events (nemesis.py), then heals everything and requires progress (rest.py).
+The safety checks (checks/) run after every event. Options, delays, faults and operations all come from one seed, so the
+seed replays a failure.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from raft_actors.cluster.keeper import plan
 from raft_actors.config import RaftConfig
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import Event
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.kv.config import Config
@@ -45,26 +43,26 @@ from tests.simulation.sim.options import Options, draw
 from tests.simulation.sim.peer import PeerProcess
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
 from tests.simulation.sim.steps import Step
-from tests.simulation.sim.story import KEPT, Story
 from tests.simulation.sim.timeline import SECOND_US, Timeline
+from tests.simulation.sim.traces import KEPT, Trace
 from tests.simulation.sim.watch import Watch
 from tests.support.model.commands import RandomCommands
 
 JUDGED_AS: Final = {"commit": Op.PUT, "scan": Op.GET}
 GENERATION: Final = 10
-"""Between the numbers of two machines in one place."""
+"""The step between the ids of successive machines in one slot."""
 HANDLES_KEPT: Final = 0.4
-"""Of so many processes each continues to call a machine that has a successor, until it hears that it is dead."""
+"""The share of processes that keep calling a replaced machine until they learn of its death."""
 DEATH_TOLD_US: Final = 4_000_000
 FAULTS_US: Final = 600 * SECOND_US
-"""A world in which hardly anything can happen, one member that is struck all the time, ends by this time."""
+"""The time limit of the fault phase, for runs in which the faults allow hardly any events."""
 NEWCOMER_S_MAX: Final = 10.0
 """Silence of a learner after which the keeper gives it up. The product waits for a minute, in which a world would do
 nothing but send heartbeats."""
 
 
 class WorldFailed(AssertionError):
-    """Something was not as it must be: what, in which world, and what happened before."""
+    """A failed simulation. The message has the violation, the seed, the options and the last events."""
 
     def __init__(self, world: Simulation, why: BaseException) -> None:
         self.seed = world.seed
@@ -98,17 +96,17 @@ class Simulation:
         kept: int | None = KEPT,
         machine: MachineSource = KVMachine.from_settings,
     ) -> None:
-        """`kept`: how many of the last events a failure tells; None: all. `machine`: of all applications."""
+        """A failure prints the last `kept` events, or all if that is None. `machine` is the state machine to run."""
         self.seed = seed
         self.machine = machine
         self.rng = random.Random(seed)
         self.options = options or draw(self.rng)
         self.timeline = Timeline()
-        self.story = Story(kept)
+        self.story = Trace(kept)
         self.watch = Watch()
         self.checks = Checks()
         self.commands: RandomCommands | None = None
-        """Draws the commands of all crowds."""
+        """Generates the commands for `ConcurrentCallers`."""
         if self.options.contended:
             self.checks.primitives.model.shared.counts = self.watch.counts
             self.commands = RandomCommands(self.rng, self.checks.primitives.model)
@@ -124,7 +122,7 @@ class Simulation:
         self._operations = 0
         self._client_count = 0
         self.outcomes: dict[int, Outcome] = {}
-        """What users were told, by operation."""
+        """The outcome of each operation."""
         self.keys = Keys(self.options.keys)
         self._disks: Disks = (
             FaultyDisks(segment_bytes_max=self.options.segment_bytes_max) if self.options.files else MemoryDisks()
@@ -133,7 +131,7 @@ class Simulation:
         places = {number: Disk(self._disks, number, self.rng) for number in numbers}
         storages = {number: place.open() for number, place in places.items()}
         lines = tuple(
-            Line(
+            ConfiguredMember(
                 member_id=number,
                 directory_id=storages[number].recovered.incarnation.directory_id,
                 voter=number <= self.options.members - self.options.learners,
@@ -148,9 +146,9 @@ class Simulation:
             settings=settings,
         )
         self.members = {number: Member(self, number, places[number], begins=True) for number in numbers}
-        """Who is at each place now: whom its name leads to."""
+        """The current machine of each slot."""
         self.zombies: list[Member] = []
-        """Machines in whose place there is another one."""
+        """The machines that have been replaced."""
         self.clients: list[ClientProcess] = []
         self._obey_options()
         for number, member in self.members.items():
@@ -181,7 +179,7 @@ class Simulation:
     # -- its course ---------------------------------------------------------------------------------------------------
 
     def run(self, events: int) -> None:
-        """Faults for so many events, then rest and progress. Raises `WorldFailed`."""
+        """Injects faults for this many events, then heals and requires progress. Raises `WorldFailed`."""
         self.events_wanted = events
         interval, host.CHECKPOINT_INTERVAL = host.CHECKPOINT_INTERVAL, self.options.compare_every  # type: ignore[misc]
         patience_s, plan.NEWCOMER_S_MAX = plan.NEWCOMER_S_MAX, NEWCOMER_S_MAX  # type: ignore[misc]
@@ -198,11 +196,11 @@ class Simulation:
 
     @property
     def again(self) -> str:
-        """How a reader plays it again."""
+        """The command that replays this simulation."""
         return f"python -m tests.simulation.sim replay {self.seed} --events {self.events_wanted}"
 
     def trace(self) -> str:
-        """A digest of all that happened, of a world that keeps its whole story."""
+        """Returns a digest of the whole run. Needs `kept=None`."""
         digest = blake2b(digest_size=16)
         for line in self.story.lines():
             digest.update(line.encode())
@@ -221,7 +219,7 @@ class Simulation:
         self._halt_at = NEVER
 
     def _heal(self) -> None:
-        """All links are whole, everything that can run runs."""
+        """Heals all links, and resumes or restarts all processes."""
         self.tell("", "-- everything is healed")
         self.resting = True
         self.plan.heal()
@@ -245,7 +243,7 @@ class Simulation:
     # -- what its parts tell ------------------------------------------------------------------------------------------
 
     def tell(self, who: str, what: str) -> None:
-        """For the story."""
+        """Adds a line to the trace."""
         self.story.add((self.timeline.now_us, who, what))
 
     def after_event(self, process: PeerProcess, event: Event) -> None:
@@ -260,7 +258,7 @@ class Simulation:
             process.commit_index = state.commit_index
             self.watch.committed(state)
         if self.event_count >= self.nemesis.due_event:
-            self.nemesis.look()
+            self.nemesis.poll()
 
     def after_apply(self, member: Member) -> None:
         """An application has applied entries."""
@@ -272,7 +270,7 @@ class Simulation:
         self.checks.restored(member)
 
     def config_of(self, number: MemberId) -> RaftConfig:
-        """The group's, but for when a snapshot is taken."""
+        """Returns the member's config, which may differ from the group's in the snapshot threshold."""
         config = self.options.config
         return replace(config, snapshot_log_bytes=1 << 29) if number in self.options.hoarders else config
 
@@ -288,11 +286,11 @@ class Simulation:
     # -- who is there -------------------------------------------------------------------------------------------------
 
     def everybody(self) -> list[Member]:
-        """All machines, those too in whose place there is another one."""
+        """Returns all machines, including replaced ones."""
         return [*self.members.values(), *self.zombies]
 
     def targets(self) -> list[Member]:
-        """Those whom a fault may strike: all but the empty directories that wait to be invited."""
+        """Returns the machines that a fault may hit: all but those that wait for an invitation."""
         return [member for member in self.everybody() if not member.idle]
 
     def whole_members(self) -> list[Member]:
@@ -313,8 +311,10 @@ class Simulation:
         )
 
     def replace_machine(self, old: Member) -> Member:
-        """Another machine, with an empty disk, comes in the place of this one, which is not told. The name leads to the
-        new one; some have a handle of the old one still."""
+        """Puts a machine with an empty disk into the slot.
+
+        The old one is not told, and some callers keep its handle.
+        """
         number = old.number
         self.tell(old.name, "has a successor")
         generation = sum(zombie.number == number for zombie in self.zombies) + 1
@@ -333,14 +333,14 @@ class Simulation:
         return fresh
 
     def bury_zombies(self) -> None:
-        """In a healed world nobody takes part whom others cannot reach by its name. Who is not listed may live on."""
+        """Stops the replaced machines that are still in the configuration. Removed ones may keep running."""
         listed = {line.directory_id for line in self.checks.newest_configuration.served()}
         for zombie in self.zombies:
             if zombie.directory_id in listed:
                 zombie.bury()
 
     def callee(self, process: PeerProcess | ClientProcess, number: MemberId) -> Member:
-        """Whom a call of this process to this place reaches."""
+        """Returns the machine that this process reaches when it calls the slot."""
         kept = process.handles.get(number)
         if kept is not None and kept.peer is None:
             del process.handles[number]  # Ray says that it died; the name is looked up again
@@ -350,7 +350,7 @@ class Simulation:
     # -- what clients want --------------------------------------------------------------------------------------------
 
     def next_client_name(self) -> str:
-        """Of one more client process."""
+        """Returns a name for a new client process."""
         self._client_count += 1
         return f"c{self._client_count}"
 
@@ -360,7 +360,7 @@ class Simulation:
         return self._operations
 
     def operation_invoked(self, client: ClientProcess, number: int, wanted: Wanted) -> None:
-        """A user asks."""
+        """Records the start of an operation."""
         self.tell(client.name, f"{wanted.op} {wanted.key} {wanted.value or ''}begins ({number})")
         self.keys.asked(wanted.key, is_delete=wanted.op == "delete")
         if wanted.also is not None:
@@ -388,7 +388,7 @@ class Simulation:
         result: Heard | None = None,
         raw: bytes | None = None,
     ) -> None:
-        """A user is told."""
+        """Records the outcome of an operation."""
         self.tell(client.name, f"{wanted.op} {wanted.key} ends ({number}): {outcome.value} {result!r:.80}")
         self.outcomes[number] = outcome
         self.watch.count(f"operations {outcome.value}")
@@ -418,7 +418,7 @@ class Simulation:
     # -- delays -------------------------------------------------------------------------------------------------------
 
     def socket_us(self, *, work: bool = False) -> int:
-        """From a peer to its application or back; `work`: and until it can be looked at."""
+        """Returns a delay between a peer and its application. `work` adds processing time."""
         least, most = self.options.socket_us
         delay_us = least + int(self.rng.random() * (most - least))
         if work:
@@ -427,5 +427,5 @@ class Simulation:
         return delay_us
 
     def dead_call_us(self) -> int:
-        """Until the caller of a process that is gone learns so."""
+        """Returns the delay until a call to a dead process fails."""
         return self.rng.randint(*self.options.dead_call_ms) * 1000

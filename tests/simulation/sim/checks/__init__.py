@@ -1,8 +1,6 @@
-"""What must be true of a group after every event, looked at from outside all members.
+"""The safety checks that the simulator and the rig run after every event. `Checks` is the entry point.
 
-Here:   `Checks`, the one door; `Violation`; `SimMember`, what the checks see of a member.
-Never:  what happens and when (the world that is checked), the product's own bookkeeping as a proof: match indexes and
-        the like prove nothing about themselves.
+The checks keep their own record of all logs, disks and calls, so they do not rely on the product's bookkeeping.
 """
 
 from tests.simulation.sim.checks.checks import Checks

@@ -1,9 +1,7 @@
-"""Nothing grows without bound: every queue of a running member is within its limit.
+"""A simulator check: every queue of a running peer or application stays within its configured limit.
 
-Here:   how full each queue is, read from the product's own objects, against the limit that was configured.
-Never:  trust in their counters: where one is kept beside its queue, both are counted.
-
-Looked at now and then, not after every event: what leaks stays.
+Where the product keeps a counter beside a queue, the two are compared. The check runs only periodically, which is
+enough to find a leak.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * len(WriteClass) * HostLimits().proposals_i
 
 
 def check_peer(engine: PeerEngine, name: str, waiting_requests: int) -> None:
-    """A running peer."""
+    """Checks the queues of a running peer."""
     state = engine.state
     members = len(state.configurations.in_force.members)
     _require(name, "open calls", len(engine.window), PENDING_CALLS_MAX * len(CallKind) * members)
@@ -51,7 +49,7 @@ def check_peer(engine: PeerEngine, name: str, waiting_requests: int) -> None:
 
 
 def check_host(host: ApplicationHost, name: str) -> None:
-    """A running application."""
+    """Checks the queues of a running application."""
     proposals, reads = host._proposals, host._reads
     limits = proposals._limits
     waiting = proposals._waiting.values()

@@ -1,8 +1,8 @@
-"""Calls between peers: what they promise, how many are open, how often they are answered.
+"""Simulator checks of the calls between peers.
 
-Here:   `Calls`: no message leaves before what it promises is durable; every received request is answered at
-        most once; the call window holds exactly the calls that are under way.
-Never:  whether a message arrives (the world), what it says otherwise (the core).
+- No message is sent before the state that it promises is durable.
+- Each request is answered at most once.
+- A peer's call window holds exactly the calls that are in flight.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from tests.simulation.sim.checks.violation import Violation, name_of
 
 
 class _Open:
-    """What one process has under way, and what it was asked."""
+    """The open outgoing and incoming calls of one process."""
 
     __slots__ = ("asked", "calls", "freed", "frees", "to")
 
@@ -40,7 +40,7 @@ class _Open:
         self.calls: dict[RpcId, tuple[MemberId, CallKind]] = {}
         """Made, not ended, and holding a slot."""
         self.to: Counter[tuple[MemberId, CallKind]] = Counter()
-        """How many of them."""
+        """The number of those calls, by target and kind."""
         self.freed: set[RpcId] = set()
         """Made and not ended; their slots were freed by a new incarnation of their target."""
         self.frees: Counter[MemberId] = Counter()
@@ -59,8 +59,7 @@ class Calls:
         self._starts: Counter[MemberId] = Counter()
 
     def started(self, member_id: MemberId, place: MemberId | None = None) -> None:
-        """A process began: nothing is under way, nothing was asked. `place`: by which others know it, if by another
-        number."""
+        """Records a new process without calls. `place` is its slot number, if that differs from `member_id`."""
         self._open[member_id] = _Open()
         self._starts[member_id if place is None else place] += 1
 
@@ -78,7 +77,7 @@ class Calls:
         asked[request_id] = (envelope.incarnation.directory_id, envelope.message)
 
     def answered(self, peer: Peer, request_id: RequestId, envelope: Envelope | None) -> None:
-        """It is answered; None: the caller learns that there is no answer."""
+        """Checks a reply. None means that the call fails without an answer."""
         asked = self._open[peer.member_id].asked.pop(request_id, None)
         if asked is None:
             raise Violation("one answer", f"{peer.name} answers request {request_id} twice, or was never asked")
@@ -124,15 +123,17 @@ class Calls:
                 )
         peer.calls_made = 0
 
-    def look_closer(self, peer: Peer) -> None:
-        """Never more calls to one target and of one kind than Ray takes."""
+    def check_thoroughly(self, peer: Peer) -> None:
+        """Checks that the open calls to each target, of each kind, stay within Ray's limit."""
         for (to, kind), count in self._open[peer.member_id].to.items():
             if count > PENDING_CALLS_MAX:
                 raise Violation("calls in flight", f"{peer.name} has {count} {kind.value} calls to {to} open")
 
     def _freed(self, peer: Peer, open_: _Open) -> None:
-        """Some slots are free whose calls are under way. Legal if their target has begun again, then all that were open
-        to it are; not more often than it has begun."""
+        """Checks slots that were freed while their calls are in flight.
+
+        Only a restart of the target may do that, once for each restart, and it frees all slots to that target.
+        """
         newest = list(open_.calls)[len(open_.calls) - peer.calls_made :]
         for to in {to: None for to, _ in open_.calls.values()}:
             under_way = [rpc_id for rpc_id, slot in open_.calls.items() if slot[0] == to]
@@ -187,8 +188,10 @@ class Calls:
             self._require_obeyed_rightly(peer, request, reply)
 
     def _require_target(self, peer: Peer, message: TimeoutNow) -> None:
-        """ "Once the log entries have been brought up to date, the leader sends a TimeoutNow" (dissertation §3.10). Who
-        has lost its disk since it answered, or follows a later leader, may lack them."""
+        """ "Once the log entries have been brought up to date, the leader sends a TimeoutNow" (dissertation §3.10).
+
+        A target that has lost its disk since it answered, or follows a later leader, may lack them.
+        """
         leading, last = peer.engine.state.leading, message.last_entry
         if leading is None or leading.transfer is None:
             return
@@ -204,9 +207,11 @@ class Calls:
             )
 
     def _require_obeyed_rightly(self, peer: Peer, request: TimeoutNow, reply: TimeoutNowReply) -> None:
-        """In the leader's own term, and with the log that it described: a late copy deposes nobody. When the answer
-        leaves, since its vote is on the disk, the sender may follow another leader, who wrote behind that log or over
-        its end, in the term of the answer too."""
+        """A TimeoutNow is obeyed only in its own term and with the log that it names, so a late duplicate is harmless.
+
+        When the answer leaves, since its vote is on the disk, the sender may follow another leader, who wrote behind
+        that log or over its end, in the term of the answer too.
+        """
         last, log = request.last_entry, peer.log
         held = last.index < len(log) and log[last.index].term == last.term
         follows = log[last.index + 1 if held and last.index + 1 < len(log) else -1]
@@ -218,7 +223,7 @@ class Calls:
             )
 
     def _require_entry(self, peer: Peer, disk: Disk, covered: EntryId, reply: AppendEntriesReply) -> None:
-        """The disk holds it; or held it, if it is in a later term by now, whose leader may have truncated it."""
+        """Requires that the disk holds the entry, or held it before a leader of a later term could truncate it."""
         node = self._tree.find(covered.term, covered.index)
         held = node is not None and self._disks.holds(peer.directory_id, node)
         if not held and node is not None and reply.term < disk.term:
@@ -231,7 +236,7 @@ class Calls:
             )
 
     def _require_covered(self, peer: Peer, disk: Disk, reply: InstallSnapshotReply) -> None:
-        """What is committed here, and so is covered by what was offered, or is the reason why it is not needed."""
+        """Requires that the index in a reply to InstallSnapshot is committed and durable at the sender."""
         index = reply.match_index
         committed = peer.engine.state.commit_index
         if not index <= committed < len(peer.log) or not self._disks.holds(peer.directory_id, peer.log[index]):

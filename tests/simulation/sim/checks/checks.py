@@ -1,11 +1,7 @@
-"""The one door to all checks: what the world tells them, and when they look.
+"""`Checks`: receives the events of a simulation, and passes them to the safety checks of this folder.
 
-Here:   `Checks`.
-Never:  rules: logs and promises (peers.py, disks.py, tree.py), commits (commits.py), snapshots (snapshots.py), calls
-        (calls.py), machines (machines.py), clients (clients.py), queues (bounds.py).
-
-The world tells of starts and ends, of what became durable *before* the engine hears of it, of each call and request,
-and of each event. Then only what this event changed is looked at. A broken rule raises `Violation`.
+The simulation reports each start and stop of a process, each call, and each event. It reports a durable write *before*
+the engine learns of it. Only what an event has changed is checked. A broken rule raises `Violation`.
 """
 
 from __future__ import annotations
@@ -35,12 +31,12 @@ from tests.simulation.sim.checks.snapshots import Snapshots
 from tests.simulation.sim.checks.tree import Node, Tree
 from tests.simulation.sim.checks.violation import SimMember, Violation, name_of
 
-LOOK_EVERY = 32
-"""Events of one member between two closer looks at it."""
+CHECK_EVERY = 32
+"""The expensive checks of a member run once in this many of its events."""
 
 
 class Checks:
-    """Everything that must be true of one world."""
+    """All checks of one simulation."""
 
     def __init__(self) -> None:
         self._tree = Tree()
@@ -51,20 +47,20 @@ class Checks:
         self._machines = Machines(self._commits)
         self._snapshots = Snapshots(self._tree, self._commits, self._machines)
         self.clients = Clients(self._commits, self._machines)
-        """To be told what clients ask, and what they are told."""
+        """Receives the clients' operations and results."""
         self.leases = Leases()
-        """To be told who holds one, and which ended by time."""
+        """Receives the grants and expiries of leases."""
         self.read_leases = ReadLeases()
         """Learns of each grant."""
         self.queues = Queues()
-        """To be told what consumers do."""
+        """Receives the actions of queue consumers."""
         self.primitives = Primitives()
         """The model of locks, barriers, queues and limiters. It follows the applied entries."""
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def recovered(self, directory_id: DirectoryId, image: Image, snapshot: SnapshotMeta | None = None) -> None:
-        """What a storage that was opened holds, and its newest snapshot; to be said before `started`."""
+        """Reports the contents and the newest snapshot of an opened storage. Call this before `started`."""
         if snapshot is not None:
             self._snapshots.check_meta(snapshot, f"directory {name_of(directory_id)}")
         self._truncated(directory_id, self._disks.recovered(directory_id, image, snapshot))
@@ -77,24 +73,24 @@ class Checks:
         self._peers.started(member.member_id, engine)
 
     def stopped(self, member: SimMember, writing: Sequence[Record] | None = None) -> None:
-        """A peer ended. `writing`: the group that was on its way to the disk; afterwards it is there or not."""
+        """Reports that a peer has stopped. `writing` is its unfinished write group, which may or may not be durable."""
         peer = self._peers.running.pop(member.member_id, None)
         if peer is not None:
             self._disks.ended(peer.directory_id, writing)
 
     def wiped(self, member: SimMember) -> None:
-        """Its directory is gone."""
+        """Reports that the member's directory was erased."""
         if member.directory_id is not None:
             self._disks.wiped(member.directory_id)
 
     # -- disks --------------------------------------------------------------------------------------------------------
 
     def wrote(self, directory_id: DirectoryId, records: Sequence[Record]) -> None:
-        """A write group became durable; to be said before the engine hears of it."""
+        """Reports a durable write group. Call this before notifying the engine."""
         self._truncated(directory_id, self._disks.wrote(directory_id, records))
 
     def named(self, directory_id: DirectoryId, meta: SnapshotMeta, fragments: Iterable[bytes]) -> None:
-        """A snapshot's file got its name; to be said before the engine hears of it."""
+        """Reports a snapshot file that was renamed into place. Call this before notifying the engine."""
         whose = f"directory {name_of(directory_id)}"
         node = self._snapshots.check_meta(meta, whose)
         self._snapshots.check_state(meta, fragments, whose)
@@ -102,23 +98,23 @@ class Checks:
         self._truncated(directory_id, self._disks.named(directory_id, node))
 
     def maybe_named(self, directory_id: DirectoryId, meta: SnapshotMeta) -> None:
-        """A snapshot's file may have got its name: its process ended meanwhile, or the disk rejected something."""
+        """Reports a snapshot whose rename was interrupted by a crash or a disk error."""
         self._disks.maybe_named(directory_id, self._snapshots.check_meta(meta, f"directory {name_of(directory_id)}"))
 
     def snapshot_damaged(self, directory_id: DirectoryId) -> None:
-        """Somebody damaged the newest snapshot of a directory; the next start may go by an older one."""
+        """Reports that the newest snapshot was corrupted, so the next start may use an older one."""
         self._disks.snapshot_damaged(directory_id)
 
     def compacted(self, directory_id: DirectoryId, to: LogIndex) -> None:
-        """The log was compacted; to be said before the engine hears of it."""
+        """Reports a compaction. Call this before notifying the engine."""
         self._disks.compacted(directory_id, to)
 
     def put_on_disk(self, directory_id: DirectoryId, image: Image) -> None:
-        """The directory of a member that is down holds this from now on: a past that nobody played, or an old copy."""
+        """Reports that a test has replaced the disk contents of a member that is down."""
         self._disks.put(directory_id, image)
 
     def image_of(self, directory_id: DirectoryId) -> LogState:
-        """What the directory holds, as was told."""
+        """Returns the directory's contents, according to the reports."""
         return self._disks.image_of(directory_id)
 
     def _truncated(self, directory_id: DirectoryId, from_index: int) -> None:
@@ -128,7 +124,7 @@ class Checks:
     # -- peers --------------------------------------------------------------------------------------------------------
 
     def after_event(self, member: SimMember) -> None:
-        """Something happened at this member, and at no other."""
+        """Runs the checks after an event at this member."""
         if member.engine is not None:
             self.after_peer_event(member.member_id)
         if member.host is not None:
@@ -137,39 +133,39 @@ class Checks:
             self._machines.after_event(member.member_id, member.host)
 
     def after_peer_event(self, member_id: MemberId) -> None:
-        """Its peer handled an event, which its application has not heard of."""
+        """Runs the checks after an event that affected only the member's peer."""
         peer = self._peers.running[member_id]
         self._peers.after_event(peer)
         self._calls.after_event(peer)
         peer.event_count += 1
-        if peer.event_count % LOOK_EVERY == 0:
-            self._peers.look_closer(peer)
-            self._calls.look_closer(peer)
+        if peer.event_count % CHECK_EVERY == 0:
+            self._peers.check_thoroughly(peer)
+            self._calls.check_thoroughly(peer)
             bounds.check_peer(peer.engine, peer.name, self._calls.waiting(peer.member_id))
 
     def called(self, member: SimMember, rpc_id: RpcId, envelope: Envelope) -> None:
-        """It calls another member."""
+        """Reports an outgoing call."""
         self._calls.called(self._peers.running[member.member_id], rpc_id, envelope)
 
     def call_ended(self, member: SimMember, rpc_id: RpcId) -> None:
-        """A call of its present process ends; to be said once, before the engine hears of it."""
+        """Reports the end of an outgoing call. Call this once, before notifying the engine."""
         self._calls.call_ended(member.member_id, rpc_id)
 
     def received(self, member: SimMember, request_id: RequestId, envelope: Envelope) -> None:
-        """It is called; to be said before the engine hears of it."""
+        """Reports an incoming request. Call this before notifying the engine."""
         self._calls.received(member.member_id, request_id, envelope)
 
     def answered(self, member: SimMember, request_id: RequestId, envelope: Envelope | None) -> None:
-        """It answers; None: there will be no answer."""
+        """Reports a reply. None means that the call fails without an answer."""
         self._calls.answered(self._peers.running[member.member_id], request_id, envelope)
 
     @property
     def newest_configuration(self) -> Configuration:
-        """The newest that any member has taken for committed."""
+        """The newest configuration that any member considers committed."""
         return self._commits.configuration
 
     def possible_configurations(self) -> list[Configuration]:
-        """That one, and each that could still be committed behind it."""
+        """Returns the newest committed configuration, and each later one that could still be committed."""
         return self._commits.possible_configurations()
 
     def was_listed(self, directory_id: DirectoryId) -> bool:
@@ -193,12 +189,12 @@ class Checks:
         return self._machines.known_to_differ
 
     def restored(self, member: SimMember) -> None:
-        """Its application continues from a snapshot."""
+        """Reports that the member's application has restored a snapshot."""
         assert member.host is not None, f"member {member.member_id} has no application"
         self._machines.restored(member.member_id, member.host)
 
     def done(self, index: int, term: int, directory_id: DirectoryId, member: str) -> None:
-        """The application beside this directory's peer tells a client so, of a batch in this entry."""
+        """Reports that this directory's application has acknowledged a batch of this entry."""
         self._commits.answered(index, term, directory_id, member)
 
     def unique(self, command: bytes) -> None:
@@ -219,13 +215,13 @@ class Checks:
     # -- the end ------------------------------------------------------------------------------------------------------
 
     def at_rest(self, members: Sequence[SimMember]) -> None:
-        """All faults were healed and these members had time: one leader, equal logs, equal machines."""
+        """The final check, after all faults have healed: one leader, equal logs and equal state machines."""
         running = []
         for member in members:
             peer = self._peers.running.get(member.member_id)
             if peer is None:
                 raise Violation("rest", f"member {member.member_id} is down")
-            self._peers.look_closer(peer)
+            self._peers.check_thoroughly(peer)
             self._peers.whole_log(peer)
             running.append(peer)
         newest = max(peer.term for peer in running)
@@ -248,11 +244,10 @@ class Checks:
         return self._commits.newest_led
 
     def undisturbed(self, term: int) -> None:
-        """All links work, clocks run alike, nobody handed leadership over: who led this term leads still, and those who
-        were removed change nothing (dissertation §4.2.3)."""
+        """Checks that no election followed `term` in a healthy group, despite removed members (dissertation §4.2.3)."""
         if self._commits.newest_led != term:
             raise Violation("a calm group keeps its leader", f"term {self._commits.newest_led} came after {term}")
 
     def verdict(self) -> list[Verdict]:
-        """Whether what the clients saw makes sense, key by key."""
+        """Checks the clients' history for linearizability."""
         return self.clients.verdict()

@@ -1,8 +1,6 @@
-"""What clients asked and what they were told: the history, and whether any order of it makes sense.
+"""A simulator check: records the clients' operations, and verifies that their history is linearizable.
 
-Here:   `Clients`: the history of each key; the verdict on it; writes that were acknowledged, and those that were not
-        done, held against what the machines ran.
-Never:  how linearizability is decided (analysis/checker/search.py).
+Also, an acknowledged write must have been applied, and a write reported as "not done" must never be.
 """
 
 from __future__ import annotations
@@ -24,8 +22,7 @@ from tests.simulation.sim.checks.violation import Violation
 
 NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 STEPS_MAX = 2_000_000
-"""Of the search, per key; a few hundred operations with a few clients at a time take a few thousand, world
-505854 with 40 at a time some 300,000."""
+"""The search limit for one key. A typical history takes a few thousand steps, and the hardest seen 300,000."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -50,7 +47,7 @@ class Clients:
         self._asked: dict[int, _Asked] = {}
         self.history: list[Call] = []
         self._unheard: dict[str, bytes] = {}
-        """Unique commands of which nobody was told whether they happened."""
+        """The unique commands whose outcome the client never learned."""
         self._joined: dict[str, _Asked] = {}
         """By operation: commits, which have more than one part."""
 
@@ -99,8 +96,8 @@ class Clients:
         index: int | None = None,
         term: int | None = None,
     ) -> None:
-        """It ended. What the store rejected by its rules (`Mismatch`, `WrongType`) is OK: the machines computed that.
-        Of a scan `result` tells each key of its range.
+        """Records the end of an operation. A rejection (`Mismatch`, `WrongType`) counts as OK: the machines computed
+        that. Of a scan `result` tells each key of its range.
 
         `raw`: the machine's own bytes; `index` and `term`: of the entry that gave the answer, where that is known.
         """
@@ -119,12 +116,12 @@ class Clients:
                 self._machines.not_done(asked.command)
 
     def verdict(self) -> list[Verdict]:
-        """The whole history, key by key, and in the order of its numbers over all keys; what has not ended is open.
+        """Checks the history key by key, and then the order of versions across keys. Open operations count as unknown.
 
-        Of a write whose outcome nobody was told the machines know it: one that none of them ran is left out, one that
-        they ran has happened, by the end of the history, with the version that they computed. A search that tries each
-        of them at each place would not end. It makes no illegal history legal: who read what no machine ran, or with
-        another version, still has no place.
+        Searching over all writes of unknown outcome would take too long, so the state machines' record decides them. A
+        write that no machine applied is left out. An applied write is treated as completed at the end of the history,
+        with its real version. This makes no illegal history legal: a read of an unapplied write, or of another version,
+        still fits no order.
         """
         for op_id, asked in sorted(self._asked.items()):
             self._note(op_id, asked, None, Outcome.UNKNOWN, None)

@@ -1,8 +1,9 @@
-"""What is committed, and that it stays: in every later leader's log, and on a majority of the voters' disks.
+"""Simulator checks that a committed entry is never lost.
 
-Here:   committed entries equal at every member that says so; leader completeness; committed is durable on a quorum,
-        when it becomes committed and ever after; acknowledged writes stay.
-Never:  the product's match indexes; who leads (logs.py tells).
+- All members agree on the committed entries.
+- Every later leader has them (leader completeness).
+- They are durable on a majority of the voters, from the commit on.
+- An acknowledged write is among them.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.simulation.sim.checks.violation import Violation
 
 @dataclass(slots=True)
 class Leader:
-    """Who led a term, and where its log ended when it was last seen to lead."""
+    """The leader of a term, and the end of its log when it last led."""
 
     directory_id: DirectoryId
     member: str
@@ -28,7 +29,7 @@ class Leader:
 
 
 class Commits:
-    """The one committed log, as far as any member said."""
+    """The committed log, up to the highest commit index of any member."""
 
     def __init__(self, tree: Tree, disks: Disks) -> None:
         self._tree = tree
@@ -78,12 +79,14 @@ class Commits:
 
     @property
     def configuration(self) -> Configuration:
-        """The newest that is committed."""
+        """The newest committed configuration."""
         return self._tree.configuration_of(self.nodes[-1])
 
     def possible_configurations(self) -> list[Configuration]:
-        """The newest that is committed, and each that could still become so: those that were ever in a log behind what
-        is committed. A log may be lost, and a message with it be under way."""
+        """Returns the newest committed configuration, and all that ever followed it in any log.
+
+        Even if that log is lost, a message with the entry may still be in flight.
+        """
         end = self.nodes[-1]
         behind = [node for node in self._tree.configured if node.index > end.index and node.at(end.index) is end]
         return [self.configuration, *(self._tree.configuration_of(node) for node in behind)]

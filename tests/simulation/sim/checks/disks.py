@@ -1,14 +1,11 @@
-"""What is durable in every directory there ever was, by what disks said, never by what a peer believes.
+"""Simulator checks of durability, based on a mirror of every data directory.
 
-Here:   `Disks`: a mirror per directory, fed by write groups and named snapshots; monotonic terms and one vote per term
-        across restarts; recovery holds all that was told durable; how many copies of an entry there are.
-Never:  memory (logs.py), what is committed (commits.py), what is in a snapshot (snapshots.py).
+A mirror is built from the completed writes and snapshots, never from what a peer believes. The term must never fall, a
+term has one vote, and recovery must find everything that was reported durable. A wiped directory keeps its mirror,
+because its earlier promises were valid.
 
-A wiped directory keeps its mirror: what it promised before was promised, and the loss was told.
-
-A mirror holds all entries from the first on, also those that the directory has in a snapshot only. A log that does not
-hold the last entry of the newest snapshot is reset to that by the next start, if not before (ADR 10): so what is
-durable then is the snapshot, and nothing of the log.
+A mirror holds all entries from index 1, including compacted ones. If a log lacks the last entry of the newest snapshot,
+the next start resets the log (ADR 10), so only the snapshot counts as durable.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ from tests.simulation.sim.checks.violation import Violation, name_of
 
 
 class Image(Protocol):
-    """What a disk holds: `Recovered` and `LogState` are."""
+    """The contents of a disk. `Recovered` and `LogState` implement this."""
 
     @property
     def hard_state(self) -> HardState:
@@ -65,13 +62,13 @@ class Disk:
         self.votes: dict[int, DirectoryId] = {}
         """Every vote that was ever durable here."""
         self.maybe: tuple[Record, ...] = ()
-        """On its way when the process ended: there or not, as a whole."""
+        """The write group in progress when the process ended. All of it is durable, or none."""
         self.named: dict[int, Node] = {}
         """By index, rising: the last entries of the snapshots that are durable and not compacted."""
         self.maybe_named: list[Node] = []
-        """Those of snapshots of which nobody knows whether they have their name."""
+        """The last entries of snapshots whose rename was interrupted."""
         self.damaged = False
-        """A snapshot was damaged while nobody looked."""
+        """Whether a snapshot was corrupted since the last start."""
         self.wiped = False
 
     @property
@@ -151,11 +148,11 @@ class Disks:
         self.of(directory_id).maybe = tuple(writing or ())
 
     def wiped(self, directory_id: DirectoryId) -> None:
-        """The directory is gone, and whoever did it knows."""
+        """Records that the directory was erased."""
         self.of(directory_id).wiped = True
 
     def recovered(self, directory_id: DirectoryId, image: Image, snapshot: SnapshotMeta | None) -> int:
-        """A process found this. It must be what was told durable, or that and the one group that was on its way.
+        """Checks that recovery found exactly the durable records, with or without the unfinished write group.
 
         Returns the first index that the group truncated, as `wrote` does.
         """
@@ -209,7 +206,7 @@ class Disks:
         return True
 
     def put(self, directory_id: DirectoryId, image: Image) -> None:
-        """Somebody put this into the directory: a past that nobody played, or an old copy."""
+        """Replaces the mirror's contents, after a test has changed the disk."""
         disk = self.of(directory_id)
         del disk.nodes[1:]
         disk.term, disk.voted_for, disk.maybe = 0, None, ()
@@ -217,7 +214,7 @@ class Disks:
         self._append(disk, image.entries)
 
     def image_of(self, directory_id: DirectoryId) -> LogState:
-        """What it holds."""
+        """Returns the mirror's contents."""
         disk = self.of(directory_id)
         entries = [node.entry for node in disk.nodes if node.entry is not None]
         return LogState(hard_state=HardState(term=Term(disk.term), voted_for=disk.voted_for), entries=entries)
@@ -237,8 +234,9 @@ class Disks:
         return sum(1 for voter in voters if self.holds(voter, node))
 
     def require_promotable(self, directory_id: DirectoryId, term: int, index: int) -> None:
-        """A voter that lacks the log stops the group when another one is lost (bug D8). Who has lost its disk
-        since it answered, or follows a later leader, may lack it."""
+        """A voter that lacks the log stops the group when another one is lost (bug D8). A member that has lost its disk
+        since it answered, or follows a later leader, may lack it.
+        """
         disk = self.of(directory_id)
         if not disk.wiped and disk.term <= term and len(disk.effective) - 1 < index:
             raise Violation(
@@ -309,7 +307,7 @@ def _has(nodes: Sequence[Node], node: Node) -> bool:
 
 
 def _joined(nodes: list[Node], snapshot: Node | None) -> list[Node]:
-    """A log, or the snapshot that it does not hold."""
+    """Returns the log if it contains the snapshot's last entry, and otherwise the entries up to the snapshot."""
     return nodes if snapshot is None or _has(nodes, snapshot) else snapshot.way()
 
 

@@ -1,7 +1,6 @@
-"""Leases: a holder knows that its lease is over before the store acts on it (schedules 23 to 27).
+"""A simulator check: the store never expires a lease while its holder still considers it valid.
 
-Here:   `Leases`: who holds which; what a machine ends by time.
-Never:  how long a lease lasts (kv/server/leases.py), what holders do (tests/simulation/sim/lease_holder.py).
+Also, a semaphore never has more such holders than permits. See schedules 23 to 27 in docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -14,21 +13,21 @@ from tests.simulation.sim.checks.violation import Violation
 
 
 class Holder(Protocol):
-    """Who took a lease."""
+    """A simulated client that holds leases."""
 
     @property
     def is_sure(self) -> bool:
-        """Whether it takes its newest lease for alive."""
+        """Whether the holder considers its newest lease valid."""
         ...
 
     @property
     def is_in(self) -> bool:
-        """Whether it was told that this lease has a permit of the line."""
+        """Whether the holder was told that it has a permit of the semaphore."""
         ...
 
 
 class Leases:
-    """All that were ever granted."""
+    """All leases that were ever granted."""
 
     def __init__(self) -> None:
         self._holders: dict[int, Holder] = {}
@@ -42,13 +41,13 @@ class Leases:
         self._newest[holder] = lease_id
 
     def entered(self, permits: int) -> None:
-        """A holder has got a permit: so many may be in, who are sure of it."""
+        """Checks, after a grant, that at most `permits` holders believe that they have a permit."""
         inside = [lease_id for holder, lease_id in self._newest.items() if holder.is_in and holder.is_sure]
         if len(inside) > permits:
             raise Violation("no more holders than permits", f"leases {inside} are in a line with {permits}")
 
     def timed_out(self, lease_ids: Iterable[int], member_id: MemberId) -> None:
-        """A machine has ended these, because log time has come so far."""
+        """Checks the leases that a state machine has just expired."""
         for lease_id in lease_ids:
             holder = self._holders.get(lease_id)
             if holder is not None and self._newest[holder] == lease_id and holder.is_sure:

@@ -1,8 +1,8 @@
-"""What the state machines did: the same everywhere, once, and never what is not committed.
+"""Simulator checks of the state machines.
 
-Here:   `Machines`: applied never falls and never passes what is committed; one hash chain per applied index; each
-        command of the log ran at one place with one result, in every machine; a unique command ran at most once.
-Never:  what clients were told (clients.py), whether a result is right (analysis/checker/search.py).
+- The applied index never falls, and never passes the commit index.
+- All machines have the same state hash at an index, and the same result for a command.
+- A command whose bytes are unique is applied at most once.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from tests.simulation.sim.checks.commits import Commits
 from tests.simulation.sim.checks.violation import SimMember, Violation
 
 NOBODY = Provenance(computed_by=DirectoryId(bytes(DIRECTORY_ID_BYTES)), agreed=None)
-"""Who computed a state does not count where states are compared."""
-LOOK_EVERY = 32
-"""Entries applied by one host between two looks at its queues."""
+"""A fixed provenance, so that the snapshots of different members can be compared."""
+CHECK_EVERY = 32
+"""A host's queues are checked once in this many applied entries."""
 
 
 class _Seen:
-    """A host after the last look."""
+    """A host's state at the last check."""
 
-    __slots__ = ("applied_index", "host", "looked_at")
+    __slots__ = ("applied_index", "checked_at", "host")
 
     def __init__(self, host: ApplicationHost) -> None:
         self.host = host
         self.applied_index = 0
-        self.looked_at = 0
+        self.checked_at = 0
 
 
 class _Runs:
@@ -87,12 +87,12 @@ class Machines:
                 raise Violation(
                     "state machine safety", f"application {member_id} differs at {applied_index} from {first}"
                 )
-        if applied_index >= seen.looked_at + LOOK_EVERY:
-            seen.looked_at = applied_index
+        if applied_index >= seen.checked_at + CHECK_EVERY:
+            seen.checked_at = applied_index
             bounds.check_host(host, f"application {member_id}")
 
     def restored(self, member_id: MemberId, host: ApplicationHost) -> None:
-        """This application continues from a snapshot: where another one has been, and with the same state hash."""
+        """Checks that a restored application has the state hash that is known for its index."""
         known = self._state_hashes.get(host.applied_index)
         if member_id not in self.known_to_differ and (known is None or known[0] != host.state_hash):
             raise Violation(
@@ -103,7 +103,7 @@ class Machines:
         self.after_event(member_id, host)
 
     def hash_at(self, index: int) -> bytes | None:
-        """The state hash of whoever was at this index."""
+        """Returns the state hash at this index, if any application has been there."""
         known = self._state_hashes.get(index)
         return None if known is None else known[0]
 
@@ -132,7 +132,7 @@ class Machines:
     # -- commands -----------------------------------------------------------------------------------------------------
 
     def unique(self, command: bytes) -> None:
-        """A client asks for this, and nobody ever asks for the same."""
+        """Registers a command whose bytes no other command has."""
         self._unique[command] = None
 
     def result_of(self, command: bytes) -> bytes | None:

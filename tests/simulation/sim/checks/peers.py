@@ -1,12 +1,11 @@
-"""Every running peer, looked at after each of its events: what a step may do, and what its memory may claim.
+"""Simulator checks of a running peer's in-memory state, after each of its events.
 
-Here:   `Peers`: a mirror of each log in memory; monotonic term, vote and commit within an incarnation; leader
-        append-only; only a leader makes entries of its term; the configuration in force is the newest in the log; what
-        a peer takes for durable is.
-Never:  disks (disks.py), what is committed (commits.py), calls (calls.py), queues (bounds.py).
+- Term, vote and commit index never go back within one process.
+- A leader only appends, and only a leader creates entries of its term.
+- The configuration in force is the newest in the log.
+- What the peer considers durable is durable.
 
-The way here is taken after every event, so it is written for speed: an event that changes nothing costs a few
-comparisons, one that changes the log costs what it changed.
+This code runs after every event, so it keeps a mirror of each log and examines only what has changed.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from tests.simulation.sim.checks.disks import Disks
 from tests.simulation.sim.checks.tree import Node, Tree
 from tests.simulation.sim.checks.violation import Violation, name_of
 
-ENTRIES_LOOKED_AT = 16
-"""Of the newest entries, by the product's own check of its state."""
+ENTRIES_CHECKED = 16
+"""How many of the newest entries `check_state` examines."""
 
 
 class Peer:
@@ -54,12 +53,12 @@ class Peer:
         self.log: list[Node] = [root]
         """By index, from the root on."""
         self.last: EntryId | None = None
-        """Of the product's log."""
+        """The last entry of the real log."""
         self.term = 0
         self.voted_for: DirectoryId | None = None
         self.role = Role.FOLLOWER
         self.transfer: Transfer | None = None
-        """That was under way after its last event as a leader."""
+        """The leadership transfer that was in progress after the last event."""
         self.commit_index = 0
         self.durable_index = 0
         self.event_count = 0
@@ -77,7 +76,7 @@ class Peers:
         self.running: dict[MemberId, Peer] = {}
 
     def started(self, member_id: MemberId, engine: PeerEngine) -> Peer:
-        """A process began with what its disk held: all of it, and no more than that."""
+        """Checks that a new process has exactly the contents of its disk."""
         state = engine.state
         self._tree.begin(engine.genesis.configuration)
         peer = self.running[member_id] = Peer(member_id, engine, self._tree.root)
@@ -125,10 +124,10 @@ class Peers:
         if changed or state.durable_index != peer.durable_index:
             self._durable_changed(peer, state)
 
-    def look_closer(self, peer: Peer) -> None:
+    def check_thoroughly(self, peer: Peer) -> None:
         """The product's own check of its state, over the newest entries, and that mirror and log are the same."""
         state = peer.engine.state
-        check_state(state, entries_max=ENTRIES_LOOKED_AT)
+        check_state(state, entries_max=ENTRIES_CHECKED)
         if state.configurations.in_force != self._tree.configuration_of(peer.log[-1]):
             raise Violation(
                 "configuration in force",
@@ -150,7 +149,7 @@ class Peers:
                 )
 
     def whole_log(self, peer: Peer) -> None:
-        """Every entry, in case one was changed in the middle, where nobody looks."""
+        """Compares every entry with the mirror. The check after each event would miss a change in the middle."""
         log = peer.engine.state.log
         for node in peer.log[log.base.index + 1 :]:
             held = log.entry_at(LogIndex(node.index))

@@ -1,4 +1,4 @@
-"""Locks, barriers, queues, limiters and transactions do what their plain models do (tests/support/model)."""
+"""A simulator check: locks, barriers, queues, limiters and transactions agree with tests/support/model."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Queues: an item is with one consumer at a time, and there until it is done (schedule 33).
+"""A simulator check: a queue item has one consumer at a time, and stays until it is acknowledged.
 
-Never:  what consumers do (tests/simulation/sim/consumer.py).
+See schedule 33 in docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from tests.simulation.sim.checks.violation import Violation
 
 
 class Consumer(Protocol):
-    """Who claims items."""
+    """A simulated client that claims items."""
 
     @property
     def item(self) -> bytes | None:
-        """The one in hand."""
+        """The item that the consumer has claimed."""
         ...
 
     @property
     def is_sure(self) -> bool:
-        """Whether it takes that for its own."""
+        """Whether the consumer considers its claim valid."""
         ...
 
 
@@ -31,11 +31,11 @@ class Queues:
     def __init__(self) -> None:
         self._putting: set[bytes] = set()
         self._there: set[bytes] = set()
-        """Those whose put was answered."""
+        """The items whose put succeeded."""
         self._done: dict[bytes, int] = {}
-        """How many were done when this one was."""
+        """The acknowledged items, each with its position in the order of acknowledgements."""
         self._finishing: Counter[bytes] = Counter()
-        """How many have said that they are done with it, and were not told otherwise."""
+        """By item: the acknowledgements that were sent and may have taken effect."""
         self._consumers: dict[Consumer, None] = {}
 
     @property
@@ -44,29 +44,29 @@ class Queues:
         return len(self._done)
 
     def putting(self, item: bytes) -> None:
-        """A client asks for it."""
+        """Records that a put was sent."""
         self._putting.add(item)
 
     def was_put(self, item: bytes) -> None:
-        """A client was told that it is there."""
+        """Records that a put succeeded."""
         self._there.add(item)
 
     def finishing(self, item: bytes) -> None:
-        """Its consumer says that it is done, and may never hear an answer."""
+        """Records that an acknowledgement was sent."""
         self._finishing[item] += 1
 
     def not_done(self, item: bytes) -> None:
-        """That did not count."""
+        """Records that an acknowledgement had no effect."""
         self._finishing[item] -= 1
 
     def done(self, item: bytes) -> None:
-        """Its consumer was told that the store knows."""
+        """Records that an acknowledgement succeeded."""
         if item in self._done:
             raise Violation("an item is done once", f"{item!r} was acknowledged twice")
         self._done[item] = len(self._done)
 
     def claimed(self, consumer: Consumer, seen: int) -> None:
-        """A consumer got its item. It asked when so many were done."""
+        """Checks a new claim. `seen` is the `done_count` when the claim was sent."""
         item = consumer.item
         assert item is not None
         if item not in self._putting:
@@ -79,7 +79,7 @@ class Queues:
             raise Violation("an item is with one consumer", f"{item!r} was claimed while another one has it")
 
     def at_rest(self, items: set[bytes]) -> None:
-        """What the queue has in the end."""
+        """Checks the items that remain at the end."""
         if lost := self._there - items - set(+self._finishing):
             raise Violation("no item is lost", f"{sorted(lost)} are gone, and nobody has done them")
         if odd := items & self._done.keys() or items - self._putting:

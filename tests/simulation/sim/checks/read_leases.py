@@ -1,9 +1,7 @@
-"""While a read lease runs, no application is ahead of its holder (docs/internals/adr/0034).
+"""A simulator check: while a read lease is valid, no application is ahead of its holder (ADR 34).
 
-Here:   `ReadLeases`.
-Never:  what clients saw (clients.py): this rule breaks long before a read happens to show it.
-
-A lease counts until it runs out, also if its server has ended or dropped it: a peer cannot tell that from a pause.
+This rule breaks long before a client happens to read a stale value. A lease counts until it expires, even if its server
+has died or dropped it, because a peer cannot tell that from a pause.
 """
 
 from __future__ import annotations

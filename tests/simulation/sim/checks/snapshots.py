@@ -1,11 +1,7 @@
-"""Snapshots that got their name: what they say of themselves, and the state in them.
+"""Simulator checks of each completed snapshot.
 
-Here:   `Snapshots`: a snapshot ends with a committed entry, and says its time and the configuration in force there; its
-        state is the one that the committed entries up to there give, whoever took it.
-Never:  which snapshots a disk has (disks.py), hosts (machines.py).
-
-The state hash in a snapshot is compared with the one that applications had at that index, and the whole state with
-that of every other snapshot of the index: all that members may differ in is who computed it.
+A snapshot must end at a committed entry, and name that entry's time and configuration. Its state hash must be the one
+that the applications had at that index. Apart from its provenance, it must equal every other snapshot of the index.
 """
 
 from __future__ import annotations
@@ -23,7 +19,7 @@ from tests.simulation.sim.checks.violation import Violation
 
 
 class Snapshots:
-    """All that were ever named."""
+    """The checks, with a digest of every snapshot so far."""
 
     def __init__(self, tree: Tree, commits: Commits, machines: Machines) -> None:
         self._tree = tree
@@ -33,7 +29,7 @@ class Snapshots:
         """Digest of the state at an index, without who computed it, and whose snapshot was the first."""
 
     def check_meta(self, meta: SnapshotMeta, whose: str) -> Node:
-        """What a snapshot says of itself. Returns its last entry."""
+        """Checks a snapshot's metadata, and returns its last entry."""
         node = self._commits.find(meta.last, f"a snapshot of {whose}")
         assert node.entry is not None, "a snapshot covers at least one entry"
         at = node.configured_by
@@ -44,8 +40,10 @@ class Snapshots:
         return node
 
     def check_term(self, node: Node, term: int, whose: str) -> None:
-        """Whoever knows an entry to be committed knows in which term: a leader of an earlier one need not hold it, and
-        would be obeyed after a restart (ADR 10)."""
+        """Checks that the disk's term is at least the term in which the snapshot's last entry was committed.
+
+        Otherwise the member could, after a restart, follow an earlier leader that lacks the entry (ADR 10).
+        """
         committed_in = self._commits.term_of(node.index)
         if term < committed_in:
             raise Violation(
@@ -54,7 +52,7 @@ class Snapshots:
             )
 
     def check_state(self, meta: SnapshotMeta, fragments: Iterable[bytes], whose: str) -> None:
-        """The state in a snapshot."""
+        """Checks the state in a snapshot."""
         if self._machines.known_to_differ:
             return  # and whose state continued from which snapshot is not known here
         reader = FieldReader(map(memoryview, fragments))

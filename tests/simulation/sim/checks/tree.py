@@ -1,8 +1,4 @@
-"""All entries that any log of the world ever held, as one tree; a log is the way from the root to one of its nodes.
-
-Here:   `Node`, `Tree`; log matching (Raft Fig. 3), which is what makes this a tree; which configuration a log puts in
-        force.
-Never:  whose log it is (logs.py, disks.py), what is committed (commits.py).
+"""The simulator's check of log matching (Raft Fig. 3). All entries ever seen form a tree, and a log is a path in it.
 
 "If two logs contain an entry with the same index and term, then the logs are identical in all entries up through the
 given index." So each (term, index) has one entry and one entry before it in all the world. Once that is checked for
@@ -38,7 +34,7 @@ class Node:
         return f"{self.term}/{self.index}"
 
     def at(self, index: int) -> Node:
-        """The node on this way at `index`. Walks; for rare questions."""
+        """Returns the ancestor at `index`, in linear time."""
         node = self
         while node.index > index:
             assert node.prev is not None, f"no node {index}"
@@ -46,7 +42,7 @@ class Node:
         return node
 
     def way(self) -> list[Node]:
-        """All nodes from the root to this one, by index. Walks; for rare questions."""
+        """Returns the nodes from the root to this one, in linear time."""
         nodes = [self]
         while (prev := nodes[-1].prev) is not None:
             nodes.append(prev)

@@ -1,8 +1,4 @@
-"""A broken rule, and the member as the checks see it.
-
-Here:   `Violation`, `SimMember`.
-Never:  rules.
-"""
+"""The exception that the simulator's checks raise, and the interface through which they see a member."""
 
 from __future__ import annotations
 
@@ -23,15 +19,15 @@ class Violation(AssertionError):
 
 
 class SimMember(Protocol):
-    """A place in the group, with the processes that run there now."""
+    """A slot of the group, with the processes that run there now."""
 
     @property
     def member_id(self) -> MemberId:
-        """Its number."""
+        """The member's id."""
 
     @property
     def directory_id(self) -> DirectoryId | None:
-        """Of the disk that is there, or was there last."""
+        """The id of the current or the last directory."""
 
     @property
     def engine(self) -> PeerEngine | None:
@@ -43,5 +39,5 @@ class SimMember(Protocol):
 
 
 def name_of(directory_id: DirectoryId | None) -> str:
-    """A directory in a text."""
+    """Returns a short form of a directory id, for messages."""
     return "nobody" if directory_id is None else directory_id.hex()[:8]

@@ -1,11 +1,12 @@
-"""The words of a story: each makes one thing happen, most are one call of `tests.simulation.rig.rig.Group`.
+"""The commands of the scenario files. Most call one method of the rig's `Group`. See test_scenarios.py.
 
-Here:   `COMMANDS`, and the small functions behind it, except for those in disk_words.py and change_words.py.
-Never:  verdicts. What must be true after every event is checked by the group itself.
+MESSAGES selects messages in flight, by default all:
 
-Members are numbers from 1. MESSAGES stands for a choice of messages under way: `1 2` from 1 to 2, `* 2` to 2, `append`,
-`vote`, `hello`, `ended`, `state_hashes`, `install`, `slice`, `join` by method, `request`, `reply` by part; nothing:
-all. ATTEMPT stands for `c1`, batch 1 of client c with one command, or `c1#2`, its second attempt.
+- by sender and recipient: `1 2` (from 1 to 2), `* 2` (to 2)
+- by method: `append`, `vote`, `hello`, `ended`, `state_hashes`, `install`, `slice`, `join`
+- by part: `request`, `reply`
+
+ATTEMPT is `c1` (batch 1 of client c, with one command) or `c1#2` (its second attempt).
 """
 
 from __future__ import annotations
@@ -22,14 +23,14 @@ from raft_actors.protocol.peer_messages import Hello, decode_envelope, decode_he
 from tests.simulation.rig.member import LATE_MS
 from tests.simulation.rig.network import RUN_SHOWN_MAX, Flight
 from tests.simulation.rig.rig import Group
-from tests.simulation.scenarios.change_words import CHANGE_COMMANDS
-from tests.simulation.scenarios.disk_words import DISK_COMMANDS
-from tests.simulation.scenarios.scene import Scene, Word, each, options_of
+from tests.simulation.scenarios.change_commands import CHANGE_COMMANDS
+from tests.simulation.scenarios.disk_commands import DISK_COMMANDS
+from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
 from tests.support.application.builders import Journal, attempt_at, batch, replace_machine
 
 
 class Messages(TypedDict, total=False):
-    """Which messages under way are meant."""
+    """A selection of messages in flight."""
 
     src: int | None
     dst: int | None
@@ -88,7 +89,7 @@ def _duplicate(scene: Scene, words: list[str]) -> None:
 
 
 def _hold(scene: Scene, words: list[str]) -> None:
-    """`hold MESSAGES`: they wait somewhere in the network, and are chosen by no other word, until `release`."""
+    """`hold MESSAGES`: they wait somewhere in the network, and are chosen by no other command, until `release`."""
     network = scene.group.network
     for flight in list(network.select(**_messages(words), over_cuts=True)):
         network.take(flight)
@@ -142,7 +143,7 @@ def _heal(scene: Scene, words: list[str]) -> None:
 
 
 def _lead(scene: Scene, words: list[str]) -> None:
-    """`lead 1`: as `elect`, and no more is told than the term."""
+    """`lead 1`: like `elect`, but prints only the term."""
     group = scene.group
     told = len(group.story)
     group.elect(int(words[0]))
@@ -150,7 +151,7 @@ def _lead(scene: Scene, words: list[str]) -> None:
 
 
 def _quietly(scene: Scene, words: list[str]) -> None:
-    """As `deliver`, but the messages themselves are not told; `quietly 700`: while 700 ms pass; `quietly WORD ...`."""
+    """`quietly`, `quietly 700`, `quietly COMMAND`: `deliver`, `pass 700` or COMMAND, without printing messages."""
     group = scene.group
     told = len(group.story)
     if words and not words[0].isdigit():
@@ -163,17 +164,17 @@ def _quietly(scene: Scene, words: list[str]) -> None:
 
 
 def _pass(scene: Scene, words: list[str]) -> None:
-    """`pass 700`: 700 ms pass, timers fire, leaders beat, messages arrive, and all of it is told."""
+    """`pass 700`: runs timers, heartbeats and deliveries for 700 ms, and prints everything."""
     scene.group.pass_time(int(words[0]))
 
 
 def _clock(scene: Scene, words: list[str]) -> None:
-    """`clock 700`: 700 ms pass while nobody gets a word in; a pause of everything."""
+    """`clock 700`: advances the clock by 700 ms while all members are paused."""
     scene.group.clock.time_ms += int(words[0])
 
 
 def _look(scene: Scene, words: list[str]) -> None:
-    """`look 1 2`: the owner looks at its election timer, which fires only if it is due."""
+    """`look 1 2`: fires each member's election timer if it is due."""
     for word in words:
         member = scene.member(word)
         deadline = member.running().election_timer.deadline
@@ -194,7 +195,7 @@ def _timers(scene: Scene, words: list[str]) -> list[str]:
 
 
 def _tick(scene: Scene, words: list[str]) -> None:
-    """`tick 1`: the owner looks at deadlines that nothing else would notice."""
+    """`tick 1`: runs the engine's periodic check of deadlines."""
     for word in words:
         scene.group._event(scene.member(word), PeerEngine.tick)
 
@@ -213,7 +214,7 @@ ATTEMPT: Final = re.compile(r"([a-z]+)(\d+)(?:#(\d+))?")
 
 
 def _submit(scene: Scene, words: list[str]) -> None:
-    """`submit 1 ATTEMPT ... [opens=0] [acked_below=2]`: attempts reach 1 at once; their ends are told."""
+    """`submit 1 ATTEMPT ... [opens=0] [acked_below=2]`: attempts reach 1 at once; their results are printed."""
     (number, *labels), options = options_of(words)
     opens = options.get("opens")
     attempts = []
@@ -233,12 +234,12 @@ def _submit(scene: Scene, words: list[str]) -> None:
 
 
 def _read(scene: Scene, words: list[str]) -> None:
-    """`read 1`: a client asks 1 for all that was applied, nothing older than now will do; its end is told."""
+    """`read 1`: starts a linearizable read at 1. The result is printed when the read ends."""
     scene.read(int(words[0]))
 
 
 def _give_up(scene: Scene, words: list[str]) -> None:
-    """`give-up 1`: the deadlines of all who wait at the application of 1 have come."""
+    """`give-up 1`: times out all requests that wait at the application of 1."""
     application = scene.application(words[0])
     application.host.expire(LATE_MS)
     application.take_answers()
@@ -262,7 +263,7 @@ def _restart(scene: Scene, words: list[str]) -> None:
 
 
 class _Wrong(Journal):
-    """Not deterministic: it answers differently from the others."""
+    """A state machine whose results differ from those of the other members."""
 
     def apply(self, index: int, command: bytes) -> bytes:
         return super().apply(index, command) + b"!"
@@ -278,7 +279,7 @@ def _miscompute(scene: Scene, words: list[str]) -> None:
 
 
 def _misled(scene: Scene, words: list[str]) -> None:
-    """`misled 2`: what the state machine of 2 computes from now on is wrong, and the checks know: its snapshot is."""
+    """`misled 2`: tells the checks to expect a wrong state at 2, which restores a diverged snapshot."""
     scene.group.checks.known_to_differ.update(MemberId(int(word)) for word in words)
 
 
@@ -286,12 +287,12 @@ def _misled(scene: Scene, words: list[str]) -> None:
 
 
 def _save(scene: Scene, words: list[str]) -> list[str]:
-    """`save 1 2`: somebody asks 1, and 2, for a snapshot; what he is told at once."""
+    """`save 1 2`: requests a snapshot from each member, and prints any immediate answer."""
     return [str(answer) for answer in map(scene.group.save, map(int, words)) if answer is not None]
 
 
 def _snapshots(scene: Scene, words: list[str]) -> list[str]:
-    """`snapshots`: what stands before the log of all that run, and their newest snapshots."""
+    """`snapshots`: prints the log base and the newest snapshot of each running member."""
     members = scene.group.members.items()
     return [f"{number} {scene.group.snapshots(number)}" for number, member in members if member.engine is not None]
 
@@ -343,7 +344,7 @@ def _dropped(scene: Scene, words: list[str]) -> list[str]:
     ]
 
 
-COMMANDS: Final[dict[str, Word]] = {
+COMMANDS: Final[dict[str, Handler]] = {
     "group": Scene.begin,
     # messages
     "deliver": _deliver,

@@ -1,8 +1,4 @@
-"""The words of a story about disks: pasts that are written down, writes that wait, power cuts, bits that turn over.
-
-Here:   `DISK_COMMANDS`, and the small functions behind it.
-Never:  all other words (words.py); how a disk forgets (tests/support/storage/faulty_files.py).
-"""
+"""The scenario commands for disks: preset logs, held writes, power cuts and bit flips. See test_scenarios.py."""
 
 from __future__ import annotations
 
@@ -10,12 +6,11 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from raft_actors.core.entries import Command, Configuration, Entry
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Command, Configuration, Entry, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from tests.simulation.rig.disks import FaultyDisks, directory_id
 from tests.simulation.rig.rig import Group
-from tests.simulation.scenarios.scene import Scene, Word, each, options_of
+from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
 from tests.support.storage.faulty_files import Change, FaultyFiles, Keep, everything, nothing
 
 
@@ -42,7 +37,7 @@ def _entry(index: int, word: str) -> Entry:
     for name in listed.split(","):
         number = int(name.strip("()'"))
         directory = directory_id(number, name.count("'"))
-        lines.append(Line(member_id=MemberId(number), directory_id=directory, voter="(" not in name))
+        lines.append(Member(member_id=MemberId(number), directory_id=directory, voter="(" not in name))
     payload = Configuration(members=tuple(lines))
     return Entry(id=EntryId(Term(int(term)), LogIndex(index)), payload=payload, stamp_ms=0)
 
@@ -93,7 +88,7 @@ KEEPS: Final[dict[str, Callable[[FaultyFiles], Keep]]] = {
 
 
 def _damage(scene: Scene, words: list[str]) -> None:
-    """`damage 1 x`: one bit of the first x in the log files of 1 turns over, in the page cache and on the platter."""
+    """`damage 1 x`: flips one bit of the first "x" in the log files of member 1."""
     wanted = words[1].encode()
     files = scene.files(words[0])
     for name in sorted(files.cached_names):
@@ -106,7 +101,7 @@ def _damage(scene: Scene, words: list[str]) -> None:
     raise AssertionError(f"no {words[1]} on the disk of member {words[0]}")
 
 
-DISK_COMMANDS: Final[dict[str, Word]] = {
+DISK_COMMANDS: Final[dict[str, Handler]] = {
     "disk": _disk,
     "hold-disk": each(Group.hold_disk),
     "release-disk": each(Group.release_disk),

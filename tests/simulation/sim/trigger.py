@@ -1,8 +1,4 @@
-"""A fault's end, or its beginning: due by the clock or by the count of events, whichever comes first.
-
-Here:   `Ending`, how long faults last.
-Never:  when (moments.py).
-"""
+"""`Trigger`: a simulator action that runs only once, though it is scheduled both by time and by event count."""
 
 from __future__ import annotations
 
@@ -10,13 +6,13 @@ from collections.abc import Callable
 from typing import Final
 
 FAULT_US: Final = (10_000, 100_000, 1_000_000, 4_000_000)
-"""How long a fault lasts: up to one of these. Some are over before an election, some outlast several."""
+"""A fault lasts up to one of these times. Some end before an election, and some outlast several."""
 FAULT_EVENTS: Final = (5, 20, 60, 200)
-"""Or up to so many events."""
+"""A fault also ends after up to one of these numbers of events."""
 
 
-class Ending:
-    """Something that happens once, by the clock or by the count of events."""
+class Trigger:
+    """An action that runs at most once, such as the start or the end of a fault."""
 
     __slots__ = ("_act", "_arguments", "is_over")
 
@@ -25,7 +21,7 @@ class Ending:
         self.is_over = False
 
     def happen(self) -> None:
-        """Now, unless it has happened."""
+        """Runs the action, unless it has run."""
         if not self.is_over:
             self.is_over = True
             self._act(*self._arguments)

@@ -1,10 +1,7 @@
-"""The words of a story about who belongs to the group, and who shall lead it.
+"""The scenario commands for membership changes and leadership transfers. test_scenarios.py explains the notation.
 
-Here:   `CHANGE_COMMANDS`, and the small functions behind it.
-Never:  all other words (words.py); what a change makes of a configuration (raft_actors/core/membership.py).
-
-`3'` is the directory that 3 got when it was wiped, as in disk_words.py. A change is made for the configuration that is
-in force at the member that is asked, or `made_for=INDEX`. How a transfer ended is told when it has.
+A change is based on the current configuration of the member that is asked, or on the one at `made_for=INDEX`. The
+result of a transfer is printed when the transfer ends.
 """
 
 from __future__ import annotations
@@ -13,14 +10,13 @@ from collections.abc import Callable
 from typing import Final
 
 from raft_actors.core.effects import ChangeStarted
-from raft_actors.core.entries import Configuration
-from raft_actors.core.entries import Member as Line
+from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.events import AddMember, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
 from tests.simulation.rig.disks import directory_id
 from tests.simulation.rig.network import named
 from tests.simulation.rig.rig import Group
-from tests.simulation.scenarios.scene import Scene, Word, each, options_of
+from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
 
 
 def _directory(name: str) -> DirectoryId:
@@ -38,10 +34,10 @@ def _ask(scene: Scene, words: list[str], make: Callable[[str, set[str]], Change]
 
 
 def _listed(group: Group, number: int) -> str:
-    return told(group.state(number).configurations.in_force)
+    return describe(group.state(number).configurations.in_force)
 
 
-def told(configuration: Configuration) -> str:
+def describe(configuration: Configuration) -> str:
     """`1,2,(3'),4?`: a learner in brackets, an empty slot with a question mark."""
     return ",".join(
         f"{line.member_id}?"
@@ -54,12 +50,12 @@ def told(configuration: Configuration) -> str:
 
 
 def _add(scene: Scene, words: list[str]) -> list[str]:
-    """`add 1 4`: ask 1 to seat the directory 4 as a learner; `add 1 4 empty`: the place alone."""
+    """`add 1 4`: asks 1 to add 4 as a learner. `add 1 4 empty` adds only an empty slot."""
 
     def make(name: str, flags: set[str]) -> Change:
         member_id = MemberId(int(name.strip("'")))
         directory = EMPTY_SLOT if "empty" in flags else _directory(name)
-        return AddMember(member=Line(member_id=member_id, directory_id=directory, voter=False))
+        return AddMember(member=Member(member_id=member_id, directory_id=directory, voter=False))
 
     return _ask(scene, words, make)
 
@@ -70,7 +66,7 @@ def _promote(scene: Scene, words: list[str]) -> list[str]:
 
 
 def _remove(scene: Scene, words: list[str]) -> list[str]:
-    """`remove 1 3`: ask 1 to remove the directory 3; `remove 1 3 keep`: its place stays, empty."""
+    """`remove 1 3`: ask 1 to remove the directory 3; `remove 1 3 keep`: its slot stays, empty."""
     return _ask(
         scene,
         words,
@@ -79,17 +75,17 @@ def _remove(scene: Scene, words: list[str]) -> list[str]:
 
 
 def _remove_slot(scene: Scene, words: list[str]) -> list[str]:
-    """`remove-place 1 4`: ask 1 to remove the place 4, which is empty."""
+    """`remove-place 1 4`: ask 1 to remove the empty slot 4."""
     return _ask(scene, words, lambda name, _: RemoveSlot(member_id=MemberId(int(name))))
 
 
 def _transfer(scene: Scene, words: list[str]) -> None:
-    """`transfer 1 2`: ask 1 to hand leadership over to the directory that is at 2; `transfer 1`: to whom it likes."""
+    """`transfer 1 2`: asks 1 to transfer leadership to 2. With `transfer 1`, the leader chooses."""
     scene.transfer(int(words[0]), int(words[1]) if words[1:] else None)
 
 
 def _members(scene: Scene, words: list[str]) -> list[str]:
-    """`members`: the configuration that each that runs has in force, and where it stands."""
+    """`members`: prints each running member's configuration, and its index."""
     group = scene.group
     return [
         f"{number} has {_listed(group, number)} of {group.state(number).configurations.in_force_index}"
@@ -98,7 +94,7 @@ def _members(scene: Scene, words: list[str]) -> list[str]:
     ]
 
 
-CHANGE_COMMANDS: Final[dict[str, Word]] = {
+CHANGE_COMMANDS: Final[dict[str, Handler]] = {
     "add": _add,
     "promote": _promote,
     "remove": _remove,

@@ -1,8 +1,4 @@
-"""What happened, kept cheaply and told only when somebody asks: the last events of a world that failed, or all of them.
-
-Here:   `Story`, a ring of unformatted facts; how each is told.
-Never:  decisions.
-"""
+"""The trace of a simulation: a ring buffer of events, which are formatted only for a failure or a replay."""
 
 from __future__ import annotations
 
@@ -35,17 +31,17 @@ from tests.simulation.rig.network import describe, place
 KEPT: Final = 200
 
 
-class Story:
-    """Facts in the order in which they happened: when, to whom, and a text or an event."""
+class Trace:
+    """Events in order, each with its time and its process."""
 
     def __init__(self, kept: int | None = KEPT) -> None:
-        """`kept`: how many of the last; None: all."""
+        """Keeps the last `kept` events, or all if that is None."""
         self._facts: deque[tuple[int, str, str | Event]] = deque(maxlen=kept)
         self.add = self._facts.append
         """(time_us, who, what)."""
 
     def lines(self) -> list[str]:
-        """Told to a reader."""
+        """Returns the formatted events."""
         return [
             f"{at_us / 1e6:10.6f}  {who:<4} {what if isinstance(what, str) else _event(what)}"
             for at_us, who, what in self._facts
