@@ -1,8 +1,8 @@
 """What the package reads of CPython's internals: reference counts, frames, bytecode and private attributes.
 
-Python promises none of this, so check this file first when a new Python comes out. Two answers decide what a durable
-actor saves: `outside_references` and `may_suspend`. Both are tried on a known case at import. If that trial fails, they
-give the answer that costs time and loses nothing.
+Python promises none of this, so check this file first when a new Python comes out. Three answers decide what a durable
+actor saves: `outside_references`, `written_among` and `may_suspend`. Each is tried on a known case at import. If that
+trial fails, the function falls back to a way that costs time and loses nothing.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import contextlib
 import dis
 import gc
 import inspect
+import io
 import pickle
 import sys
 import threading
@@ -56,6 +57,21 @@ _OWN_REFERENCES: Final = _count_own_references()
 def memo_of(pickler: pickle.Pickler) -> dict[int, tuple[int, Any]]:
     """Returns the number and the object for the id of each object that the pickler has written, except numbers."""
     return pickler.memo.copy()
+
+
+def written_among(pickler: pickle.Pickler, ids: set[int]) -> set[int]:
+    """Returns those of the ids whose objects the pickler has written. Several times as fast as `memo_of`."""
+    return ids.intersection(map(id, referents(pickler)) if _MEMO_IS_VISIBLE else memo_of(pickler))
+
+
+def _is_memo_visible() -> bool:
+    """Whether the garbage collector sees the objects in a memo."""
+    pickler, inner = pickle.Pickler(io.BytesIO()), list[int]()
+    pickler.dump([inner])
+    return any(each is inner for each in referents(pickler))
+
+
+_MEMO_IS_VISIBLE: Final = _is_memo_visible()
 
 
 def skip_objects(pickler: pickle.Pickler, objects: Iterable[Any]) -> None:

@@ -11,14 +11,16 @@ anyway are examined, and no table is scanned.
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
+from functools import partial
 from types import CellType
 from typing import Any, NamedTuple
 
+from raft_actors import cpython
 from raft_actors.kv.durable_actors.state.entries import TableEntries
 from raft_actors.kv.durable_actors.state.kinds import FROZEN, Kind, is_constant, is_read_only, kind_of
-from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_parts
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts
+from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.errors import TypeMismatch
 
@@ -31,7 +33,33 @@ class UsedEntry(NamedTuple):
     value: Any
 
 
-def used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
+def find_aliases(
+    attributes: Mapping[str, Any], pickled: Pickled, tables: Mapping[int, TableEntries], codec: StateCodec
+) -> list[UsedEntry]:
+    """Returns the entries that the attributes hold as a whole. Raises `TypeMismatch` if an attribute holds a mutable
+    part of an entry, other than through such a whole entry.
+
+    `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id."""
+    if not (used := _used_entries(tables)):
+        return []
+    parts = saved_parts([entry.value for entry in used], skipped=[codec.actor], separate_tables=tables)
+    common = cpython.written_among(pickled.pickler, set(parts))
+    aliases = [entry for entry in used if not common.isdisjoint(map(id, same_memory(entry.value)))]
+    whole = {id(each): each for entry in aliases for each in same_memory(entry.value)}
+
+    if suspects := {key for key in common.difference(whole) if _can_change(parts[key])}:
+        held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole.values()], separate_tables=tables)
+        shared = held_by(list(attributes.values()))
+        # Containers come last, so that the error names an object and not its `__dict__`.
+        for key in sorted(shared, key=lambda key: kind_of(parts[key]) is Kind.CONTAINER):
+            if not codec.is_saved_by_name(parts[key]):
+                name = next((name for name, value in attributes.items() if key in held_by([value])), "")
+                entry = next((each for each in used if key in held_by([each.value], skipped=[codec.actor])), used[0])
+                raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", parts[key], entry)
+    return _without_repeated_constants(aliases)
+
+
+def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
     """Returns the compared entries whose identity can matter. Other constants, such as dates, only come back equal."""
     return [
         UsedEntry(entries, key, value)
@@ -41,55 +69,18 @@ def used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
     ]
 
 
-def find_aliases(used: list[UsedEntry], in_attributes: Container[int]) -> list[UsedEntry]:
-    """Returns the entries that the attributes hold as a whole. `in_attributes`: the ids of all pickled objects."""
-    aliases, seen = [], set[int]()
-    for entry in used:
-        # One frozen record may be the value of a million keys, and every snapshot compares every alias.
-        if _is_held(entry.value, in_attributes) and not (id(entry.value) in seen and is_constant(entry.value)):
-            seen.add(id(entry.value))
-            aliases.append(entry)
-    return aliases
+def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
+    """One frozen record may be the value of a million keys, and every snapshot compares every alias."""
+    first = {id(entry.value): entry for entry in reversed(aliases)}
+    return [entry for entry in aliases if first[id(entry.value)] is entry or not is_constant(entry.value)]
 
 
-def require_no_shared_part(
-    attributes: Mapping[str, Any],
-    used: list[UsedEntry],
-    in_attributes: Container[int],
-    tables: Container[int],
-    codec: StateCodec,
-) -> None:
-    """Raises `TypeMismatch` if an attribute holds a mutable part of an entry, other than through a whole entry.
-
-    `in_attributes`: the ids of all objects in the attributes' pickles. `tables`: the ids of the tables among those."""
-    values = [entry.value for entry in used]
-    whole = {id(each): each for value in values if _is_held(value, in_attributes) for each in same_memory(value)}
-
-    def parts_of_entries(entry_values: list[Any]) -> dict[int, Any]:
-        return saved_parts(entry_values, skipped=[codec.actor], separate_tables=tables)
-
-    def parts_of_attributes(attribute_values: list[Any]) -> dict[int, Any]:
-        return saved_parts(attribute_values, skipped=[codec.actor, *whole.values()], separate_tables=tables)
-
-    suspects = [
-        part
-        for key, part in parts_of_entries(values).items()
-        if key in in_attributes and key not in whole and _can_change(part)
-    ]
-    held = parts_of_attributes(list(attributes.values())) if suspects else {}
-    for part in suspects:
-        if id(part) in held and not codec.is_saved_by_name(part):
-            name = next((name for name, value in attributes.items() if id(part) in parts_of_attributes([value])), "")
-            entry = next((entry for entry in used if id(part) in parts_of_entries([entry.value])), used[0])
-            raise TypeMismatch(
-                f"the attribute {type(codec.actor).__name__}.{name} shares a {type(part).__name__} with "
-                f"{entry.entries.describe(entry.key)}, and a restart would make two objects of it: let the attribute "
-                "hold the whole entry or its key, give one side a copy.deepcopy, or use a dict instead of the kv.Table"
-            )
-
-
-def _is_held(value: Any, in_attributes: Container[int]) -> bool:
-    return any(id(each) in in_attributes for each in same_memory(value))
+def _shared_part_error(attribute: str, part: object, entry: UsedEntry) -> TypeMismatch:
+    return TypeMismatch(
+        f"the attribute {attribute} shares a {type(part).__name__} with {entry.entries.describe(entry.key)}, and a "
+        "restart would make two objects of it: let the attribute hold the whole entry or its key, give one side a "
+        "copy.deepcopy, or use a dict instead of the kv.Table"
+    )
 
 
 def _can_change(part: Any) -> bool:

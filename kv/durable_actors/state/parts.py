@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from contextvars import ContextVar
@@ -36,6 +37,21 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
 
     A pickler does the search, so the search is fast and follows `__getstate__`. It leaves out the `skipped` objects and
     what only they lead to, and the entries of the tables whose ids are in `separate_tables`."""
+    pickler = _search(values, skipped, separate_tables)
+    parts = {key: part for key, (_, part) in cpython.memo_of(pickler).items() if type(part) not in SCALARS}
+    for each in (values, *skipped):
+        parts.pop(id(each), None)
+    return parts
+
+
+def saved_among(
+    ids: set[int], values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int]
+) -> set[int]:
+    """Returns those of the ids that are in `saved_parts`, and is faster for large values."""
+    return cpython.written_among(_search(values, skipped, separate_tables), ids.difference(map(id, skipped)))
+
+
+def _search(values: list[Any], skipped: Collection[Any], separate_tables: Container[int]) -> pickle.Pickler:
     pickler = pickles.pickler(_NoFile(), _reduce_to_parts)  # type: ignore[arg-type]
     cpython.skip_objects(pickler, skipped)
     token = _SEPARATE_TABLES.set(separate_tables)
@@ -43,10 +59,7 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
         pickler.dump(values)
     finally:
         _SEPARATE_TABLES.reset(token)
-    parts = {key: part for key, (_, part) in cpython.memo_of(pickler).items() if type(part) not in SCALARS}
-    for each in (values, *skipped):
-        parts.pop(id(each), None)
-    return parts
+    return pickler
 
 
 class _NoFile:

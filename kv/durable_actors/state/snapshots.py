@@ -15,9 +15,8 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias
 
-from raft_actors import cpython
 from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
-from raft_actors.kv.durable_actors.state.aliases import UsedEntry, find_aliases, require_no_shared_part, used_entries
+from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.kinds import SCALARS
@@ -134,7 +133,7 @@ class ObjectSnapshots:
                 return self._take_numbers(attributes, numbers, compared, authors)
         pickled, pickles, tables = self._pickle_attributes(attributes)
         compared = _compare_entries(tables)
-        if aliases := self._find_aliases(attributes, pickled, tables):
+        if aliases := find_aliases(attributes, pickled, tables, self._codec):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
             pickles[ALIASES] = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled).values[
                 -1
@@ -173,16 +172,6 @@ class ObjectSnapshots:
             pickles = dict(zip(order, pickled.values, strict=True))
         self._require_loadable(pickled, attributes, order)
         return pickled, pickles, tables
-
-    def _find_aliases(
-        self, attributes: Mapping[str, Any], pickled: Pickled, tables: Mapping[int, TableEntries]
-    ) -> list[UsedEntry]:
-        """Returns the entries that the attributes hold. Raises `TypeMismatch` if they hold only a part of one."""
-        if not (used := used_entries(tables)):
-            return []
-        in_attributes = cpython.memo_of(pickled.pickler)
-        require_no_shared_part(attributes, used, in_attributes, tables, self._codec)
-        return find_aliases(used, in_attributes)
 
     def _new_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
         """Returns the attributes in which one number has replaced another. None: something else may have changed."""
