@@ -1,6 +1,8 @@
-"""One durable actor in one process, and the path of a call: run the body, make a checkpoint, wait for its commit.
+"""The path of a durable actor's call: run the method, queue its changes as a *checkpoint*, and answer after the commit.
 
-See also: the argument (docs/internals/adr/0053), and how methods get here (wrappers.py).
+An *instance* is one durable actor in one process. If a checkpoint cannot be committed, the instance discards the user's
+object, builds a new one from the store, and runs the calls again that were not at fault. A call's *ending* is its
+result or exception. wrappers.py sends the calls here, and docs/internals/adr/0053 has the safety argument.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
-"""The object on which a durable class's methods run, and its changes that no checkpoint holds yet.
+"""The object on which a durable class's methods run, and the bookkeeping of which call has changed that object.
 
-See also: the argument (docs/internals/adr/0053, rules 6 to 10), and how the object gets its state (starting.py).
+Suppose that call A changes an attribute and awaits, and call B wants to run. `before_step` first takes a *snapshot*:
+it pickles the attributes, and notes A as the *author* of what has changed. When B ends, `end_call` takes another
+snapshot, and hands a *checkpoint* to the committer: all changes since the last checkpoint, with a record of each
+author. So no commit holds a change without the record that keeps its call from running twice.
+
+If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store.
+The safety argument is in docs/internals/adr/0053, rules 6 to 10.
 """
 
 from __future__ import annotations

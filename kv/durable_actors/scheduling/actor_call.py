@@ -1,4 +1,8 @@
-"""One run of a call, and its ending: as the caller gets it, and as the actor remembers it."""
+"""A call of a durable actor (`ActorCall`), and its *ending*: the result or exception of the method's body.
+
+An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
+with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
+"""
 
 from __future__ import annotations
 

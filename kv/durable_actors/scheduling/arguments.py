@@ -1,4 +1,8 @@
-"""A call's arguments: the id for `kv.once`, and a copy for a second run."""
+"""Takes the id of a `kv.once` call from its arguments, and copies the arguments of any call.
+
+A call runs again if another call's rejected commit has undone it. The first run may have changed a list among the
+arguments, so the second run needs a copy that was made beforehand.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,12 @@
-"""Builds the object on which calls run: at a start, and again after the last object was discarded.
+"""Builds the object on which a durable actor's calls run: at a start, and again after a rejected commit.
 
-See also: the argument (docs/internals/adr/0053, rule 4).
+The steps, in `ObjectBuilder._give_state` (docs/internals/adr/0053, rule 4):
 
-All that may fail for the class's own reasons comes before the head is taken, so that a broken release replaces no
-running actor. Only `__setstate__` has to come after, and the state's version is written last.
+1. Run `__init__`.
+2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.
+3. Take the *head*, the key that names the one process which may write the state, and read the state (loading.py).
+4. Give the object its saved attributes. Only now may `__setstate__` run, because it can start threads.
+5. Commit what has changed, with the class's version.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Keeps objects with a `__del__` out of a trial load: a copy would release the resources of the original."""
+"""Keeps objects with a `__del__` out of a trial load.
+
+Before a value of a new class is committed, its pickle is loaded once, to prove that a restart could load it. That trial
+makes a copy, whose `__del__` could delete the original's temporary file. So a placeholder takes such an object's place.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""How the values of one durable object are pickled and unpickled.
+"""Pickles and unpickles the attributes, table entries and results of one durable object.
 
-See also: classes of the user's script (kv/protocol/pickles.py), and synchronisation objects (primitives.py).
+Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions: for example, a `kv.Table` is saved
+as its number, and an `ObjectRef` as its value. A pickle with a new class is also loaded once *on trial*, so that a
+value which no restart could load fails the call that made it.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ def die_at_next_write(actor: Any, *, is_applied: bool) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["Tree", "Scheduler", "Trainer", "WordCounts", "Index", "Breaker", "Exporter", "Registry"]
+    "name", ["Tree", "Scheduler", "Trainer", "WordCounts", "Index", "Breaker", "Exporter", "Registry", "Board"]
 )
 def test_the_callers_of_a_sync_class_cannot_tell_that_it_has_died(name: str) -> None:
     subject, actor, chance, epoch, pids = SUBJECTS[name], start(name), random.Random(name), Epoch(), set()

@@ -1,6 +1,6 @@
-"""Durable objects without Ray: a host that the test plays, and faults between an instance and a store in memory.
+"""Runs durable objects without Ray, on a store in memory, and injects faults into their requests.
 
-Never:  assertions about the product.
+For example, after `rig.writes.append(answer_lost)` the store applies the next commit, but the object gets a timeout.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Exited(BaseException):
 
 
 class PlayedHost:
-    """What Ray would say."""
+    """A fake `Host`, with the answers that Ray would give to an actor whose key is "it"."""
 
     former_key: str | None = None
 

@@ -9,7 +9,7 @@ from functools import cached_property
 from typing import Any, Final
 
 from raft_actors import kv
-from tests.support.kv.differential import classes
+from tests.support.kv.differential import classes, values
 from tests.support.kv.differential.fingerprint import PlainTable, state_of
 
 VALUES: Final[Mapping[str, list[Any]]] = {
@@ -121,6 +121,7 @@ SUBJECTS: Final = {
         Subject(classes.Payments, once=("pay",)),
         Subject(classes.Registry),
         Subject(classes.TwoTables),
+        Subject(values.Board, (values.HASHABLE,), transient=("cache",)),
         Subject(classes.Blobs, is_large=True),
         Subject(classes.Bulk, is_large=True),
         Subject(classes.RayQueue, (2,)),

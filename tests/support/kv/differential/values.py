@@ -33,6 +33,7 @@ def value_class(base: type, *, has_hash: bool, has_eq: bool, has_slots: bool, is
     return cls
 
 
+HASHABLE = value_class(object, has_hash=True, has_eq=True, has_slots=False, is_frozen=False)
 VALUE_CLASSES = st.builds(
     value_class,
     st.just(object) | st.sampled_from(BASES),

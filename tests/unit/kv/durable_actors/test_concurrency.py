@@ -1,4 +1,8 @@
-"""Calls that overlap, on an event loop and in threads: whose changes a commit holds, and what a rejection undoes."""
+"""Overlapping calls of a durable actor: whose changes a commit holds, and what a rejected commit undoes.
+
+The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+"""
 
 from __future__ import annotations
 
@@ -137,7 +141,7 @@ async def test_calls_overlap_and_wait_for_one_another() -> None:
 
 
 @on_a_loop
-async def test_only_a_call_of_which_a_commit_holds_a_part_is_interrupted(rig: DurableRig) -> None:
+async def test_only_a_partly_committed_call_is_interrupted(rig: DurableRig) -> None:
     counter = Counter()
     calls = [begin("took", counter.take), begin("waits", counter.take), begin("added", counter.add_around)]
     await settle()
@@ -157,7 +161,7 @@ async def test_only_a_call_of_which_a_commit_holds_a_part_is_interrupted(rig: Du
 
 
 @on_a_loop
-async def test_an_exclusive_call_holds_the_open_ones_and_no_commit_holds_a_part_of_it(rig: DurableRig) -> None:
+async def test_an_exclusive_call_blocks_open_calls_and_is_never_partly_committed(rig: DurableRig) -> None:
     counter, outside = Counter(), asyncio.Event()
 
     async def body(self: Any) -> int:
@@ -175,7 +179,7 @@ async def test_an_exclusive_call_holds_the_open_ones_and_no_commit_holds_a_part_
 
 
 @on_a_loop
-async def test_an_exclusive_call_holds_the_child_tasks_of_open_calls() -> None:
+async def test_an_exclusive_call_blocks_the_child_tasks_of_open_calls() -> None:
     async def body(self: Any) -> int:
         self.jobs.put_nowait("job")
         await settle()
@@ -224,7 +228,7 @@ async def by_hand(self: Any) -> None:
 
 @pytest.mark.parametrize("body", [in_blocks, by_hand])
 @on_a_loop
-async def test_what_an_open_call_holds_is_saved_as_free_and_is_no_change(body: Any, rig: DurableRig) -> None:
+async def test_a_lock_that_an_open_call_holds_is_saved_as_free_and_is_no_change(body: Any, rig: DurableRig) -> None:
     counter = Counter()
     calls = [begin(name, counter.do, body) for name in "abc"]
     await settle()
@@ -364,9 +368,7 @@ class Pausing:
 
 @on_a_loop
 @pytest.mark.parametrize("place", ["attribute", "entry"])
-async def test_what_a_method_in_a_thread_changes_during_a_snapshot_is_saved_with_its_call(
-    rig: DurableRig, place: str
-) -> None:
+async def test_a_change_by_a_thread_during_a_snapshot_is_saved_with_its_call(rig: DurableRig, place: str) -> None:
     may_change, has_ended, may_return = threading.Event(), threading.Event(), threading.Event()
 
     def change(self: Any) -> None:
@@ -774,7 +776,7 @@ def test_threads_take_turns_and_share_commits(rig: DurableRig) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 @on_a_loop
-async def test_under_random_faults_and_restarts_each_call_counts_once(seed: int, rig: DurableRig) -> None:
+async def test_each_call_takes_effect_once_under_random_faults_and_restarts(seed: int, rig: DurableRig) -> None:
     remembering: Any = kv.durable(type("Remembering", (Counter,), {}))
     rng, counters = random.Random(seed), [remembering()]
 

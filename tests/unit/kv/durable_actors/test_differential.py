@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from collections import Counter, deque
 from collections.abc import Callable, Hashable
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -21,7 +22,7 @@ from tests.support.kv.differential.driver import Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
 from tests.support.kv.differential.subjects import SUBJECTS, Subject
-from tests.support.kv.differential.values import VALUE_CLASSES, Board, value_class
+from tests.support.kv.differential.values import VALUE_CLASSES
 
 LONG_RUN = int(os.environ.get("DIFFERENTIAL_SCRIPTS", "0"))
 """Scripts for each sync class; 0: the short run."""
@@ -58,9 +59,9 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
     database=None,
     suppress_health_check=[HealthCheck.too_slow],
 )
-@given(VALUE_CLASSES, scripts(Subject(Board), 20))
+@given(VALUE_CLASSES, scripts(SUBJECTS["Board"], 20))
 def test_values_of_any_class_are_saved_through_any_alias(cls: type, script: list[Step]) -> None:
-    subject = Subject(Board, (cls,), transient=("cache",))
+    subject = replace(SUBJECTS["Board"], arguments=(cls,))
     check(subject, history_of(subject, script, Counter()))
 
 
@@ -133,6 +134,5 @@ def test_the_scripts_expose_a_class_that_saves_nothing(name: str) -> None:
 
 def test_the_driver_notices_a_change_that_a_snapshot_has_missed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(entries, "is_constant", lambda value: isinstance(value, Hashable))
-    cls = value_class(object, has_hash=True, has_eq=True, has_slots=False, is_frozen=False)
     with pytest.raises(AssertionError, match="the store differs from the object"):
-        history_of(Subject(Board, (cls,), transient=("cache",)), [Send("step_cached")] * 2, Counter())
+        history_of(SUBJECTS["Board"], [Send("step_cached")] * 2, Counter())

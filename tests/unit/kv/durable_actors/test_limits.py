@@ -1,4 +1,8 @@
-"""The store's limits are not the user's: large states, large changes, large results, and a full store."""
+"""A durable actor with a state, a change or a result above the store's size limits, and with a full store.
+
+The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+"""
 
 from __future__ import annotations
 
@@ -115,7 +119,7 @@ def test_a_large_change_that_has_taken_effect_does_not_fail(
 
 
 @pytest.mark.usefixtures("small_commits")
-def test_what_a_full_store_has_rejected_leaves_no_staged_key(rig: DurableRig, store: kv.Client) -> None:
+def test_a_change_that_a_full_store_has_rejected_leaves_no_staged_key(rig: DurableRig, store: kv.Client) -> None:
     depot = Depot()
     rig.writes.extend([passes, after(lambda: store.set_quota(1))])
     with pytest.raises(kv.StoreFull):

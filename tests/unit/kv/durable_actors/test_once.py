@@ -1,4 +1,8 @@
-"""A call changes the fields once: repeats, unknown outcomes, outages, two instances, and a restored store."""
+"""A durable actor's call takes effect once, despite repeats, lost replies, outages, rival instances and restores.
+
+The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+"""
 
 from __future__ import annotations
 
@@ -101,7 +105,7 @@ def test_a_repeat_of_a_sync_call_that_waits_for_its_commit_does_not_run_again(ri
         assert list(pool.map(call, "aa", [counter.add] * 2)) == [1, 1]
 
 
-def test_an_own_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> None:
+def test_a_once_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> None:
     counter = Counter()
     assert [call("a", counter.finish, 0, 7), call("b", counter.finish, 5), call("c", counter.finish, 5)] == [0, 5, 5]
     assert Counter().finish(task=7, amount=0) == 0
@@ -111,7 +115,7 @@ def test_an_own_id_holds_across_task_ids_even_if_the_call_changed_nothing() -> N
         counter.finish(1, None)
 
 
-def test_an_own_id_with_other_arguments_is_rejected() -> None:
+def test_a_once_id_with_other_arguments_is_rejected() -> None:
     class Amount(int):
         parts: Any
 
@@ -125,7 +129,7 @@ def test_an_own_id_with_other_arguments_is_rejected() -> None:
         Counter().finish(amount({"a": {1, 9}, "b": np.zeros(2)}))
 
 
-def test_an_own_id_with_another_long_list_is_rejected() -> None:
+def test_a_once_id_with_another_long_list_is_rejected() -> None:
     class Summing(Counter):
         @kv.once(by="task")
         def total(self, task: str, amounts: list[int]) -> int:
@@ -203,7 +207,7 @@ def test_a_call_sends_one_request_whatever_the_size_of_the_state(rig: DurableRig
 @pytest.mark.parametrize("queue", ["", "q"])
 @pytest.mark.parametrize("fence", [(), (answer_lost,), (down, request_lost), (answer_lost, down, answer_lost)])
 @pytest.mark.parametrize("commit", [answer_lost, request_lost])
-def test_an_unknown_commit_is_settled_and_counts_once(
+def test_a_commit_with_an_unknown_outcome_is_resolved_and_takes_effect_once(
     commit: Fault, fence: tuple[Fault, ...], queue: str, rig: DurableRig, store: kv.Client
 ) -> None:
     counter = Counter()
@@ -213,7 +217,7 @@ def test_an_unknown_commit_is_settled_and_counts_once(
 
 
 @pytest.mark.parametrize("moment", range(3))
-def test_a_late_commit_counts_once_whenever_it_arrives(moment: int, rig: DurableRig, store: kv.Client) -> None:
+def test_a_late_commit_takes_effect_once_whenever_it_arrives(moment: int, rig: DurableRig, store: kv.Client) -> None:
     counter, late = Counter(), Delayed()
     rig.writes.extend([late, *[passes] * moment, after(lambda: late.arrive())])  # noqa: PLW0108 - it is set later
     assert [counter.add("q"), counter.add("q"), counter.add("q")] == [1, 2, 3]
@@ -330,7 +334,7 @@ USES = [Counter.add, Counter.get, Counter.fail, use_block, lambda counter: count
 
 
 @pytest.mark.parametrize("use", USES)
-def test_a_loser_to_another_actor_neither_writes_nor_answers_and_ends(
+def test_an_instance_replaced_by_another_actor_neither_writes_nor_answers_and_ends(
     use: Callable[[Counter], Any], rig: DurableRig, store: kv.Client
 ) -> None:
     old = Counter()
@@ -346,14 +350,16 @@ def test_a_loser_to_another_actor_neither_writes_nor_answers_and_ends(
 
 
 @pytest.mark.parametrize("use", USES)
-def test_a_loser_to_its_own_actor_exits_without_an_answer(use: Callable[[Counter], Any], rig: DurableRig) -> None:
+def test_an_instance_replaced_by_its_own_restart_exits_without_an_answer(
+    use: Callable[[Counter], Any], rig: DurableRig
+) -> None:
     old, new = Counter(), Counter()
     with pytest.raises(Exited):
         use(old)
     assert (rig.hosts[0].has_ended, new.add()) == (False, 1)
 
 
-def test_settling_does_not_supersede_a_successor(rig: DurableRig) -> None:
+def test_resolving_an_unknown_commit_does_not_supersede_a_successor(rig: DurableRig) -> None:
     old, started = Counter(), list[Counter]()
     rig.actor = 2
     rig.writes.extend([answer_lost, after(lambda: started.append(Counter()))])

@@ -1,4 +1,7 @@
-"""A reader that opens no pickles, as the command line, gets the plain attributes whatever the others hold."""
+"""`kv.read_durable` returns the attributes of built-in data, even if it cannot unpickle the other attributes.
+
+The command line reads in this way, with `allow_pickle=False`.
+"""
 
 from __future__ import annotations
 

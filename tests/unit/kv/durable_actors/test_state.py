@@ -1,4 +1,7 @@
-"""What is saved of an object, and what is rejected. On the fixture that users have; a second object is a restart."""
+"""Which attributes of a durable object are saved, and which values and classes are rejected.
+
+The tests use the in-memory store of our pytest plugin. Creating a second object of a class plays a restart.
+"""
 
 from __future__ import annotations
 
@@ -251,7 +254,9 @@ BAD: dict[str, tuple[Callable[[Any], Any], error_cases.Expected, str]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_what_cannot_be_committed_fails_its_call_by_name_and_changes_nothing(name: str, kv_store: kv.Client) -> None:
+def test_a_value_that_cannot_be_committed_fails_its_call_with_a_clear_error_and_changes_nothing(
+    name: str, kv_store: kv.Client
+) -> None:
     tracker, (bad, error, words) = Tracker(), BAD[name]
     with error_cases.raises(error) as raised:
         tracker.do(lambda self: self.finish("z") and bad(self))
@@ -687,7 +692,7 @@ def test_subclasses_and_mixins_are_durable_and_survive_a_pickle(kv_store: kv.Cli
     assert (Twice().finish("a"), kv.read_durable(kv_store, "it")["log"]) == (2, ["first", "a"])
 
 
-def test_whatever_ray_can_invoke_as_a_method_is_a_call() -> None:
+def test_every_descriptor_that_ray_can_invoke_as_a_method_is_a_call() -> None:
     @kv.durable
     class Sum:
         def __init__(self) -> None:
@@ -725,7 +730,7 @@ def test_methods_stay_functions_with_their_signatures() -> None:
     )
 
 
-def test_what_cannot_work_is_rejected_when_the_class_is_defined() -> None:
+def test_an_unsupported_class_is_rejected_when_it_is_defined() -> None:
     class Streaming:
         def items(self) -> Iterator[int]:
             yield 1

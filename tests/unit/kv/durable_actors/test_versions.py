@@ -1,4 +1,8 @@
-"""Versions and migration, and the state from outside."""
+"""A durable actor's stored state under a new version of its class or of this package, and deleting that state.
+
+The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
+make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
+"""
 
 from __future__ import annotations
 
@@ -292,7 +296,7 @@ def test_the_trial_of_a_migration_gets_no_state_that_is_being_removed(rig: Durab
     assert (second(migrate).add("y"), given) == (1, [])
 
 
-def test_a_newer_format_is_rejected_by_name_and_unknown_fields_are_borne(store: kv.Client) -> None:
+def test_a_newer_format_is_rejected_and_unknown_fields_are_ignored(store: kv.Client) -> None:
     First().add("x")
     manifest = store.get(".durable/actors/it")
     store.put(".durable/actors/it", manifest | {"later": 1})
