@@ -1,11 +1,8 @@
-"""`python -m tests.benchmarks rivals|against|failover|...`: numbers of this machine, beside targets.
+"""The command line of the benchmarks: `python -m tests.benchmarks rivals|against|failover|...`.
 
-Here:   the command line of the benches: which one, how large, what is printed and kept.
-Never:  measuring (the other modules).
-
-Each starts a Ray and a store of three members of its own, and leaves nothing behind. Figures go to stdout, talk to
-stderr. A target that is missed is printed; the exit code is 1 if something was lost, a leader changed, or a soak
-found that logs or processes grow, and 2 if it could not be measured.
+Each benchmark starts its own Ray and store, and removes them afterwards. Results go to stdout, and progress to stderr.
+A missed target is only printed. The exit code is 1 if a write was lost, the leader changed unexpectedly, or a soak test
+found growing logs or processes, and 2 if the measurement failed.
 """
 
 from __future__ import annotations
@@ -256,7 +253,7 @@ def _soak(load: Load, minutes: float, record: Path | None) -> Soak:
 
 @contextmanager
 def _store(config: kv.Config | None = None) -> Iterator[kv.Client]:
-    """A store for one bench; what its start rejects becomes one sentence."""
+    """Starts a store for one benchmark, and turns errors into one-line messages."""
     with _ray(), fresh_store("bench", config=config) as store:
         yield store
 
@@ -286,12 +283,12 @@ def _report(what: str, figures: Sequence[Figure], record: Path | None) -> None:
 
 
 def _chosen(shapes: Sequence[str]) -> list[str]:
-    """In the table's order, in which neighbours share their store."""
+    """Sorts the shapes as in `SHAPES`, where neighbours share their store."""
     return [name for name in SHAPES if name in shapes]
 
 
 def _keep(name: str, run: Run, chosen: Sequence[str], publish: bool) -> None:
-    """Published shapes that this run lacks stay, so that a second run can make up for one that failed."""
+    """Saves the results. When publishing, keeps the earlier results of shapes that this run lacks."""
     path = (PUBLISHED if publish else RESULTS) / f"{name}.json"
     results = earlier.results | run.results if publish and (earlier := Run.read(path)) else run.results
     Run({shape: results[shape] for shape in _chosen(list(results))}, run.conditions).write(path)

@@ -1,6 +1,6 @@
-"""What a change brings: another commit of this repository and the present files, in turns (shapes/).
+"""Benchmarks the working tree against another commit, by running each workload of shapes/ on both in alternation.
 
-A plain actor is called on both sides as a control. Its ratio shows the noise: on a quiet machine it is 1.
+A plain Ray actor is measured on both sides as a control. Its ratio shows the noise, and is 1 on a quiet machine.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def _reached(target: Target, times: float) -> str:
 
 @contextmanager
 def checkout(repository: Path, commit: str) -> Iterator[Path]:
-    """The files of this commit, in a folder that goes afterwards."""
+    """Checks the commit out into a temporary folder."""
     folder = fresh_directory("base")
     tree = folder / "tree"
     try:

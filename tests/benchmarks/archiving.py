@@ -1,7 +1,6 @@
-"""What a `storage_path` costs a running store, with an S3 server on this machine.
+"""Benchmarks the cost of archiving to a `storage_path`, with a local S3 server.
 
-Here:   `run_archive`: four ratios, each of two sides that are up together and take turns.
-Never:  tables (figures.py), the command line (__main__.py).
+Measures put throughput, flush latency, uploaded bytes and start time, each as a ratio to a baseline.
 """
 
 from __future__ import annotations
@@ -64,7 +63,7 @@ def local_s3() -> Iterator[Server]:
 
 
 def run_archive(server: Server, keys: int, turns: int, seconds: float, progress: Callable[[str], None]) -> list[Figure]:
-    """`keys`: of the large store. `seconds`: of one turn of puts."""
+    """`keys` is the size of the large store, and `seconds` the length of one turn of puts."""
     options = options_for(server.endpoint)
     with fresh_store("archive", storage_path=f"s3://{BUCKET}/running", storage_options=options) as store:
         progress("flushes")
@@ -79,7 +78,7 @@ def run_archive(server: Server, keys: int, turns: int, seconds: float, progress:
 
 
 def run_starts(server: Server, keys: int, turns: int = START_TURNS) -> list[Figure]:
-    """One store ends in order again and again, and keeps its disks every second time."""
+    """Times repeated starts of one store, alternately from its disks and from its archive."""
     name, directory = fresh_name("starts"), fresh_directory("starts")
     options = {"storage_path": f"s3://{BUCKET}/starts", "storage_options": options_for(server.endpoint)}
     start = partial(kv.start, name, data_dir=str(directory), start_timeout_s=TIMEOUT_S, **options)

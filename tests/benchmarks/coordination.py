@@ -1,8 +1,4 @@
-"""Locks, watches, leases and queues, each beside what it is compared with, in turns in the same run.
-
-Here:   `run_coordination`.
-Never:  tables (figures.py); servers of others (rivals).
-"""
+"""Benchmarks locks, watches, leases and queues, each against a baseline that is measured in the same run."""
 
 from __future__ import annotations
 
@@ -38,15 +34,15 @@ CALLS: Final = 60
 CALLERS: Final = 64
 POLLERS: Final = 32
 POLL_S: Final = 2.0
-"""Of one turn."""
+"""The length of one turn."""
 WAITING: Final = 1_500
 KILLS: Final = 3
 PROCESSES: Final = 20
 WATCHERS: Final = 100
-"""In each process."""
+"""The watchers in each process."""
 LEASES: Final = 10_000
 HOLDERS: Final = 400
-"""Processes that hold them; here each is a renewal of its own."""
+"""The number of simulated holder processes, each of which sends its own renewals."""
 LEASE_S: Final = 15.0
 OUTSTANDING: Final = 8_192
 WRITE_S: Final = 2.0
@@ -56,7 +52,7 @@ Say = Callable[[str], None]
 
 @ray.remote(num_cpus=0, **IN_NO_GROUP)
 class Neighbour:
-    """Another process."""
+    """An actor that holds locks and watches keys from another process."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -64,14 +60,14 @@ class Neighbour:
         self._permit: kv.Permit | None = None
 
     def ping(self) -> None:
-        """An actor's call."""
+        """Does nothing: the baseline of an actor call."""
 
     def hold(self, lock: str) -> None:
         """Have this lock until this process dies."""
         self._permit = self._store.lock(lock, ttl_s=TTL_S).acquire()
 
     def see(self, prefix: str, count: int) -> list[float]:
-        """When so many changes were seen, on the machine's clock."""
+        """Returns the times at which the next `count` changes arrive."""
         with self._store.watch(prefix) as watch:
             return [time.monotonic() for _ in zip(range(count), watch, strict=False)]
 
@@ -87,7 +83,7 @@ class Neighbour:
 
 
 def run_coordination(store: kv.Client, say: Say) -> list[Figure]:
-    """Measure one after the other; `say` is told of each."""
+    """Runs each measurement, and reports its results to `say`."""
     return [
         figure
         for measure in (
@@ -96,16 +92,16 @@ def run_coordination(store: kv.Client, say: Say) -> list[Figure]:
             _locks_of_many,
             _killed_holders,
             _waiting,
-            _news,
+            _watch_latency,
             _leases,
             measure_queues,
             _watchers,
         )
-        for figure in _told(measure, store, say)
+        for figure in _reported(measure, store, say)
     ]
 
 
-def _told(measure: Callable[[kv.Client], Iterator[Figure]], store: kv.Client, say: Say) -> Iterator[Figure]:
+def _reported(measure: Callable[[kv.Client], Iterator[Figure]], store: kv.Client, say: Say) -> Iterator[Figure]:
     for figure in measure(store):
         say(f"{figure.name}: {figure}")
         yield figure
@@ -233,7 +229,8 @@ def _waiting(store: kv.Client) -> Iterator[Figure]:
                 await asyncio.Event().wait()
 
         waiting = [asyncio.create_task(wait()) for _ in range(WAITING)]
-        while len(await store.aio.contenders("waited for", limit=1000)) < min(WAITING, 1000):  # as many as it tells
+        # the most that one call lists
+        while len(await store.aio.contenders("waited for", limit=1000)) < min(WAITING, 1000):
             await asyncio.sleep(0.1)
         await asyncio.sleep(2)
         began_s = time.perf_counter()
@@ -252,7 +249,7 @@ def _waiting(store: kv.Client) -> Iterator[Figure]:
 # -- news --------------------------------------------------------------------------------------------------------------
 
 
-def _news(store: kv.Client) -> Iterator[Figure]:
+def _watch_latency(store: kv.Client) -> Iterator[Figure]:
     neighbour = Neighbour.remote(store.group)
     calls, news = [], []
     for turn in range(TURNS):
@@ -272,7 +269,7 @@ def _news(store: kv.Client) -> Iterator[Figure]:
 
 
 def _watchers(store: kv.Client) -> Iterator[Figure]:
-    """With and without them in turns: the processes are there all the time."""
+    """Measures with and without watchers. The watchers' processes run in both cases."""
     neighbours = [Neighbour.remote(store.group) for _ in range(PROCESSES)]
     ray.get([neighbour.ping.remote() for neighbour in neighbours])
     alone, watched, took_s = [], [], []
@@ -304,7 +301,7 @@ def _puts_per_second(store: kv.Client) -> float:
 
 
 def _leases(store: kv.Client) -> Iterator[Figure]:
-    """As many renewals as that many processes send, beside a client that has all under way that it may."""
+    """Renews leases as `HOLDERS` processes would, while a client saturates the store."""
     shared = store._calls.shared.get()
     granting = [store._calls.submit(store._leases.grant(LEASE_S), TIMEOUT_S) for _ in range(LEASES)]
     ids = [each.result() for each in granting]
@@ -329,7 +326,7 @@ def _leases(store: kv.Client) -> Iterator[Figure]:
 
 @contextmanager
 def _busy(store: kv.Client) -> Iterator[None]:
-    """All that one client may have under way, all the time."""
+    """Keeps `OUTSTANDING` puts in flight during the block."""
     is_over = False
 
     def load() -> None:

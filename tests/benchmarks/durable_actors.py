@@ -1,4 +1,4 @@
-"""What a durable actor costs beside a plain one. All actors are up together, and take short turns."""
+"""Benchmarks the latency and throughput of durable actors against plain Ray actors, measured in alternation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.benchmarks.figures import Figure, median_ratio, timed_ms
 from tests.benchmarks.shapes.durable import actor_call
 
 CALLS: Final = 40
-"""Of one turn."""
+"""The number of calls in one turn."""
 CALLERS: Final = 64
 LOAD_S: Final = 0.7
 SENT_AT_ONCE: Final = 200
@@ -33,7 +33,7 @@ FILLED_AT_ONCE: Final = 5_000
 
 
 class Plain:
-    """Survives nothing."""
+    """The baseline: an actor that is not durable."""
 
     def __init__(self, name: str) -> None:
         self.count = 0

@@ -1,7 +1,5 @@
-"""How long nobody's put is acknowledged after the leader's SIGKILL, again and again, and whether anything gets lost.
-
-Here:   `run_failover`, `OpenLoop`.
-Never:  tables (figures.py).
+"""Benchmarks failover: kills the leader repeatedly, times the gap until the next put succeeds, and
+checks for losses.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ EVERY_S: Final = 0.01
 PUT_TIMEOUT_S: Final = 10.0
 WHOLE_S: Final = 60.0
 RECOVERED_S: Final = 30.0
-LOOK_S: Final = 0.02
+POLL_S: Final = 0.02
 GAP_MS_MAX: Final = 1500.0
 READ_BATCH: Final = 2000
 READ_TIMEOUT_S: Final = 30.0
@@ -34,7 +32,7 @@ MEMBERS: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failover:
-    """What came of it."""
+    """The result of the benchmark."""
 
     figures: list[Figure]
     lost: list[str]
@@ -42,7 +40,7 @@ class Failover:
 
 
 class OpenLoop:
-    """A put every 10 ms, whatever became of those before; each writes its number under a key of its own."""
+    """Starts a put every 10 ms, without waiting for earlier ones. Each put writes its number to its own key."""
 
     def __init__(self, store: kv.Client) -> None:
         self._store = store
@@ -53,13 +51,13 @@ class OpenLoop:
 
     @contextmanager
     def going(self) -> Iterator[None]:
-        """Puts begin within this context. Raises what beginning one raised."""
+        """Sends puts during the block, and re-raises any error of the sending thread."""
         stop, failures = threading.Event(), []
 
         def run() -> None:
             try:
                 self._run(stop)
-            except Exception as failure:  # raised below, in the thread that can tell somebody
+            except Exception as failure:  # re-raised below, in the calling thread
                 failures.append(failure)
 
         thread = threading.Thread(target=run, name="open-loop", daemon=True)
@@ -105,7 +103,7 @@ def key_of(number: int) -> str:
 
 
 def run_failover(store: kv.Client, kills: int, progress: Callable[[str], None]) -> Failover:
-    """Kill the leader so many times. Raises `NotInTime` when the group does not become whole between two kills."""
+    """Kills the leader `kills` times. Raises `NotInTime` if the group does not recover between two kills."""
     loop, gaps_ms = OpenLoop(store), []
     with StatusPoller(store.group) as watch, loop.going():
         for kill in range(1, kills + 1):
@@ -134,7 +132,7 @@ def _gap_ms(loop: OpenLoop, killed_ns: int) -> float | None:
     """Until the first acknowledgement of a put invoked after the kill; None if there is none for long."""
     deadline_s, pause = time.monotonic() + RECOVERED_S, threading.Event()
     while (gap_ms := first_after(killed_ns, loop.acknowledged().values())) is None and time.monotonic() < deadline_s:
-        pause.wait(LOOK_S)
+        pause.wait(POLL_S)
     return gap_ms
 
 

@@ -1,8 +1,4 @@
-"""The figures of the benches: medians, ratios, targets met or missed, and the facts of the machine they hold for.
-
-Here:   `Figure`, `table`, `markdown_row`, `median_ratio`, `first_after`, `fsync_ms`, `machine`.
-Never:  what is measured.
-"""
+"""`Figure`, a benchmark's result with its target, and helpers that compute and print such results."""
 
 from __future__ import annotations
 
@@ -44,7 +40,7 @@ class Figure:
 
     @property
     def target(self) -> str:
-        """In words; empty without one."""
+        """The target as text, or ""."""
         if self.at_most is not None:
             return f"at most {self.at_most:g}"
         return "" if self.at_least is None else f"at least {self.at_least:g}"
@@ -54,7 +50,7 @@ class Figure:
 
 
 def short(number: float) -> str:
-    """Three digits, or all before the point."""
+    """Formats a number with three significant digits, or as an integer from 100 on."""
     return f"{number:,.0f}" if number >= 100 else f"{number:.3g}"
 
 
@@ -67,7 +63,7 @@ def table(figures: Sequence[Figure]) -> str:
 
 
 def markdown_row(what: str, figures: Sequence[Figure], facts: Mapping[str, str]) -> str:
-    """The same as one row of a table with the columns date, what, figures, machine."""
+    """Formats the figures as one row of a table with the columns date, what, figures, machine."""
     numbers = "; ".join(
         f"{figure.name} {figure}" + (f" ({_verdict(figure)})" if figure.target else "") for figure in figures
     )
@@ -121,7 +117,7 @@ def fsync_ms(directory: Path) -> float:
 
 
 def machine(directory: Path, ray_version: str) -> dict[str, str]:
-    """The facts without which a figure means nothing. `load`: runnable processes, others' too, in the last minute."""
+    """Describes the machine. `load` is the load average of the last minute."""
     return {
         "cores": f"{len(os.sched_getaffinity(0))} cores",
         "load": f"load {os.getloadavg()[0]:.1f}",

@@ -1,10 +1,6 @@
-"""What a store costs while nobody uses it: CPU time of three members, beside as many Ray actors that do nothing.
+"""Benchmarks the CPU use of an idle store of three members, against the same number of idle Ray actors.
 
-Here:   `run_idle`.
-Never:  load (shapes/).
-
-The third group tells how much of that is Ray's: empty actors, of which one calls two others as often as a leader sends
-heartbeats.
+A third set of actors shows Ray's share of the cost: one of them calls two others at the rate of a leader's heartbeats.
 """
 
 from __future__ import annotations
@@ -32,10 +28,9 @@ MESSAGE: Final = bytes(104)
 
 
 class Threaded:
-    """An actor as a peer is one, without its work."""
+    """An empty threaded actor, configured like a peer."""
 
     def pid(self) -> int:
-        """Its process."""
         return os.getpid()
 
     @ray.method(concurrency_group="raft")
@@ -56,10 +51,9 @@ class Threaded:
 
 
 class Awaited:
-    """An actor as a server is one, without its work."""
+    """An empty async actor, like a server."""
 
     async def pid(self) -> int:
-        """Its process."""
         return os.getpid()
 
 
@@ -89,7 +83,7 @@ def run_idle(store: kv.Client, seconds: float) -> list[Figure]:
 
 
 def _actors(kind: type) -> list[Any]:
-    """As many as a store has members."""
+    """Starts one actor of this class for each member of a store."""
     groups = {"concurrency_groups": CONCURRENCY_GROUPS, "max_concurrency": 3} if kind is Threaded else {}
     made: Any = ray.remote(num_cpus=0, enable_task_events=False, **groups)(kind)
     return [made.options(**IN_NO_GROUP).remote() for _ in range(MEMBERS)]

@@ -1,9 +1,7 @@
-"""Load without a thread for each operation.
+"""Load generators for the benchmarks.
 
-Here:   `Outstanding`: a closed loop of so many puts. What was acknowledged is counted; what failed, by its name.
-        `Paced`: an open loop, operations begun at a fixed rate, whether or not the ones before have ended.
-        `Puts`: an open loop of puts.
-Never:  what is measured of them.
+`Outstanding` keeps a fixed number of puts in flight (a closed loop). `Paced` and `Puts` start operations at a fixed
+rate (an open loop).
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ class Outstanding:
         self.failures: Counter[str] = Counter()
 
     def put(self, key: str, value: object) -> None:
-        """Begin one, once there is room."""
+        """Starts a put, once fewer than `limit` are in flight."""
         self._slots.acquire()
         self._store.submit_put(key, value, timeout_s=self._timeout_s).add_done_callback(self._done)
 
@@ -85,7 +83,7 @@ class Puts(Paced):
     """Puts at a fixed rate, whatever becomes of them: which keys were acknowledged, how long the slowest took."""
 
     def __init__(self, store: kv.Client, per_s: int, key: Callable[[int], str]) -> None:
-        """`key` of the put with this number."""
+        """`key` returns the key for a put's number."""
         super().__init__(self._put, per_s)
         self._store = store
         self._key = key

@@ -1,4 +1,4 @@
-"""What one put of a lone caller costs each member's processes: CPU time, and how often a thread gets a processor."""
+"""Benchmarks the CPU time and the thread wake-ups that one put of a single caller costs each peer and server."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""What the store's own code costs for each put and get, without Ray, network and disk.
+"""A microbenchmark of the CPU time that each step of a put and a get takes, without Ray, network or disk.
 
-Here:   `python -m tests.benchmarks.micro`: microseconds of CPU for each step. Folders named behind it are other
-        checkouts, which take turns with this one, because a shared machine changes its speed from one minute to the
-        next.
-Never:  whole puts (`make bench NAME=against`); a limit that a test would hold.
+    python -m tests.benchmarks.micro [OTHER_CHECKOUT ...]
+
+Other checkouts are measured in alternation with this one, because the speed of a shared machine varies.
 """
 
 from __future__ import annotations
@@ -49,7 +48,7 @@ def measure() -> dict[str, float]:
         "get: answer it": lambda: [machine.query(get.data) for get in gets],
         "get: read its result": lambda: [get.decode(result) for get, result in zip(gets, found, strict=True)],
     }
-    if find_spec("raft_actors.recording.columns") is not None:  # in a checkout of before rows went one by one
+    if find_spec("raft_actors.recording.columns") is not None:  # older checkouts lack this module
         steps["put: record it, up to the run's file"] = _recording(puts, written)
     return {name: min(_cost_us(step) for _ in range(ROUNDS)) for name, step in steps.items()}
 
@@ -79,7 +78,7 @@ def _recording(puts: Sequence[Any], results: Sequence[bytes]) -> Callable[[], ob
 def _apply(machine: Any, commands: Sequence[bytes]) -> list[bytes]:
     if hasattr(machine, "apply_batch"):
         return list(machine.apply_batch(commands))
-    return [machine.apply(1, command) for command in commands]  # a checkout of before
+    return [machine.apply(1, command) for command in commands]  # an older checkout
 
 
 def _cost_us(step: Callable[[], object]) -> float:

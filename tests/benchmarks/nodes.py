@@ -1,8 +1,4 @@
-"""A Ray of several nodes on this machine, for benches of what goes from node to node.
-
-Here:   `ray_of_nodes`.
-Never:  what runs on it.
-"""
+"""Starts a Ray cluster of several nodes on this machine, for the benchmarks of transfers between nodes."""
 
 from __future__ import annotations
 
@@ -15,8 +11,8 @@ from ray.cluster_utils import Cluster
 
 @contextmanager
 def ray_of_nodes(racks: Sequence[str], store_bytes: int) -> Iterator[None]:
-    """A Ray of as many nodes, told apart by the label `rack`, each with so large an object store."""
-    # It is nobody else's: the machine's "current" Ray stays what it is.
+    """Starts one node for each `rack` label, with an object store of `store_bytes`."""
+    # Do not register this cluster as the machine's current one.
     before = ray._private.utils.write_ray_address, ray._common.utils.reset_ray_address
     ray._private.utils.write_ray_address = ray._common.utils.reset_ray_address = lambda *_, **__: None
     cluster = Cluster()

@@ -1,6 +1,6 @@
-"""The measured parts of the README and of docs/performance.md, made from the runs in docs/results.
+"""Writes the benchmark tables of the README and docs/performance.md from the runs in docs/results.
 
-Such a part stands between the lines `<!-- measured: NAME -->` and `<!-- end -->`.
+A generated part is between the lines `<!-- measured: NAME -->` and `<!-- end -->`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ MEASURES: Final = {
     "restart_s": "a large store: from `start` after a shutdown to the first `get`, s",
     "member_mb": "a large store: memory of a member, MB",
 }
-"""Those that a document shows."""
+"""The measures that the documents show, with their labels."""
 
 
 def write_documents() -> None:

@@ -1,4 +1,4 @@
-"""Queues beside `ray.util.queue.Queue`, in turns in the same run. `make bench NAME=coordination` runs them."""
+"""Benchmarks the store's queues against `ray.util.queue.Queue`. `make bench NAME=coordination` runs this."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ IDLE_S: Final = 2.0
 SETTLE_S: Final = 0.5
 """Time for all consumers to begin their wait."""
 ITEMS: Final = 1_600
-"""Of one turn."""
+"""The number of items in one turn."""
 BATCH: Final = 100
 BATCHED_ITEMS: Final = 10_000
 
@@ -53,7 +53,7 @@ def measure_queues(store: kv.Client) -> Iterator[Figure]:
 
 
 def _claim(claim: Callable[..., kv.LeaseToken | None]) -> float:
-    """Returns when its last item was acknowledged. The last call does that, and then waits `IDLE_S` in vain."""
+    """Consumes items, and returns the time of the last acknowledgement."""
     done_s, job = 0.0, claim(timeout_s=IDLE_S)
     while job is not None:
         job, done_s = claim(ack=job, timeout_s=IDLE_S), time.perf_counter()
@@ -61,7 +61,7 @@ def _claim(claim: Callable[..., kv.LeaseToken | None]) -> float:
 
 
 def _get(of_ray: RayQueue) -> float:
-    """Returns when it got its last item."""
+    """Consumes items, and returns the time of the last one."""
     done_s = 0.0
     while True:
         try:

@@ -1,7 +1,6 @@
-"""A member killed with its disk removed, replaced without anybody being asked, under load.
+"""Benchmarks how long the keeper takes to replace a member that is killed and loses its disk, under load.
 
-Here:   `run_replace`: a follower, then the leader; from the SIGKILL to three voters that are in step again.
-Never:  how a replacement is made (raft_actors/cluster), tables (figures.py), the command line (__main__.py).
+The time runs from the SIGKILL until three voters are up to date again: first for a follower, then for the leader.
 """
 
 from __future__ import annotations
@@ -34,14 +33,14 @@ KEYS_BEFORE: Final = 20_000
 WHOLE_S: Final = 60.0
 STRENGTH_S_MAX: Final = 60.0
 PATIENCE_S: Final = 180.0
-LOOK_S: Final = 0.2
+POLL_S: Final = 0.2
 LAG_MAX: Final = 10
-"""Entries under way; while somebody writes, a follower is always a message behind."""
+"""The lag in entries that counts as up to date. Under load, a follower is always slightly behind."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Replaced:
-    """What came of it."""
+    """The result of the benchmark."""
 
     figures: list[Figure]
     lost: list[str]
@@ -82,7 +81,7 @@ def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], No
             shutil.rmtree(directory / NAME / str(victim.id))
             os.kill(victim.pid, signal.SIGKILL)
             progress(f"member {victim.id}, {who}, is killed and its disk removed")
-            _wait_for_strength(victim.id, victim.directory_id, progress, began_s)
+            _wait_for_replacement(victim.id, victim.directory_id, progress, began_s)
             seconds = time.monotonic() - began_s
             figures.append(
                 Figure(name=f"{who} lost: full strength after", value=seconds, unit="s", at_most=STRENGTH_S_MAX)
@@ -103,11 +102,11 @@ def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], No
     return Replaced(figures=figures, lost=lost)
 
 
-def _wait_for_strength(
+def _wait_for_replacement(
     member_id: int, lost_directory: str | None, progress: Callable[[str], None], began_s: float
 ) -> None:
-    """Until that place is served by another directory which votes, runs, and lags no more."""
-    said = ""
+    """Waits until the slot has a new directory that runs, votes and has caught up."""
+    reported = ""
     while time.monotonic() - began_s < PATIENCE_S:
         try:
             rows = {row.id: row for row in kv.membership(NAME).list()}
@@ -115,15 +114,15 @@ def _wait_for_strength(
         except RaftActorsError as failure:  # no leader at this moment
             sentence, whole = str(failure), False
         else:
-            line = rows[member_id]
-            sentence = f"member {member_id} is {line.is_}"
+            slot = rows[member_id]
+            sentence = f"member {member_id} is {slot.is_}"
             in_step = all(row.lag is not None and row.lag <= LAG_MAX for row in rows.values())
-            replaced = line.is_ == "voter" and line.directory_id != lost_directory
+            replaced = slot.is_ == "voter" and slot.directory_id != lost_directory
             whole = replaced and in_step and len(running) == len(RACKS)
-        if sentence != said:
+        if sentence != reported:
             progress(f"{time.monotonic() - began_s:5.1f} s  {sentence}")
-        said = sentence
+        reported = sentence
         if whole:
             return
-        time.sleep(LOOK_S)
-    raise NotInTime(f"member {member_id} was not replaced within {PATIENCE_S:.0f} s ({said}); see its log")
+        time.sleep(POLL_S)
+    raise NotInTime(f"member {member_id} was not replaced within {PATIENCE_S:.0f} s ({reported}); see its log")

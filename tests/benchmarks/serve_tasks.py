@@ -1,4 +1,4 @@
-"""Serve's task consumers on the store beside Ray's Celery adapter on redis, in turns: `make bench NAME=serve`.
+"""Benchmarks Serve's task consumers on the store against Ray's Celery adapter on redis: `make bench NAME=serve`.
 
 Each side has one replica whose handler returns its argument, and all are up for the whole run. The store has three
 members, which sync every write. One redis syncs every write too; the other keeps all in memory, as it does by default.

@@ -1,11 +1,7 @@
-"""What a snapshot costs those who use the store meanwhile, and whether that grows with the state.
+"""Benchmarks how long taking a snapshot stalls a member, and whether the stall grows with the number of keys.
 
-Here:   `run_pause`: snapshots of the leader, then of all members at once; gets at a fixed rate beside them.
-Never:  tables (figures.py), the command line (__main__.py).
-
-A longest stall is the worst moment of a minute or so, and a machine that others use has such moments without us, more
-of them the longer one looks: loops of members that take no snapshot stall as long. So only the loops of those who take
-one are looked at, the others for comparison; and the leader takes several, of which the median counts.
+The leader takes snapshots, and then all members do at once, while gets arrive at a fixed rate. A shared machine causes
+stalls of its own, so the result is the median of several snapshots, beside the stalls of members that took none.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ ROUNDS: Final = 5
 SAVE_TIMEOUT_S: Final = 900.0
 WHOLE_S: Final = 120.0
 QUIET_MS: Final = 20.0
-"""A gauge below this has forgotten what loading did to it."""
+"""Below this, the stall gauge no longer reflects the loading of the keys."""
 STALL_MS_MAX: Final = 50.0
 GROWTH_MAX: Final = 1.2
 BYTES_PER_KEY: Final = 2_500
@@ -55,7 +51,7 @@ CONFIG: Final = kv.Config(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pause:
-    """What came of one number of keys."""
+    """The result for one number of keys."""
 
     keys: int
     figures: list[Figure]
@@ -110,9 +106,9 @@ def run_pause(store: kv.Client, keys: int, progress: Callable[[str], None]) -> P
 class _Taken:
     taken_s: float
     stall_ms: float
-    """Of the loops of those who took it."""
+    """The longest stall of the members that took the snapshot."""
     others_ms: float
-    """Of the other members' loops meanwhile."""
+    """The longest stall of the other members meanwhile."""
     gap_ms: float
 
 
@@ -167,7 +163,7 @@ def growth(small: Pause, large: Pause) -> Figure:
 
 
 def longest_stall_ms(status: kv.Status, members: Container[int] | None = None) -> float:
-    """Of the peers' and servers' loops of these members, or of all, lately."""
+    """Returns the longest recent stall of a peer or server among these members, by default all."""
     return max(
         (
             stall or 0.0
@@ -197,7 +193,7 @@ class Gets(Paced):
             raise self._failures[0]
 
     def take_longest_gap_ms(self) -> float:
-        """Since the last time it was taken; the one that still lasts, too."""
+        """Returns the longest gap between answers since the last call, including the current gap."""
         with self._lock:
             gap_s, self._gap_s = max(self._gap_s, time.monotonic() - self._answered_s), 0.0
         return gap_s * 1000

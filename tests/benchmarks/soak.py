@@ -1,9 +1,4 @@
-"""Whether the group keeps its leader, and its logs and processes their size, while nothing fails: idle, or with as
-much to do as it can take.
-
-Here:   `run_soak`, `Soak`.
-Never:  tables (figures.py); running it a second time (__main__.py).
-"""
+"""A soak test: without faults, idle or under full load, the leader must stay, and logs and memory must not grow."""
 
 from __future__ import annotations
 
@@ -33,7 +28,7 @@ VALUE: Final = "x" * 100
 KEYS: Final = 10_000
 PUT_TIMEOUT_S: Final = 30.0
 WHOLE_S: Final = 60.0
-LOOK_S: Final = 1.0
+POLL_S: Final = 1.0
 PROGRESS_S: Final = 10.0
 MEMBERS: Final = 3
 
@@ -41,15 +36,15 @@ CONFIG: Final = kv.Config()
 LOG_MIB_MAX: Final = (2 * CONFIG.raft.snapshot_log_bytes + CONFIG.raft.proposal_bytes_max) / MIB
 """Twice the size that snapshots keep a log near, and one batch."""
 SETTLING_S: Final = 600.0
-"""Before this, caches fill: what a process takes then says nothing about what it takes for ever."""
+"""Memory is not judged before this time, while caches still fill."""
 SLOPE_MB_MAX: Final = 5.0
-"""An hour, per process; only a soak of an hour can tell."""
+"""The allowed growth of a process per hour. Only a soak of an hour or more can measure it."""
 SLOPE_MINUTES_MIN: Final = 60.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Soak:
-    """What came of one run."""
+    """The result of one soak test."""
 
     figures: list[Figure]
     elections: int
@@ -59,7 +54,7 @@ class Soak:
 
     @property
     def is_starved(self) -> bool:
-        """Whether a member stood still for so long that its silence had to look like death: the machine's doing."""
+        """Whether the machine stalled a member for longer than an election timeout."""
         return self.stall_ms_max > CONFIG.raft.election_timeout_ms_min
 
 
@@ -74,7 +69,7 @@ def run_soak(store: kv.Client, load: Load, minutes: float, progress: Callable[[s
         stall_ms, log_mib = 0.0, 0.0
         memory: dict[int, list[tuple[float, float]]] = {}
         try:
-            while (now_s := time.monotonic()) < began_s + minutes * 60 and not stop.wait(LOOK_S):
+            while (now_s := time.monotonic()) < began_s + minutes * 60 and not stop.wait(POLL_S):
                 stall_ms = max(stall_ms, *(member.stall_ms_max or 0.0 for member in watch.latest.members))
                 log_mib = max(log_mib, log_bytes(watch.latest) / MIB)
                 if now_s - began_s >= min(SETTLING_S, minutes * 10):
@@ -140,12 +135,12 @@ def rss_by_process(status: kv.Status) -> dict[int, int]:
 
 
 def rss_bytes(status: kv.Status) -> int:
-    """Of all of them together."""
+    """Returns the total resident memory of all peers and servers."""
     return sum(rss_by_process(status).values())
 
 
 def slope_mb_per_hour(samples: list[tuple[float, float]]) -> float:
-    """Of (second, bytes) samples, by least squares; 0 of fewer than two."""
+    """Returns the least-squares slope of (second, bytes) samples, or 0 for fewer than two."""
     if len(samples) < 2:
         return 0.0
     seconds, sizes = zip(*samples, strict=True)

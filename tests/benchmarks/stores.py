@@ -1,8 +1,4 @@
-"""Stores for the benches: a new one that leaves nothing behind, and the moment at which all its members are in step.
-
-Here:   `fresh_store`, `wait_until_whole`.
-Never:  what is measured of them.
-"""
+"""Helpers for the benchmarks: start a temporary store, and wait until all its members have caught up."""
 
 from __future__ import annotations
 

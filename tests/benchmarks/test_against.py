@@ -1,4 +1,4 @@
-"""Two commits side by side: the ratio is taken within each turn, and another commit's files are found and removed."""
+"""Tests the benchmark that compares two commits (against.py): its ratios, and its temporary checkout."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def repository(tmp_path: Path) -> Path:
     return root
 
 
-def test_the_other_commits_files_are_there_meanwhile(repository: Path) -> None:
+def test_checkout_provides_the_commits_files_and_removes_them_afterwards(repository: Path) -> None:
     with against.checkout(repository, "HEAD~1") as tree:
         assert (tree / "file").read_text() == "old"
     assert not tree.parent.exists()
@@ -52,6 +52,6 @@ def test_the_other_commits_files_are_there_meanwhile(repository: Path) -> None:
     assert len(listed.stdout.splitlines()) == 1
 
 
-def test_a_commit_that_is_not_there_is_named(repository: Path) -> None:
+def test_an_unknown_commit_is_named_in_the_error(repository: Path) -> None:
     with pytest.raises(click.ClickException, match="nowhere"), against.checkout(repository, "nowhere"):
         pass

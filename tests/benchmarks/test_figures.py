@@ -1,4 +1,4 @@
-"""The arithmetic of the benches: ratios in turns, targets, the gap after a kill, what is lost, which group is whole."""
+"""Tests the benchmarks' calculations: ratios, targets, the failover gap, lost puts, and whether a group is healthy."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class TestFigures:
             (Figure(name="n", value=0.0), None),
         ],
     )
-    def test_a_target_is_met_missed_or_not_there_and_what_was_not_measured_is_missed(
+    def test_is_met_compares_with_the_target_and_a_missing_value_misses_it(
         self, figure: Figure, is_met: bool | None
     ) -> None:
         assert figure.is_met is is_met
@@ -51,20 +51,20 @@ class TestFigures:
 
 
 class TestGapAfterAKill:
-    def test_it_ends_with_the_first_acknowledgement_of_a_put_invoked_after_the_kill(self) -> None:
+    def test_the_gap_ends_when_the_first_put_invoked_after_the_kill_succeeds(self) -> None:
         ms = 1_000_000
         acknowledged = [
-            (90 * ms, 110 * ms),  # invoked before the kill: a late answer of the old leader may be meant
+            (90 * ms, 110 * ms),  # invoked before the kill, so the old leader may have answered
             (120 * ms, 900 * ms),
             (130 * ms, 850 * ms),
         ]
         assert first_after(100 * ms, acknowledged) == 750.0
 
-    def test_without_such_a_put_there_is_no_end(self) -> None:
+    def test_there_is_no_gap_without_a_put_after_the_kill(self) -> None:
         assert first_after(100, [(90, 110)]) is None
 
 
-def test_an_acknowledged_put_that_is_missing_or_another_one_is_lost() -> None:
+def test_an_acknowledged_put_with_a_missing_or_wrong_value_is_lost() -> None:
     there = {key_of(1): 1, key_of(2): 3}
     assert lost_puts({1: None, 2: None, 3: None}, lambda keys: there) == [key_of(2), key_of(3)]
 
@@ -100,10 +100,10 @@ class TestWhole:
         "said",
         [{"state": "starting"}, {"leader": 2}, {"last_applied": 8}, {"last_applied": None}, {"server_pid": None}],
     )
-    def test_with_one_that_is_behind_or_away_or_follows_another_they_are_not(self, said: dict[str, object]) -> None:
+    def test_a_group_with_a_lagging_absent_or_disagreeing_member_is_not_whole(self, said: dict[str, object]) -> None:
         assert not is_whole(status(member(0, **said), member(1), member(2)), members=3, committed=9)
 
-    def test_without_a_member_or_a_leader_they_are_not(self) -> None:
+    def test_a_group_without_all_members_or_a_leader_is_not_whole(self) -> None:
         assert not is_whole(status(member(0), member(1)), members=3, committed=0)
         assert not is_whole(status(member(0), member(2)), members=2, committed=0)
 
@@ -135,7 +135,7 @@ class TestSnapshots:
         assert slope_mb_per_hour(samples[:1]) == 0.0
 
 
-def test_a_paced_load_begins_one_after_the_other_whatever_becomes_of_them() -> None:
+def test_a_paced_load_starts_numbered_operations_in_order() -> None:
     begun: queue.SimpleQueue[int] = queue.SimpleQueue()
     with Paced(begun.put, per_s=1000) as load:
         assert [begun.get(timeout=10) for _ in range(3)] == [1, 2, 3]

@@ -1,4 +1,4 @@
-"""The parts of the shapes' benchmark that need no Ray: order, arithmetic, the far socket, and the documents' tables."""
+"""Tests the parts of the shapes/ benchmark that need no Ray: the order of turns, statistics, far.py and publishing."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.benchmarks.shapes.turns import Contender, Run, Size, measure
 
 
 class Side:
-    """Stands for a side's process. Each turn's result is its number."""
+    """A fake side process. Each turn returns its own number."""
 
     name = "here"
 

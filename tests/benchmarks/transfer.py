@@ -1,11 +1,7 @@
-"""A large state on its way from one node to another, beside the store's service; and the time that a restart takes.
+"""Benchmarks sending a large snapshot to a lagging member on another node, and restarting a large store.
 
-Here:   `run_transfer`: a member that was away is sent a snapshot, against a plain actor that fetches the same bytes.
-        `run_restart`: from `kv.start` to the first answer.
-Never:  tables (figures.py), the command line (__main__.py).
-
-The plain actor is timed twice in each round: while the store has nothing to do, and beside the same puts as the
-member's fetch, which shows how much of the difference is the cores that the puts take.
+The transfer's baseline is a plain actor that fetches the same bytes. It is timed both beside an idle store and beside
+the same puts as the transfer, which shows how much of the difference comes from the CPU time of the puts.
 """
 
 from __future__ import annotations
@@ -39,11 +35,11 @@ from tests.benchmarks.stores import fresh_store, wait_until_whole
 RACKS: Final = ("near", "far")
 PLACES: Final = [{"rack": "near"}, {"rack": "near"}, {"rack": "far"}]
 STORE_BYTES: Final = 256 * MIB
-"""Of each node's object store: a few slices, far less than the state."""
+"""The size of each node's object store: a few slices, far less than the state."""
 VALUE_BYTES: Final = 16 * 1024
 ROUNDS: Final = 3
 VALUES_BETWEEN: Final = 4096
-"""64 MiB: more than calls bring that a member which stands still has not looked at."""
+"""64 MiB: more than the calls that can queue up for a suspended member."""
 OUTSTANDING: Final = 64
 PUTS_PER_S: Final = 100
 PUT_S_MAX: Final = 1.0
@@ -59,7 +55,7 @@ CONFIG: Final = kv.Config(raft=RaftConfig(log_bytes_max=4096 * MIB))
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfer:
-    """What came of one transfer."""
+    """The result of the transfer benchmark."""
 
     figures: list[Figure]
     elections: int
@@ -207,8 +203,7 @@ def _load(store: kv.Client, prefix: str, count: int, progress: Callable[[str], N
 
 
 def _save_all_but(store: kv.Client, laggard: int, progress: Callable[[str], None]) -> None:
-    """Twice, with a write between: the log then begins behind everything that the laggard has, or will find in its
-    sockets when it continues, which is a little of what is written first."""
+    """Takes two snapshots on the other members, so that they compact all entries that the laggard has or has queued."""
     _load(store, "between", VALUES_BETWEEN, progress)
     for _ in range(2):
         store.put("between", time.time(), timeout_s=30)
@@ -222,7 +217,7 @@ def _peer(store: kv.Client, member: int) -> Any:
 
 
 def _fetched(store: kv.Client, laggard: int, behind: int, timeout_s: float) -> dict[str, Any]:
-    """The laggard's own note of the snapshot that it was sent, of an index behind this one."""
+    """Waits for the laggard's event of fetching a snapshot after index `behind`."""
     deadline_s = time.monotonic() + timeout_s
     while time.monotonic() < deadline_s:
         for event in ray.get(_peer(store, laggard).events.remote(0, 0)):
@@ -271,7 +266,7 @@ SINK: Final[Any] = ray.remote(num_cpus=0, **IN_NO_GROUP)(Sink)
 
 
 def plain_bytes_per_s(gib: float, directory: Path) -> float:
-    """Of a plain actor that does the same, from one node to the other."""
+    """Returns the transfer rate of a plain actor between the two nodes."""
     size = CONFIG.raft.snapshot_slice_bytes_max
     count = max(1, round(gib * 2**30 / size))
     source: Any = SOURCE.options(label_selector={"rack": RACKS[0]}).remote()
@@ -290,7 +285,7 @@ def plain_bytes_per_s(gib: float, directory: Path) -> float:
 
 
 def run_restart(keys: int, progress: Callable[[str], None]) -> list[Figure]:
-    """So many keys, a log as long as it gets, all processes ended; then from `kv.start` to the first answer."""
+    """Stops a store with this many keys and a long log, and times `kv.start` until the first answer."""
     with fresh_store("restart", config=kv.Config(raft=replace(CONFIG.raft))) as store:
         for first in range(0, keys, BATCH):
             store.put_many({f"key/{at:09}": "x" * 100 for at in range(first, min(first + BATCH, keys))}, timeout_s=60)

@@ -1,16 +1,15 @@
-"""What all long runs share: units of work, processes, progress, going on after an interruption, results.
+"""The runner of campaigns: long test runs that are split into numbered units, run in parallel, and can be resumed.
 
-Here:   `Campaign`, and what is needed to use it.
-Never:  a campaign. Each lives with what it tests: a file of its own for the unit (workers do not import a package's
-        `__main__` again), and a `__main__.py` like this, are all it needs.
+A campaign needs a module with its unit function, and a `__main__.py`. They must be separate files, because worker
+processes cannot import a package's `__main__`:
 
-    def run_unit(unit: int, *, seeds_per_unit: int) -> Outcome:      # a plain function of a module: it is pickled
+    def run_unit(unit: int, *, seeds_per_unit: int) -> UnitResult:      # a plain function of a module: it is pickled
         counters: Counter[str] = Counter()
         findings = []
         for seed in range(unit * seeds_per_unit, (unit + 1) * seeds_per_unit):
             ...
             findings.append(Finding(rule="leader completeness", text=..., replay=f"python -m tests.x replay {seed}"))
-        return Outcome(done=seeds_per_unit, counters=counters, findings=tuple(findings))
+        return UnitResult(done=seeds_per_unit, counters=counters, findings=tuple(findings))
 
     def main() -> int:
         parser = argparse.ArgumentParser(...)
@@ -34,13 +33,13 @@ Never:  a campaign. Each lives with what it tests: a file of its own for the uni
     if __name__ == "__main__":                                       # workers import this module again
         sys.exit(main())
 
-- A unit should take 0.1 to 30 s: that much is lost at an interruption, and saving and telling cost little beside it.
+- A unit should take 0.1 to 30 s: that much is lost at an interruption, and saving and reporting cost little beside it.
 - A unit that raises, exits or passes `unit_deadline_s` is a finding; the watchdog's traceback says where it hung.
   What it started ends with it (a process group); SIGTERM leaves it through its `finally` clauses.
 - A run continues where it stopped if neither parameters nor code changed, and says so. A larger count continues, too.
-  When all units are done, when there are too many finds, or when the minutes of a campaign without a count are over,
+  When all units are done, when there are too many findings, or when the minutes of a campaign without a count are over,
   the run is closed and the next one starts at unit 0.
-- A row in docs/results/NAME.csv per run; gone on with, it is replaced. Findings, without paths, stand
+- A row in docs/results/NAME.csv per run; a resumed run replaces its row. Findings, without paths, are
   in build/campaigns/NAME-findings.jsonl.
 - `UnitResult.rows` come back in `report.state.rows` as (unit, row): for a table of, say, mutants.
 - Tests: give `Options(states=tmp_path, results=None)`, or run a unit function without any campaign.

@@ -1,4 +1,6 @@
-"""`python -m tests.campaigns.archive_accidents [NAME...]`: accidents with a `storage_path`, on real Ray clusters.
+"""Tests accidents with an archive on real Ray clusters, such as cloned disks and deleted objects.
+
+    python -m tests.campaigns.archive_accidents [NAME...]
 
 Each accident has a folder as its bucket, and three members with default settings. The simulated worlds play the same
 accidents at every call to the bucket (tests/simulation/archives).

@@ -1,7 +1,6 @@
-"""A long run: which unit goes to which worker, when it ends, what is said meanwhile.
+"""`Campaign`: hands the units of a long test run to worker processes, reports progress, and saves the results.
 
-Here:   `Campaign`, its options on a command line, progress on stderr, the end.
-Never:  what a unit does. The package's docstring shows how to write one.
+The package's docstring shows how to write a campaign.
 """
 
 from __future__ import annotations
@@ -30,9 +29,9 @@ MINUTES_UP: Final = "minutes up"
 INTERRUPTED: Final = "interrupted"
 TOO_MANY_FINDS: Final = "too many finds"
 VOID: Final = "void"
-"""Complete, and proves less than it should."""
+"""The run is complete, but did not cover enough to count."""
 
-_LOOK_AROUND_S: Final = 0.25
+_POLL_S: Final = 0.25
 _SAVE_EVERY_S: Final = 2.0
 _SAY_EVERY_S: Final = 5.0
 _FINDS_SHOWN_MAX: Final = 5
@@ -40,11 +39,11 @@ _FINDS_SHOWN_MAX: Final = 5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Options:
-    """What the caller of any campaign may want."""
+    """The options that all campaigns share."""
 
     workers: int = 1
     minutes: float | None = None
-    """Units begun by then are ended; None: until all are done."""
+    """No unit starts after this time. None means no limit."""
     fresh: bool = False
     """Forget an unfinished run."""
     finds_max: int = 20
@@ -63,7 +62,7 @@ class Options:
 
     @classmethod
     def of(cls, parsed: argparse.Namespace) -> Options:
-        """What the command line said."""
+        """Builds the options from parsed arguments."""
         options = cls(workers=parsed.workers, minutes=parsed.minutes, fresh=parsed.fresh)
         return replace(options, results=None) if parsed.no_record else options
 
@@ -123,7 +122,7 @@ class Campaign:
         self._said_length = 0
 
     def run(self) -> Report:
-        """Run what is left, say what came out, keep it. Findings are in the report; nothing is raised for them."""
+        """Runs the remaining units, and prints and saves the results. Findings are returned, not raised."""
         path = self._options.states / f"{self.name}.json"
         if self._options.fresh:
             path.unlink(missing_ok=True)
@@ -165,7 +164,7 @@ class Campaign:
                 busy = [worker for worker in workers if worker.unit is not None]
                 if ending in (INTERRUPTED, TOO_MANY_FINDS) or self._stopping or not busy:
                     break
-                ready = wait([worker.connection for worker in busy], timeout=_LOOK_AROUND_S)
+                ready = wait([worker.connection for worker in busy], timeout=_POLL_S)
                 for worker in busy:
                     if worker.connection in ready or worker.is_overdue:
                         unit = worker.unit
@@ -252,7 +251,7 @@ class Campaign:
 
     def _say_progress(self, state: RunState, items_now: int, elapsed_s: float) -> None:
         terminal = sys.stderr.isatty()
-        if time.monotonic() < self._said_at + (_LOOK_AROUND_S if terminal else _SAY_EVERY_S):
+        if time.monotonic() < self._said_at + (_POLL_S if terminal else _SAY_EVERY_S):
             return
         self._said_at = time.monotonic()
         of = "" if self._items is None else f" of {self._items:,}"

@@ -1,8 +1,4 @@
-"""A campaign that does whatever a test of campaigns wants: `python -m tests.campaigns.example`.
-
-Here:   units that count, find, raise, hang, exit and are killed, and a note of each unit that ended.
-Never:  anything of the product.
-"""
+"""A toy campaign for test_campaign.py, whose units can be told to report a finding, raise, hang, exit or be killed."""
 
 from __future__ import annotations
 
@@ -42,7 +38,7 @@ def run_unit(unit: int, *, home: str, sleep_s: float = 0.0, misdeeds: tuple[str,
 
 
 def hang() -> None:
-    """Long."""
+    """Sleeps past any deadline."""
     time.sleep(600)
 
 

@@ -1,8 +1,4 @@
-"""What one unit of a campaign says: how much it did, what it counted, what it found.
-
-Here:   `Finding`, `UnitResult`, their form in JSON, and the rule that no result names a machine.
-Never:  running units (workers.py), adding outcomes up (state.py).
-"""
+"""The result of one unit of a campaign: its counters and its findings, which are the failures that it found."""
 
 from __future__ import annotations
 
@@ -16,7 +12,7 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parents[2]
 
 TEXT_LENGTH_MAX: Final = 8_000
-"""Characters of a finding that are kept: a traceback and a story fit, a whole log does not."""
+"""Characters of a finding that are kept: a traceback and a trace fit, a whole log does not."""
 
 _PLACES: Final = (
     (f"{ROOT}/", ""),
@@ -29,7 +25,7 @@ _PLACES: Final = (
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Finding:
-    """One thing that is not as it must be."""
+    """One failure that a campaign has found."""
 
     rule: str
     """In a word or two: the check that failed."""
@@ -45,7 +41,7 @@ class Finding:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UnitResult:
-    """What a unit hands back; crosses a process border, so all of it is plain."""
+    """The result of a unit. It is sent between processes, so it holds only plain data."""
 
     done: int = 1
     """How many things it tried, in the campaign's own word: seeds, cuts, images, mutants."""

@@ -1,9 +1,6 @@
-"""What a run leaves for others: one row in docs/results/NAME.csv, its findings under build/, a table.
+"""Writes a campaign's results: a row in docs/results/NAME.csv, the findings under build/, and a printed table.
 
-Here:   the row, the findings' lines, the table, which commit it was.
-Never:  running anything; names of machines and users, paths of this machine.
-
-A run that was interrupted and gone on with is one row: the row of a run replaces what the same run wrote before.
+A resumed run replaces its earlier row.
 """
 
 from __future__ import annotations

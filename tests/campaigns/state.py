@@ -1,10 +1,7 @@
-"""How far a campaign has come: what is done and what came out of it, kept in a file so that a run can continue.
+"""Saves a campaign's progress in a file, so that an interrupted run can be resumed.
 
-Here:   `RunState`, adding outcomes up, the file, whether an earlier run may be gone on with, the version of the code.
-Never:  processes (workers.py), the results that are published (results.py).
-
-The file holds which units are done *and* what they added up to, and is replaced as a whole: whenever the campaign is
-killed, a unit counts once or not at all.
+The file holds both the finished units and their totals, and is replaced atomically. So a unit counts once or not at
+all, whenever the campaign is killed.
 """
 
 from __future__ import annotations
@@ -78,7 +75,7 @@ class RunState:
 def load_or_start(
     path: Path, *, now: str, parameters: Mapping[str, Parameter], code: str, units: int | None
 ) -> tuple[RunState, str]:
-    """The run that the file holds if it may be gone on with, else a new one; and the reason, as a sentence or ""."""
+    """Returns the saved run if it can be resumed, or else a new one, together with an explanation or ""."""
     fresh = RunState(started=now, parameters=dict(parameters), code=code)
     try:
         found = json.loads(path.read_text())

@@ -1,4 +1,4 @@
-"""A campaign ends, whatever its units do; it continues after any end, counts each unit once, and says what came out."""
+"""Tests the campaign runner with a toy campaign (example.py): totals, failing and hanging units, and resuming."""
 
 from __future__ import annotations
 
@@ -69,8 +69,10 @@ def wait_for_units(home: Path, count: int) -> None:
         time.sleep(0.01)
 
 
-class TestACampaignThatEnds:
-    def test_runs_every_unit_once_and_adds_up(self, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+class TestCompleteRun:
+    def test_every_unit_runs_once_and_the_counters_add_up(
+        self, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    ) -> None:
         report = campaign(tmp_path, "rows", workers=2)
         assert sorted(ended(tmp_path)) == [0, 1, 2, 3, 4]
         assert (report.end, report.exit_code, report.state.items) == (COMPLETE, 0, 50)
@@ -80,13 +82,13 @@ class TestACampaignThatEnds:
         assert "things per second" in shown
         assert "even" in shown
 
-    def test_no_process_runs_very_many_units(self, tmp_path: Path) -> None:
+    def test_a_worker_process_is_replaced_after_its_limit_of_units(self, tmp_path: Path) -> None:
         report = campaign(tmp_path, "rows", units=2 * UNITS_PER_PROCESS + 1)
         assert report.exit_code == 0
         by_process = Counter(row["process"] for _, row in report.state.rows)
         assert sorted(by_process.values()) == [1, UNITS_PER_PROCESS, UNITS_PER_PROCESS]
 
-    def test_leaves_one_row_and_no_findings_file_and_no_state(self, tmp_path: Path) -> None:
+    def test_a_clean_run_leaves_only_its_result_row(self, tmp_path: Path) -> None:
         campaign(tmp_path)
         (row,) = rows(tmp_path)
         assert (row["units"], row["planned"], row["items"], row["noun"]) == ("5", "5", "50", "things")
@@ -101,14 +103,14 @@ class TestACampaignThatEnds:
         assert [row["units"] for row in rows(tmp_path)] == ["2", "3"]
         assert ended(tmp_path) == [0, 1, 0, 1, 2]
 
-    def test_a_counter_that_had_to_be_seen_and_was_not_is_a_failure(self, tmp_path: Path) -> None:
+    def test_a_required_counter_that_stays_at_zero_fails_the_run(self, tmp_path: Path) -> None:
         report = campaign(tmp_path, units=1, must_be_seen=("even", "odd"))
         assert (report.never_seen, report.void, report.exit_code) == (("odd",), ("odd: never seen",), 1)
         assert rows(tmp_path)[-1]["end"] == "void"
 
 
 class TestAUnitThatFails:
-    def test_what_it_finds_is_kept_with_the_command_that_shows_it_again(self, tmp_path: Path) -> None:
+    def test_a_finding_is_saved_with_its_replay_command(self, tmp_path: Path) -> None:
         report = campaign(tmp_path, "find:3")
         assert report.exit_code == 1
         (line,) = (tmp_path / "states" / "example-findings.jsonl").read_text().splitlines()
@@ -143,7 +145,7 @@ class TestAUnitThatFails:
         child = Path("/proc", (tmp_path / "child").read_text(), "stat")
         assert not child.exists() or child.read_text().rpartition(")")[2].split()[0] == "Z"
 
-    def test_too_many_finds_end_it(self, tmp_path: Path) -> None:
+    def test_too_many_findings_end_the_run(self, tmp_path: Path) -> None:
         report = campaign(tmp_path, "find:1", finds_max=0)
         assert (report.end, ended(tmp_path)) == (TOO_MANY_FINDS, [0, 1])
 
@@ -155,7 +157,7 @@ class TestAUnitThatFails:
             assert f"{place}/" not in text
 
 
-class TestGoingOn:
+class TestResuming:
     def test_after_a_kill_every_unit_counts_once(self, tmp_path: Path) -> None:
         first = example(tmp_path, "--units", "60", "--sleep", "0.05")
         wait_for_units(tmp_path, 45)  # the state is saved every two seconds
@@ -186,7 +188,7 @@ class TestGoingOn:
         assert (row["end"], row["units"]) == ("complete", "20")
         assert done <= len(ended(tmp_path)) <= 21, "at most the interrupted unit ran twice"
 
-    def test_minutes_end_what_has_no_count_and_pause_what_has(self, tmp_path: Path) -> None:
+    def test_the_time_limit_ends_an_endless_run_and_pauses_a_finite_one(self, tmp_path: Path) -> None:
         unit = partial(run_unit, home=str(tmp_path), sleep_s=0.05)
         endless = campaign(tmp_path / "endless", units=None, minutes=0.01, run_unit=unit)
         assert (endless.end, endless.exit_code) == (MINUTES_UP, 0)

@@ -1,4 +1,4 @@
-"""Which units are done, whether a run may be gone on with, and the row that it leaves."""
+"""Tests how a campaign tracks its finished units, decides whether to resume a saved run, and writes its results."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class TestUnits:
             run.add(3, UnitResult())
 
 
-class TestGoingOn:
-    def test_a_saved_run_is_gone_on_with(self, tmp_path: Path) -> None:
+class TestResuming:
+    def test_a_saved_run_is_resumed(self, tmp_path: Path) -> None:
         run = state(size=1)
         run.add(4, UnitResult(done=7, counters={"x": 2}, findings=(Finding(rule="r", text="t"),), rows=({"a": 1},)))
         run.save(tmp_path / "s.json")
@@ -53,7 +53,7 @@ class TestGoingOn:
         assert why == "going on: 1 units were done before"
         assert [path.name for path in tmp_path.iterdir()] == ["s.json"]
 
-    def test_nothing_saved_is_a_new_run_without_words(self, tmp_path: Path) -> None:
+    def test_without_a_state_file_a_new_run_starts_silently(self, tmp_path: Path) -> None:
         assert load(tmp_path / "s.json") == (RunState(started="now", parameters={}, code="abc"), "")
 
     @pytest.mark.parametrize(
@@ -65,25 +65,25 @@ class TestGoingOn:
             ({"size": 1, "units": 4}, "the run before was larger"),
         ],
     )
-    def test_what_changed_is_said_and_the_run_starts_again(
+    def test_a_changed_setup_restarts_the_run_and_says_why(
         self, tmp_path: Path, change: dict[str, int], why: str
     ) -> None:
         run = state(size=1)
         run.add(4, UnitResult())
         run.save(tmp_path / "s.json")
-        found, said = load(tmp_path / "s.json", **change)  # type: ignore[arg-type]
+        found, reason = load(tmp_path / "s.json", **change)  # type: ignore[arg-type]
         assert (found.units_done, found.started) == (0, "now")
-        assert why in said
-        assert said.endswith("starting again")
+        assert why in reason
+        assert reason.endswith("starting again")
 
     @pytest.mark.parametrize("text", ["", "{", "[]", "{}", '{"ranges": 3}'])
-    def test_a_state_that_is_none_starts_again(self, tmp_path: Path, text: str) -> None:
+    def test_unreadable_state_file_restarts_the_campaign(self, tmp_path: Path, text: str) -> None:
         (tmp_path / "s.json").write_text(text)
         found, why = load(tmp_path / "s.json")
         assert found.units_done == 0
         assert "cannot be read" in why
 
-    def test_the_code_is_its_sources_by_name_and_content(self, tmp_path: Path) -> None:
+    def test_the_code_digest_covers_the_names_and_contents_of_source_files(self, tmp_path: Path) -> None:
         (tmp_path / "a").mkdir()
         seen = []
         for change in ("x = 1", "x = 2"):

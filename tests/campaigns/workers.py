@@ -1,12 +1,8 @@
-"""One process that runs units, and everything that can go wrong with it turned into a finding.
+"""A campaign's worker process, which runs one unit at a time. A unit that raises, hangs or dies becomes a finding.
 
-Here:   `Worker`: start, give a unit, collect its outcome, its deadline, its death, its end.
-Never:  which unit comes next (campaign.py).
-
-A unit that raises, hangs, exits or is killed is an outcome with a finding, never an exception here and never a wait
-without end. Three things end a hanging unit: the worker's own watchdog, which writes down where it hangs; the parent,
-which kills a worker whose watchdog did not work; and the end of the pipe, when the parent is gone. A worker leads a
-process group of its own, so that what a unit started ends with it, and Ctrl-C in a terminal reaches the parent alone.
+Three things end a hanging unit: the worker's watchdog, which records a traceback; the parent, if the watchdog fails;
+and the closed pipe, if the parent has died. A worker has its own process group, so a unit's children end with it, and
+Ctrl-C reaches only the parent.
 """
 
 from __future__ import annotations
@@ -33,9 +29,11 @@ GRACE_S: Final = 5.0
 """What a worker gets to clean up after its watchdog or SIGTERM, before it is killed."""
 
 UNITS_PER_PROCESS: Final = 20 if sys.implementation.name == "cpython" else sys.maxsize
-"""Then a fresh one continues: each start and stop of tracemalloc leaves something behind in CPython, a kilobyte or
-some, and hundreds of units ran into the limit of their own address space. PyPy has no tracemalloc, and a fresh
-process would lose what its compiler has learned."""
+"""A worker is replaced after this many units: each start and stop of tracemalloc leaves something behind in CPython, a
+kilobyte or some, and hundreds of units ran into the limit of their own address space.
+
+PyPy has no tracemalloc, and a fresh process would lose what its compiler has learned.
+"""
 
 _SPAWN: Final = multiprocessing.get_context("spawn")
 """A fresh interpreter: a fork of a process with threads (a test's watchdog is one) may deadlock."""
@@ -45,7 +43,7 @@ class Worker:
     """A process that runs one unit at a time; started when it gets its first, and again after a death or many units."""
 
     def __init__(self, run_unit: RunUnit, *, deadline_s: float, trace: Path) -> None:
-        """`trace` is a file of its own, for the watchdog's last words."""
+        """`trace` is the file for the watchdog's traceback."""
         self._run_unit = run_unit
         self._deadline_s = deadline_s
         self._trace = trace
@@ -114,7 +112,7 @@ class Worker:
         theirs.close()
 
     def _bury(self, unit: int) -> UnitResult:
-        """Of a worker that died, or that has to: the finding."""
+        """Ends a dead or overdue worker, and returns the finding for its unit."""
         assert self._process is not None, "a worker that runs a unit has a process"
         overdue = self.is_overdue
         if not overdue:

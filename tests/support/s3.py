@@ -108,7 +108,7 @@ class S3(ThreadingHTTPServer):
         self.uri = f"s3://{BUCKET}/{secrets.token_hex(4)}"
         self.options = options_for(f"http://127.0.0.1:{self.server_port}")
         self.environment = {"AWS_ENDPOINT_URL": self.options["endpoint"], **CREDENTIALS}
-        """In place of `options`."""
+        """Environment variables that can be used in place of `options`."""
         self.requests: list[tuple[str, str, int]] = []
         """Method, path and bytes of each."""
         self.upstream_port = int(endpoint.rpartition(":")[2])

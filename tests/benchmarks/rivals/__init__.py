@@ -1,1 +1,1 @@
-"""What a user would pick instead of this store, measured beside it: one file for each rival."""
+"""The alternatives to this store ("rivals") that the benchmarks compare it with, one file for each."""

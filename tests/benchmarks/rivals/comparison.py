@@ -1,4 +1,4 @@
-"""The store beside a plain Ray actor and other systems: all are up, and the same processes call them in turns."""
+"""Benchmarks the store against a plain Ray actor and the installed rivals. The same callers use each in alternation."""
 
 from __future__ import annotations
 

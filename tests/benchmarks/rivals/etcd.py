@@ -1,7 +1,6 @@
-"""etcd: three processes on this machine, each with a new data directory, asked through `aetcd`.
+"""Starts a local etcd cluster of three members, and adapts it to the benchmarks' `Candidate` interface.
 
-Here:   `started`. Callers speak to the leader, which saves a hop; blocking ones by bare gRPC calls.
-Never:  measuring (shapes/).
+Callers connect to the leader, which saves a hop. Async callers use `aetcd`, and blocking callers plain gRPC.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A picture of the comparison. Bars are medians of the turns, lines go from the lowest to the highest turn."""
+"""Draws the bar chart of the comparison with rivals. A bar is a median, and its line shows the range of the turns."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""What the bench knows of a rival, and what each rival's file offers it.
-
-Here:   `Rival`, and the start and end of servers that run as child processes.
-Never:  which rivals there are (registry.py), measuring (shapes/).
-"""
+"""`Rival`, the description of a system that the store is compared with, and helpers that run its servers."""
 
 from __future__ import annotations
 
@@ -46,7 +42,7 @@ class Rival:
 
 @contextmanager
 def servers(commands: Sequence[Sequence[str]], log: Path) -> Iterator[None]:
-    """These programs run meanwhile, and end with the context, whatever ends it. What they print goes to `log`."""
+    """Runs the commands during the block, with their output in `log`."""
     running: list[subprocess.Popen[bytes]] = []
     with log.open("ab") as output:
         try:

@@ -1,10 +1,7 @@
-"""PySyncObj, tuned: three processes with a journal each; this one leads, which saves each call a hop.
+"""Runs a PySyncObj cluster of three processes as a benchmark `Candidate`. Run as a script, this is a follower.
 
-Here:   `started`; run as a program, a member that follows.
-Never:  measuring (shapes/).
-
-As it is shipped it sends every 100 ms, and a put takes as long. The periods here are the shortest that helped. Its
-journal is mapped memory that is never synced: it outlives the process, not the machine.
+The caller's process is the leader, which saves a hop. By default PySyncObj sends only every 100 ms, so the periods here
+are the shortest that helped. Its journal is never synced, so it survives a process crash but not a power cut.
 """
 
 from __future__ import annotations

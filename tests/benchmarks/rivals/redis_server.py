@@ -1,8 +1,4 @@
-"""redis: one process that syncs its file before it answers (`appendfsync always`), asked through `redis-py`.
-
-Here:   `started`.
-Never:  measuring (shapes/).
-"""
+"""Starts a local redis server that syncs every write (`appendfsync always`), as a benchmark `Candidate`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""What a user would pick instead of the store, besides a plain Ray actor.
-
-Here:   `RIVALS`, as data. None of their libraries is imported before its rival runs.
-Never:  how one is started (the file that `module` names).
-"""
+"""The list of the systems that the benchmarks compare the store with. Their libraries are imported only on use."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""ZooKeeper: three servers that sync their logs before they answer, asked through `kazoo`, whose calls block.
-
-Here:   `zookeeper`.
-Never:  measuring (coordination.py).
-"""
+"""Starts three local ZooKeeper servers and a `kazoo` client, for the lock benchmark in coordination.py."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The store under the loads that Ray programs make, measured in turns with something else that is up meanwhile.
+"""Benchmarks the store under typical workloads ("shapes"), in short turns that alternate with a competitor's.
 
 A shared machine changes its speed within seconds. So a turn lasts about a second, and ratios are taken turn by turn.
 

@@ -1,4 +1,4 @@
-"""The processes that call: Ray actors with a closed loop each, and the task of a first contact."""
+"""The benchmark's callers: Ray actors that call a candidate in a closed loop, and a task that times its first put."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def blocking_loop(call: Call, first: int, value: str, until_s: float) -> list[fl
 
 
 async def awaited_loop(call: AsyncCall, coroutines: int, value: str, until_s: float) -> list[float]:
-    """The same in each of so many coroutines."""
+    """Like `blocking_loop`, in several coroutines."""
     latencies_s: list[float] = []
 
     async def work(number: int) -> None:

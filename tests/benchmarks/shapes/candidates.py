@@ -1,4 +1,4 @@
-"""What callers call: the store, a plain Ray actor, and those of rivals/. A candidate is sent to each caller."""
+"""`Candidate`, the interface of a system under benchmark, and its implementations for the store and a plain actor."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ AsyncCall: TypeAlias = Callable[[str, str], Awaitable[object]]
 
 
 class Candidate(Protocol):
-    """Something that is running. It is hashable and picklable."""
+    """A running system. The object is hashable, and is pickled to each caller."""
 
     def blocking(self, operation: Operation) -> Call:
-        """Connect, for this operation."""
+        """Connects, and returns a function that performs this operation."""
 
     def awaited_put(self) -> AbstractAsyncContextManager[AsyncCall]:
         """Connect for one turn, for puts on the running event loop."""
@@ -71,7 +71,7 @@ class Store:
 
 
 class PlainDict:
-    """What a Ray application has without a store: fast, and gone with its process."""
+    """The baseline without a store: a dict in an actor."""
 
     def __init__(self) -> None:
         self._values: dict[str, str] = {}
@@ -81,7 +81,6 @@ class PlainDict:
         self._values[key] = value
 
     def get(self, key: str) -> str | None:
-        """Its value."""
         return self._values.get(key)
 
 

@@ -1,4 +1,4 @@
-"""The actors of the shapes `durable-*`: each class plain, and durable in the way of the side's release."""
+"""The actor classes of the `durable-*` benchmark workloads. Each runs both as a plain and as a durable actor."""
 
 from __future__ import annotations
 

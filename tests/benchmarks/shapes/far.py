@@ -1,4 +1,4 @@
-"""Puts the servers of the store `far` out of reach of sockets. Every process of a side loads it as `sitecustomize`.
+"""Makes the store named `far` behave as if it were on another machine. Loaded as `sitecustomize` by each process.
 
 Nodes on one machine share the names of Unix sockets, so a second Ray node is not far. Here a server binds another name
 than the one that it hands out, and a connection to it is rejected, as on another machine. All other sockets work.

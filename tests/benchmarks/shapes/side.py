@@ -1,6 +1,6 @@
-"""One side: a Ray of its own with a store, a plain actor and callers, which measures one turn whenever it is asked.
+"""One "side" of a comparison: a process with its own Ray, store and callers, which measures a turn on request.
 
-It runs as `python -m tests.benchmarks.shapes.side DESCRIPTOR CPUS`, in a folder of its own (turns.py).
+turns.py starts it in a separate folder, as `python -m tests.benchmarks.shapes.side DESCRIPTOR CPUS`.
 """
 
 from __future__ import annotations
@@ -245,7 +245,7 @@ def by_kind(kinds: Mapping[int, str], before_s: Mapping[int, float], after_s: Ma
 
 
 def summary(latencies_s: Sequence[float], took_s: float, used_s: Mapping[str, float]) -> Turn:
-    """A turn of calls that took so long each, `took_s` together, and so much CPU time by kind of process."""
+    """Computes a turn's measures from the calls' latencies, the total time, and the CPU time by kind of process."""
     in_order = sorted(latencies_s)
     return {
         "per_s": len(in_order) / took_s,

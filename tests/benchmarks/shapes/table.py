@@ -1,4 +1,4 @@
-"""What is measured: each shape of load, and the gain that it has to show."""
+"""The table of benchmark workloads ("shapes"), each with its target relative to a base commit."""
 
 from __future__ import annotations
 

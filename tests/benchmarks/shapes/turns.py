@@ -1,4 +1,4 @@
-"""Sides in turns: their processes, the order of the turns, and what they measured."""
+"""Runs a benchmark comparison: starts a process for each side (side.py), alternates their turns, and saves results."""
 
 from __future__ import annotations
 
@@ -45,9 +45,9 @@ class Size:
     turns: int = 5
     seconds: float = 1.0
     keys: int = 1_000_000
-    """Of the store that is restarted."""
+    """The number of keys in the store that is restarted."""
     cpus: int = 1
-    """Of each side's Ray, which starts so many workers at a time."""
+    """The CPUs of each side's Ray, which limit how many workers start at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class Run:
 
 
 def conditions(size: Size) -> str:
-    """How a `Run`'s sentence begins. Call it before the run, whose own load would count."""
+    """Describes the conditions of a run. Call this before the run, whose own load would count."""
     directory = fresh_directory("fsync")
     try:
         facts = [*machine(directory, ray.__version__).values(), f"raft-actors {__version__}"]

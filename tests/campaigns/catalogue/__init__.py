@@ -1,11 +1,11 @@
-"""The test catalogue of Ruaft and of MIT's labs, each row written once, for real processes and for simulated worlds.
+"""The test suites of Ruaft and of MIT's Raft labs, re-created to run both on Ray and in the simulator.
 
-lab.py         what a row may do and ask: the labs' own primitives, on any group
-rows_*.py      the rows, named as in the reference; docs/internals/testing.md maps every row of it
-ray_lab.py     a group of Ray actors with a fault injector
-sim_lab.py     a world of tests/simulation/sim, which the row's own steps drive
+A "row" is one test, under its original name, and a "lab" is the group on which it runs.
 
-campaign.py   all of it on real actors, again and again: `make campaign NAME=catalogue`
-
-Rows: tests/integration/cluster/test_catalogue.py (real), tests/simulation/sim/test_catalogue.py (200 seeds each).
+    lab.py        the operations that a row may use
+    rows_*.py     the rows
+    ray_lab.py    a lab of Ray actors, for tests/integration/cluster/test_catalogue.py
+    sim_lab.py    a simulated lab, for tests/simulation/sim/test_catalogue.py
+    service*.py   the rows for the key-value store
+    campaign.py   repeats all rows on Ray: `make campaign NAME=catalogue`
 """

@@ -1,8 +1,4 @@
-"""`python -m tests.campaigns.catalogue`: every row of the catalogue on real Ray actors, as often as is wanted.
-
-Here:   the command line.
-Never:  rows (rows_*.py), how some are run (campaign.py).
-"""
+"""Repeats the catalogue's tests on real Ray actors: `python -m tests.campaigns.catalogue`."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""All rows, one list.
-
-Here:   `ALL_ROWS`, of every module rows_*.py beside this one, each name once; `row_named`.
-Never:  a row.
-"""
+"""Collects the catalogue's tests ("rows") from all rows_*.py modules into `ALL_ROWS`."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ ALL_ROWS: Final[tuple[Row, ...]] = rows(
 
 
 def row_named(name: str) -> Row:
-    """By the name that the reference gives it."""
+    """Returns the row with this name."""
     for row in ALL_ROWS:
         if row.name == name:
             return row

@@ -1,7 +1,6 @@
-"""Appends of clients, each with a token of its own, against the lists that were read afterwards.
+"""Checks clients' appends of unique tokens against the lists that the store holds afterwards.
 
-An acknowledged one must be there exactly once; an unknown one may be there, once; one that ended as not done must not
-be there.
+An acknowledged append must appear exactly once, one of unknown outcome at most once, and a "not done" one never.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Some tests of the catalogue on real actors, once more: the unit of `python -m tests.campaigns.catalogue`.
-
-Here:   which tests there are, how they are put together, and how they are run: by pytest, on a Ray of their own.
-Never:  rows; the command line (__main__.py).
-"""
+"""Runs the catalogue's tests on Ray in batches, each in a pytest process, and turns failures into campaign findings."""
 
 from __future__ import annotations
 
@@ -27,14 +23,12 @@ MODULES: Final = (
     "tests/integration/cluster/test_faults.py",
 )
 BATCH: Final = 30
-"""Tests that share a Ray and their module's group, whose start takes as long as several of them.
-
-So much is played again after an interruption."""
+"""The tests in one batch. They share a Ray and a group, whose start takes as long as several tests."""
 TEST_DEADLINE_S: Final = 870
 """The longest row is a thousand rounds of figure 8, each with a process killed."""
 BATCH_DEADLINE_S: Final = 3 * TEST_DEADLINE_S
 TAIL_CHARS: Final = 6_000
-"""Of what a test said that failed."""
+"""How much of a failed test's output is kept."""
 
 
 def tests(marked: str) -> tuple[str, ...]:
@@ -50,7 +44,7 @@ def tests(marked: str) -> tuple[str, ...]:
 
 
 def batches(ids: Iterable[str]) -> tuple[tuple[str, ...], ...]:
-    """All of them, in their order; those of a batch are of one module, and may share what a module's tests share."""
+    """Splits the tests into batches, in order. A batch stays within one module, so that it can share fixtures."""
     found = []
     for _, each in groupby(ids, key=lambda test: test.partition("::")[0]):
         module = tuple(each)
@@ -59,7 +53,7 @@ def batches(ids: Iterable[str]) -> tuple[tuple[str, ...], ...]:
 
 
 def run_batch(unit: int, *, of: Sequence[Sequence[str]]) -> UnitResult:
-    """One batch of these: all in turn, then all again."""
+    """Runs the batch for this unit. The units cycle through the batches."""
     chosen = of[unit % len(of)]
     with tempfile.TemporaryDirectory(prefix="catalogue-") as scratch:
         report = Path(scratch, "report.xml")
@@ -74,12 +68,12 @@ def run_batch(unit: int, *, of: Sequence[Sequence[str]]) -> UnitResult:
         )
         if not report.exists():
             text = f"pytest ended with {done.returncode}\n{done.stdout[-TAIL_CHARS:]}"
-            return UnitResult(done=0, findings=(Finding(rule="no report", text=text, replay=again(*chosen)),))
+            return UnitResult(done=0, findings=(Finding(rule="no report", text=text, replay=replay_command(*chosen)),))
         return outcome_of(report.read_text(), chosen)
 
 
 def outcome_of(report: str, ids: Sequence[str]) -> UnitResult:
-    """What pytest's report in JUnit's form says of these tests. One that it does not name did not run: a finding."""
+    """Converts pytest's JUnit report into a result. A test that is missing from the report is a finding."""
     ran, findings = Counter[str](), []
     by_name = {name_of(test): test for test in ids}
     assert len(by_name) == len(ids), f"two tests of a module have one name: {ids}"
@@ -87,12 +81,16 @@ def outcome_of(report: str, ids: Sequence[str]) -> UnitResult:
         name = case.attrib["name"]
         ran[name] = 1  # a test whose teardown fails, too, is there twice
         findings += [
-            Finding(rule=name, text=(each.text or each.get("message", ""))[-TAIL_CHARS:], replay=again(by_name[name]))
+            Finding(
+                rule=name,
+                text=(each.text or each.get("message", ""))[-TAIL_CHARS:],
+                replay=replay_command(by_name[name]),
+            )
             for each in case
             if each.tag in ("failure", "error", "skipped")
         ]
     findings += [
-        Finding(rule=name, text="it did not run", replay=again(test))
+        Finding(rule=name, text="it did not run", replay=replay_command(test))
         for name, test in by_name.items()
         if name not in ran
     ]
@@ -100,10 +98,10 @@ def outcome_of(report: str, ids: Sequence[str]) -> UnitResult:
 
 
 def name_of(test: str) -> str:
-    """Of a test, as a report has it: without its module and class."""
+    """Returns a test's name without its module and class, as in the report."""
     return test.rpartition("::")[2]
 
 
-def again(*ids: str) -> str:
+def replay_command(*ids: str) -> str:
     """The command that runs these."""
     return " ".join(["python -m pytest", *(f"'{test}'" for test in ids)])

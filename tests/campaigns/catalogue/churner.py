@@ -1,8 +1,4 @@
-"""A client of the churn rows, a step at a time: so that it runs beside others without threads, in worlds too.
-
-Here:   `Churner`.
-Never:  what happens to the group meanwhile (rows_persistence.py).
-"""
+"""The client of the churn tests in rows_persistence.py. It runs step by step, so it needs no thread."""
 
 from __future__ import annotations
 
@@ -19,14 +15,14 @@ class Churner:
 
     def __init__(self, lab: Lab, name: bytes) -> None:
         self.committed: dict[int, bytes] = {}
-        """By the index that it was told."""
+        """The values that it saw committed, by index."""
         self._lab = lab
         self._name = name
         self._offered = 0
         self._watched: tuple[int, bytes, float] | None = None
         """An index, the value that was accepted for it, until when it is watched."""
 
-    def go_on(self) -> None:
+    def step(self) -> None:
         """Look at the value that was accepted, or offer the next one to everybody who runs."""
         lab = self._lab
         if self._watched is None:
@@ -38,7 +34,9 @@ class Churner:
                     self._watched = index, value, lab.now_s() + WATCHED_S
             return
         index, value, until_s = self._watched
-        found = next((applied[index] for member in lab.members if index in (applied := lab.look_at(member))), None)
+        found = next(
+            (applied[index] for member in lab.members if index in (applied := lab.checked_commands(member))), None
+        )
         if found == value:
             self.committed[index] = value
         if found is not None or lab.now_s() > until_s:

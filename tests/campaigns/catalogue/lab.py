@@ -1,10 +1,7 @@
-"""What a row of the catalogue may do to a group and ask of it: the primitives of MIT's labs.
+"""`Lab`: the operations with which the catalogue's tests drive a Raft group, modelled on the harness of MIT's labs.
 
-Here:   `Lab`: what a kind of group has to offer, and what follows from that (one leader, agreement, `one`).
-Never:  a kind of group (ray_lab.py, sim_lab.py), a row.
-
-Limits are those of the labs, in seconds of the group's own clock: real for Ray, simulated in a world. Where the labs
-look once and hope, we look until it is so, within their limit.
+ray_lab.py and sim_lab.py implement the abstract methods. The time limits are those of the labs, measured on the group's
+own clock, real or simulated. Where the labs check a condition once, we poll until the limit.
 """
 
 from __future__ import annotations
@@ -22,28 +19,27 @@ from raft_actors.peer.effect_runner import METHODS
 T = TypeVar("T")
 
 LEADER_S: Final = 5.0
-"""A leader is there by then (the labs: ten looks, half a second apart)."""
+"""The time limit for an election. The labs poll ten times, half a second apart."""
 AGREE_S: Final = 10.0
-"""`one` gives up."""
+"""The time limit of `one`."""
 COMMIT_S: Final = 2.0
-"""An accepted command is committed by then, or it is offered again. So long it may take after all links were
-repaired."""
-LOOK_S: Final = 0.02
+"""The time limit for a commit before the command is offered again, and for a commit after the network heals."""
+POLL_S: Final = 0.02
 PAUSE_S: Final = 0.05
-"""Between two rounds of offers that nobody accepted."""
+"""The pause after no member has accepted a command."""
 COUNTED: Final = frozenset(METHODS.values())
-"""The calls that Raft has a name for; slices of snapshots and greetings travel beside them."""
+"""The RPCs of the Raft paper. Snapshot slices and hellos are not counted."""
 
 
 class Lab(ABC):
-    """One group of `size` members, numbered from 0, that count and agree on commands. All of them are bytes."""
+    """A group of `size` members, numbered from 0, that agree on commands of bytes."""
 
     first_number: int
-    """Of the members, as the group's own fault plan numbers them; rows number them from 0."""
+    """The id of the first member in the group's fault plan."""
     rpc_limits: tuple[int, int, int]
     """Most calls for an election, for ten commands, and for a second without any."""
     hop_s: float
-    """What one message brings about is so by then."""
+    """The time within which one message takes effect."""
 
     def __init__(self, size: int, *, unreliable: bool) -> None:
         self.size = size
@@ -102,30 +98,30 @@ class Lab(ABC):
 
     @abstractmethod
     def log_bytes(self) -> int:
-        """Of the member whose log files are largest."""
+        """Returns the size of the largest member's log."""
 
     @abstractmethod
     def save_snapshots(self) -> None:
-        """Have all who are connected take one of what they have applied; returns when they are there."""
+        """Has each connected member take a snapshot, and waits for them."""
 
     @abstractmethod
     def snapshot_index(self, member: int) -> int:
-        """Of the last entry that its newest snapshot covers; 0: none."""
+        """Returns the index of the member's newest snapshot, or 0."""
 
     @abstractmethod
     def random(self) -> float:
         """From 0 to 1; the same in each run of the same seed."""
 
     def rounds(self, count: int) -> int:
-        """How many of so many rounds this kind of group plays."""
+        """Returns how many of a row's `count` rounds this kind of lab runs."""
         return count
 
     def draw(self, least: int, most: int) -> int:
-        """A number from these."""
+        """Returns a random integer from `least` to `most`."""
         return least + int(self.random() * (most - least + 1))
 
     def choose(self, members: list[int]) -> int:
-        """One of these."""
+        """Returns a random one of the members."""
         return members[self.draw(0, len(members) - 1)]
 
     # -- the network, as the labs speak of it -------------------------------------------------------------------------
@@ -170,7 +166,7 @@ class Lab(ABC):
 
     @property
     def members(self) -> range:
-        """All of them."""
+        """The ids of all members."""
         return range(self.size)
 
     def disconnect(self, *members: int) -> None:
@@ -192,35 +188,35 @@ class Lab(ABC):
         self.set_links({pair for pair in pairs if self.cut_off.intersection(pair)})
 
     def partition(self, *sides: Iterable[int]) -> None:
-        """Links within a side alone; sides may overlap, and whoever is on none is by itself."""
+        """Keeps only the links within each side. Sides may overlap, and a member on no side is isolated."""
         within = {pair for side in sides for pair in itertools.permutations(side, 2)}
         self.set_links(set(itertools.permutations(self.members, 2)) - within)
 
     @property
     def connected(self) -> list[int]:
-        """Those that run and are connected."""
+        """The members that run and are connected."""
         return [member for member in self.members if member not in self.cut_off | self.down]
 
     def others(self, *members: int) -> list[int]:
-        """All but these."""
+        """Returns all members but the given ones."""
         return [member for member in self.members if member not in members]
 
     # -- what follows -------------------------------------------------------------------------------------------------
 
     def until(self, look: Callable[[], T], within_s: float, what: str) -> T:
-        """Look until it is so; what was seen. Fails when it is not in time."""
+        """Polls until the result is true, and returns it. Fails after `within_s`."""
         deadline_s = self.now_s() + within_s
         while not (found := look()):
             assert self.now_s() < deadline_s, f"not within {within_s:g} s: {what}"
-            self.sleep(LOOK_S)
+            self.sleep(POLL_S)
         return found
 
     def next_command(self) -> bytes:
-        """One that nobody has used."""
+        """Returns a new, unique command."""
         return b"c%d" % next(self._commands)
 
     def next_commands(self, count: int) -> list[bytes]:
-        """So many of them."""
+        """Returns `count` new commands."""
         return [self.next_command() for _ in range(count)]
 
     def start(self, member: int, command: bytes) -> int | None:
@@ -228,7 +224,7 @@ class Lab(ABC):
         return self.start_all(member, [command])[0]
 
     def leaders(self) -> dict[int, list[int]]:
-        """Who of the connected leads, by term. Fails where two lead one term (Raft §5.2)."""
+        """Returns the connected leaders by term. Fails if a term has two (Raft §5.2)."""
         found: dict[int, list[int]] = {}
         for member in self.connected:
             state = self.state_of(member)
@@ -262,10 +258,10 @@ class Lab(ABC):
 
     def committed(self, index: int) -> int:
         """How many members have applied what is at this index. Fails where two have applied different things."""
-        return sum(index in self.look_at(member) for member in self.members)
+        return sum(index in self.checked_commands(member) for member in self.members)
 
-    def look_at(self, member: int) -> dict[int, bytes]:
-        """What this member has applied, held against what all others have (state machine safety, Raft §5.4.3)."""
+    def checked_commands(self, member: int) -> dict[int, bytes]:
+        """Returns what the member has applied, and checks it against all other members (Raft §5.4.3)."""
         applied = self.applied_by(member)
         if not applied.items() <= self._applied.items():  # mostly there is nothing new, and this is quick
             for index, command in applied.items():
@@ -274,13 +270,13 @@ class Lab(ABC):
         return applied
 
     def nothing_at(self, index: int) -> None:
-        """Nobody has applied anything there."""
+        """Asserts that no member has applied this index."""
         assert self.committed(index) == 0, f"{self.committed(index)} members have applied index {index} too early"
 
     def one(self, command: bytes | None = None, *, by: int, retry: bool = True, within_s: float = AGREE_S) -> int:
-        """A command that `by` members at least apply, in time; its index.
+        """Commits a command, waits until at least `by` members have applied it, and returns its index.
 
-        Without `retry` the first one that is accepted has to be it.
+        Without `retry`, the first accepted attempt must succeed.
         """
         command = command or self.next_command()
         deadline_s = self.now_s() + within_s
@@ -292,12 +288,12 @@ class Lab(ABC):
                 continue
             until_s = min(self.now_s() + COMMIT_S, deadline_s)
             while self.now_s() < until_s:
-                has = sum(self.look_at(member).get(index) == command for member in self.members)
+                has = sum(self.checked_commands(member).get(index) == command for member in self.members)
                 if has >= by:
                     return index
                 if retry and self.state_of(leader) != (term, True):
                     break  # another one may know nothing of it
-                self.sleep(LOOK_S)
+                self.sleep(POLL_S)
             assert retry, f"{command!r} was accepted at index {index}, and {by} members did not apply it in time"
         raise AssertionError(f"{by} members agreed on no command within {within_s:g} s")
 
@@ -319,13 +315,15 @@ class Lab(ABC):
         return index
 
     def offer_to_all(self, command: bytes) -> int | None:
-        """Offer a command to everybody who runs, cut off or not: so logs come to differ. Who of the connected took it
-        last, if anybody did."""
+        """Offers a command to every running member, even if cut off.
+
+        Returns the last connected one that accepted it.
+        """
         took = [member for member in self.members if self.start(member, command) is not None]
         return next((member for member in reversed(took) if member in self.connected), None)
 
     def agree(self, commands: list[bytes], *, by: int) -> None:
-        """As `one` for each of these, by clients that offer them all at once."""
+        """Like `one`, for several commands that are offered at once."""
         deadline_s = self.now_s() + AGREE_S
         missing = commands
         while missing:
@@ -336,10 +334,10 @@ class Lab(ABC):
                 continue
             accepted_s = self.now_s()
             while missing and self.now_s() < accepted_s + COMMIT_S:
-                applied = [set(self.look_at(member).values()) for member in self.members]
+                applied = [set(self.checked_commands(member).values()) for member in self.members]
                 missing = [command for command in missing if sum(command in each for each in applied) < by]
                 if missing:
-                    self.sleep(LOOK_S)
+                    self.sleep(POLL_S)
 
     def wait(self, index: int, by: int, term: int) -> bytes | None:
         """What `by` members at least have applied there; None: the term moved on first."""
@@ -348,10 +346,10 @@ class Lab(ABC):
             if any(found > term for found in self._terms()):
                 return None
             assert self.now_s() < deadline_s, f"{by} members did not apply index {index} within {AGREE_S:g} s"
-            self.sleep(LOOK_S)
+            self.sleep(POLL_S)
         return self._applied[index]
 
     def check_logs_agree(self) -> None:
         """No two members have applied different things."""
         for member in self.members:
-            self.look_at(member)
+            self.checked_commands(member)

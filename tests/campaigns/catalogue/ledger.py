@@ -1,8 +1,4 @@
-"""A state machine that keeps every command it was given, so that a test can read what a member applied.
-
-Here:   `Ledger`, and what its answer says.
-Never:  the machine that users have (kv/server/machine.py).
-"""
+"""`Ledger`: a state machine that keeps every command, so that a test can read what a member has applied."""
 
 from __future__ import annotations
 
@@ -26,7 +22,7 @@ class Ledger:
         return b""
 
     def query(self, request: bytes) -> bytes:
-        """All of it, whatever is asked: see `read_commands`."""
+        """Returns all commands, whatever the request. `read_commands` decodes them."""
         packed: bytes = msgpack.packb(self.commands)
         return packed
 

@@ -1,10 +1,7 @@
-"""A group of Ray actors as a lab: real processes, real disks, the fault injector between them.
+"""The `Lab` (lab.py) on real Ray actors, with real disks and the fault injector.
 
-Here:   `RayLab`, and `RayLabs`, which gives a row the group of the one before it where it can.
-Never:  rows.
-
-`start`, `state_of` and `applied_by` go to the member itself, past every cut link, as the labs' do: they stand for a
-process beside it. What passes between members meets the injector.
+As in MIT's labs, `start`, `state_of` and `applied_by` reach a member even if its links are cut. Faults affect only the
+messages between members.
 """
 
 from __future__ import annotations
@@ -32,20 +29,20 @@ from tests.campaigns.catalogue.row import Row
 from tests.support.cluster.world import eventually, query_member, shutting_down
 
 ANSWER_S: Final = 5.0
-"""How long a member may take to say something of itself."""
+"""The timeout of a call to a member."""
 COMMANDS_MAX: Final = 500
-"""A group that has applied more is not given to another row: each look at a member brings all of them."""
+"""A group with more applied commands is not reused, because each poll of a member returns them all."""
 
 
 class RayLab(Lab):
-    """One group, started by this and shut down by whoever owns its name."""
+    """Starts one group. The caller must shut it down."""
 
     first_number = 0
     rpc_limits = (30, 42, 60)
     hop_s = 0.5  # processes wait for a core
 
     def __init__(self, name: str, row: Row, data_dir: str) -> None:
-        """Of the size and with the limits that this row wants."""
+        """Starts a group with the row's size and limits."""
         super().__init__(row.size, unreliable=False)
         self._name = name
         self._config = row.config
@@ -57,13 +54,13 @@ class RayLab(Lab):
         eventually(lambda: all(self.state_of(member) for member in self.members))
 
     def suits(self, row: Row) -> bool:
-        """Whether this row may continue where others were."""
+        """Whether the row can reuse this group."""
         if row.from_the_start or len(self._applied) > COMMANDS_MAX:
             return False
         return (self.size, self._config) == (row.size, row.config)
 
     def play(self, row: Row) -> None:
-        """The row; its faults have to take effect. Then all is healed, and the group has to agree once more."""
+        """Runs the row, and checks that its faults took effect. Then heals the group, which must commit again."""
         self._rng = Random(row.name)
         self.set_network(unreliable=row.unreliable, long_reordering=False)
         row.play(self)
@@ -122,8 +119,8 @@ class RayLab(Lab):
         eventually(lambda: all(self._runs(member) for member in members))
 
     def _runs(self, member: int) -> bool:
-        said = ray.get(self._peer(member).status.remote(), timeout=ANSWER_S)
-        return bool(said["state"] == "running")
+        status = ray.get(self._peer(member).status.remote(), timeout=ANSWER_S)
+        return bool(status["state"] == "running")
 
     def log_bytes(self) -> int:
         return max(status.log_bytes or 0 for status in self._group.status())
@@ -146,16 +143,16 @@ class RayLab(Lab):
 
 
 class RayLabs:
-    """The groups of several rows, one at a time: to start one takes longer than most rows do."""
+    """Runs rows, and reuses a group where possible, because a start takes longer than most rows."""
 
     def __init__(self, data_dir: str) -> None:
         self._data_dir = data_dir
         self._lab: RayLab | None = None
-        """In which all is well."""
+        """The current group, if it is healthy."""
         self._group = ExitStack()
 
     def play(self, row: Row) -> None:
-        """The row, with the group that is there if it suits. One with which a row failed is not used again."""
+        """Runs the row, on the current group if that suits it. A group is not reused after a failure."""
         lab, self._lab = self._lab, None
         if lab is None or not lab.suits(row):
             self.close()
@@ -170,7 +167,7 @@ class RayLabs:
 
 
 def _index(answer: Any) -> int | None:
-    """Of the command that somebody was offered, if he took it."""
+    """Returns the index of an offered command, or None if the member did not accept it."""
     try:
         started = ray.get(answer, timeout=ANSWER_S)
     except (RayError, RaftActorsError):

@@ -1,8 +1,4 @@
-"""A row of the catalogue as data: what it does, to which group, on which network.
-
-Here:   `Row`; the configuration of its group.
-Never:  what rows do (rows_*.py), how groups are made (ray_lab.py, sim_lab.py).
-"""
+"""`Row`: one test of the catalogue, with the group size, network and limits that it needs."""
 
 from __future__ import annotations
 
@@ -14,13 +10,13 @@ from tests.campaigns.catalogue.lab import Lab
 
 
 def config_of(**knobs: int | None) -> RaftConfig:
-    """Of a group with these knobs; None: the default."""
+    """Returns a config with these settings. None keeps a default."""
     return RaftConfig(**{name: value for name, value in knobs.items() if value is not None})
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One row, by the name that the reference gives it."""
+    """A test function and its setup."""
 
     play: Callable[[Lab], None]
     size: int
@@ -35,21 +31,21 @@ class Row:
     append_entries_max: int | None = None
     """Entries in one message; None: the default, with which what these rows offer at once travels in one."""
     from_the_start: bool = False
-    """Means the first things that happen to a group. Others may play with one that has been through some rows."""
+    """Whether the row needs a new group. Other rows can reuse one."""
 
     @property
     def config(self) -> RaftConfig:
-        """Of its group."""
+        """The config of the row's group."""
         return config_of(snapshot_log_bytes=self.snapshot_log_bytes, append_entries_max=self.append_entries_max)
 
     @property
     def name(self) -> str:
-        """As in the reference."""
+        """The name of the original test."""
         return self.play.__name__
 
 
 def rows(*listed: Row) -> tuple[Row, ...]:
-    """These, each name once."""
+    """Returns the rows, and asserts that their names are unique."""
     names = [row.name for row in listed]
     assert len(names) == len(set(names)), f"a row is there twice: {sorted(names)}"
     return listed

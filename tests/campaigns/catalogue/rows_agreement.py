@@ -1,7 +1,7 @@
-"""Rows about agreement on commands (2.2, 2.4, 2.13). Indexes are told from the first command's.
+"""The log replication tests of MIT's Raft labs and of Ruaft. Each function is one test, which drives a `Lab` (lab.py).
 
-Here:   one function for each row; its docstring says what it means, and what differs from the labs' text.
-Never:  kinds of groups.
+`lab.one(by=3)` commits one command, and waits until three members have applied it. "RF14" and the like are known faults
+of Ruaft, listed in docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -187,7 +187,7 @@ def backup(lab: Lab) -> None:
 
 
 def count(lab: Lab) -> None:
-    """Few calls: for an election, for ten commands, for a second in which nothing happens.
+    """An election, ten commands and an idle second each stay within a limit of RPCs.
 
     The election's are counted until somebody leads. The labs look up to half a second later; how many heartbeats a
     leader has sent by then depends on when it was elected, and is limited by the idle second. On Ray an election is
@@ -212,10 +212,9 @@ def count(lab: Lab) -> None:
 
 
 def _few_calls_for_a_batch(lab: Lab, limit: int) -> bool:
-    """Whether that could be measured: the leader stayed. Counted until every member has applied the last command.
+    """Checks the RPCs until all members have applied a batch. Returns False if the leader changed meanwhile.
 
-    As in the labs, where to start a command and to look at a member takes no time. On Ray each is a call of ours: one
-    after the other, these take a busy machine more than a second, in which an idle leader sends eighteen heartbeats.
+    The commands are offered at once. One by one they could take over a second on Ray, and heartbeats would add up.
     """
     leader = lab.check_one_leader()
     before = lab.rpc_count()
@@ -266,7 +265,7 @@ def alone(lab: Lab) -> None:
     lab.crash(0)
     lab.restart(0)
     assert lab.one(by=1) > index
-    assert index in lab.look_at(0), "what was committed is gone"
+    assert index in lab.checked_commands(0), "what was committed is gone"
 
 
 ROWS: Final[tuple[Row, ...]] = rows(

@@ -1,8 +1,4 @@
-"""Rows about elections (2.2, 2.4).
-
-Here:   one function for each row; its docstring says what it means, and what differs from the labs' text.
-Never:  kinds of groups.
-"""
+"""The election tests of MIT's Raft labs and of Ruaft. Each function is one test, which drives a `Lab` (lab.py)."""
 
 from __future__ import annotations
 
@@ -25,8 +21,7 @@ def initial_election(lab: Lab) -> None:
 
 
 def re_election(lab: Lab) -> None:
-    """Without the leader there is another one; the old one comes back and follows; without a quorum there is none,
-    and none comes (Ruaft looks at once, MIT after two seconds: we look all the time)."""
+    """A new leader replaces a disconnected one, which follows when it returns. Without a quorum, no member leads."""
     first = lab.check_one_leader()
     lab.disconnect(first)
     lab.check_one_leader()
@@ -44,7 +39,7 @@ def re_election(lab: Lab) -> None:
 
 
 def many_elections(lab: Lab) -> None:
-    """Nine times three of seven are disconnected, by chance the leader with them: four others have one."""
+    """Nine times, up to three of seven members are disconnected, and the others must have a leader."""
     lab.check_one_leader()
     for _ in range(9):
         lost = {lab.draw(0, lab.size - 1) for _ in range(3)}  # the same one may be drawn twice, as in the labs

@@ -1,8 +1,7 @@
-"""Rows about what survives: crashes, figure 8 of the paper, churn (2.2, 2.4). Crashes are SIGKILL, with the
-member's own files, where the labs copy its state.
+"""The persistence tests of MIT's Raft labs and of Ruaft: crashes, Figure 8 of the paper, and churn.
 
-Here:   one function for each row; its docstring says what it means, and what differs from the labs' text.
-Never:  kinds of groups.
+Each function is one test, which drives a `Lab` (lab.py). `lab.one(by=3)` commits one command, and waits until three
+members have applied it. A crash is a SIGKILL, after which the member restarts from its own files.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from tests.campaigns.catalogue.lab import LEADER_S, Lab
 from tests.campaigns.catalogue.row import Row, rows
 
 SLOW_MS: Final = (10, 60)
-"""An append of figure 8 on its way."""
+"""The delay of an append in the Figure 8 test."""
 
 
 def persist1(lab: Lab) -> None:
@@ -62,7 +61,7 @@ def persist2(lab: Lab) -> None:
 
 
 def persist3(lab: Lab) -> None:
-    """One that was cut off and one that crashed agree, by what is on the second one's disk."""
+    """A member that was cut off and one that crashed reach agreement, from the crashed member's disk."""
     lab.one(by=3)
     leader = lab.check_one_leader()
     follower, away = lab.others(leader)
@@ -72,7 +71,7 @@ def persist3(lab: Lab) -> None:
     lab.connect(away)
     lab.restart(leader)
     lab.one(by=2)
-    assert index in lab.look_at(away), "what two had agreed on is gone"
+    assert index in lab.checked_commands(away), "what two had agreed on is gone"
     lab.restart(follower)
     lab.one(by=3)
 
@@ -116,8 +115,7 @@ def figure8_unreliable(lab: Lab) -> None:
 
 
 def reliable_churn(lab: Lab) -> None:
-    """Members crash, are cut off and come back while three clients offer values: what a client saw committed, at the
-    index that it was told (Ruaft looks at another one), all have in the end."""
+    """Members crash and disconnect while three clients submit. In the end, all have what a client saw committed."""
     churners = [Churner(lab, b"client %d" % number) for number in range(3)]
     lab.check_one_leader()
     _churn(lab, churners, 0.7)
@@ -140,7 +138,7 @@ def reliable_churn(lab: Lab) -> None:
     for churner in churners:
         churner.stop()
         for index, value in churner.committed.items():
-            found = [lab.look_at(member).get(index) for member in lab.members]
+            found = [lab.checked_commands(member).get(index) for member in lab.members]
             assert found == [value] * lab.size, f"{value!r} was committed at index {index}, and is {found} there"
     assert sum(len(churner.committed) for churner in churners) > 0, "no client saw anything committed"
 
@@ -154,7 +152,7 @@ def _churn(lab: Lab, churners: list[Churner], seconds: float) -> None:
     until_s = lab.now_s() + seconds
     while lab.now_s() < until_s:
         for churner in churners:
-            churner.go_on()
+            churner.step()
         lab.sleep(0.1)
 
 

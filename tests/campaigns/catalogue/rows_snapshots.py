@@ -1,8 +1,6 @@
-"""Rows about snapshots at the level of Raft (2.4, 3D). The labs' service takes one each ten entries; here the
-rows ask for them, after four at most.
+"""The snapshot tests of MIT's Raft lab 3D and of Ruaft. Each function is one test, which drives a `Lab` (lab.py).
 
-Here:   one function for each row; its docstring says what it means, and what differs from the labs' text.
-Never:  kinds of groups; snapshots that members take by themselves (snapshot_4c in rows_state_machine.py).
+The labs take a snapshot every ten entries. These tests request one after at most four.
 """
 
 from __future__ import annotations
@@ -23,14 +21,13 @@ one by one, with the marks of an idle log and two elections in between, take 1,6
 def snapshot_basic(lab: Lab) -> None:
     """Thirty times some commands and a snapshot: logs stay small."""
     for _ in range(lab.rounds(30)):
-        _some(lab, by=3)
-        _is_small(lab)
+        _commit_and_snapshot(lab, by=3)
+        _await_small_logs(lab)
 
 
 def snapshot_install(lab: Lab) -> None:
-    """Thirty times somebody is cut off, each third time the leader, while the others continue and forget what it
-    lacks: it catches up from a snapshot."""
-    _go_on_without(lab, lab.disconnect, lab.connect)
+    """A member is cut off while the others compact their logs, and catches up from a snapshot. Thirty rounds."""
+    _continue_without(lab, lab.disconnect, lab.connect)
 
 
 def snapshot_install_unreliable(lab: Lab) -> None:
@@ -40,7 +37,7 @@ def snapshot_install_unreliable(lab: Lab) -> None:
 
 def snapshot_install_crash(lab: Lab) -> None:
     """The same, with the victim killed and started again."""
-    _go_on_without(lab, lab.crash, lab.restart)
+    _continue_without(lab, lab.crash, lab.restart)
 
 
 def snapshot_install_uncrash(lab: Lab) -> None:
@@ -60,7 +57,7 @@ def snapshot_all_crash(lab: Lab) -> None:
 
 def snapshot_init(lab: Lab) -> None:
     """A snapshot, everybody killed, one command, everybody killed: the snapshot is in use each time."""
-    _some(lab, by=3)
+    _commit_and_snapshot(lab, by=3)
     for _ in range(2):
         _restart_all(lab)
         assert all(lab.snapshot_index(member) for member in lab.members), "it began without its snapshot"
@@ -90,21 +87,21 @@ def no_ping_pong(lab: Lab) -> None:
 def restart_behind_an_installed_snapshot(lab: Lab) -> None:
     """A leader that was cut off has entries that nobody else has; a snapshot takes their place. They are gone, and are
     not there again when it is started again (RF5)."""
-    _some(lab, by=3)
+    _commit_and_snapshot(lab, by=3)
     old = lab.check_one_leader()
     lab.disconnect(old)
     lost = lab.next_commands(5)
     assert None not in lab.start_all(old, lost), "it had given up already"
     for _ in range(3):
-        _some(lab, by=2)
-    _is_small(lab)
+        _commit_and_snapshot(lab, by=2)
+    _await_small_logs(lab)
     fetched = lab.fetch_count()
     lab.heal()
     assert lab.fetch_count() > fetched, "it was sent entries"
     lab.crash(old)
     lab.restart(old)
     lab.heal()
-    found = {command for member in lab.members for command in lab.look_at(member).values()}
+    found = {command for member in lab.members for command in lab.checked_commands(member).values()}
     assert not found.intersection(lost), "what nobody had agreed on was executed"
 
 
@@ -113,7 +110,7 @@ def _restart_all(lab: Lab) -> None:
     lab.restart(*lab.members)
 
 
-def _some(lab: Lab, *, by: int) -> None:
+def _commit_and_snapshot(lab: Lab, *, by: int) -> None:
     """Five to fourteen commands, with snapshots on the way and in the end."""
     commands = lab.next_commands(lab.draw(5, 14))
     for first in range(0, len(commands), BETWEEN):
@@ -121,15 +118,15 @@ def _some(lab: Lab, *, by: int) -> None:
         lab.save_snapshots()
 
 
-def _go_on_without(lab: Lab, take: Callable[[int], None], bring_back: Callable[[int], None]) -> None:
+def _continue_without(lab: Lab, take: Callable[[int], None], bring_back: Callable[[int], None]) -> None:
     total = lab.rounds(30)
     fetched = 0
     for number in range(total):
         leader = lab.check_one_leader()
         victim = leader if number % 3 == 2 else lab.others(leader)[0]
         take(victim)
-        _some(lab, by=2)
-        _is_small(lab)
+        _commit_and_snapshot(lab, by=2)
+        _await_small_logs(lab)
         before = lab.fetch_count()
         bring_back(victim)
         lab.heal()
@@ -138,7 +135,7 @@ def _go_on_without(lab: Lab, take: Callable[[int], None], bring_back: Callable[[
     assert fetched >= total // 4, f"in {fetched} of {total} rounds a snapshot was fetched"
 
 
-def _is_small(lab: Lab) -> None:
+def _await_small_logs(lab: Lab) -> None:
     lab.until(lambda: lab.log_bytes() <= LOG_BYTES, COMMIT_S, f"no log is larger than {LOG_BYTES} bytes")
 
 

@@ -1,8 +1,6 @@
-"""Rows about a replicated state machine whose processes all end (2.6). Those that mean clients are in
-tests/integration/cluster/test_state_machine_rows.py.
+"""The restart and snapshot tests of MIT's state machine lab. Each function is one test, which drives a `Lab` (lab.py).
 
-Here:   one function for each row; its docstring says what it means, and what differs from the labs' text.
-Never:  kinds of groups.
+The tests that need clients are in tests/integration/cluster/test_state_machine_rows.py.
 """
 
 from __future__ import annotations
@@ -14,7 +12,7 @@ from tests.campaigns.catalogue.lab import COMMIT_S, Lab
 from tests.campaigns.catalogue.row import Row, rows
 
 UNDER_WAY_S: Final = 0.02
-"""So long at most commands are under way when everybody is killed."""
+"""The longest time that commands are in flight before all members are killed."""
 SNAPSHOT_LOG_BYTES: Final = 1_000
 LOG_BYTES: Final = 2 * SNAPSHOT_LOG_BYTES
 
@@ -22,21 +20,20 @@ LOG_BYTES: Final = 2 * SNAPSHOT_LOG_BYTES
 def restart_replay_4a(lab: Lab) -> None:
     """A hundred commands, everybody killed: the next one is the 101st."""
     lab.agree(lab.next_commands(100), by=3)
-    _restart_all_and_go_on(lab)
+    _restart_all_and_continue(lab)
 
 
 def restart_submit_4a(lab: Lab) -> None:
-    """A hundred commands are there and a hundred under way when everybody is killed: none comes twice, what somebody
-    had applied stays."""
+    """All members are killed with a hundred commands in flight. None is applied twice, and no applied one is lost."""
     lab.agree(lab.next_commands(100), by=3)
     commands = lab.next_commands(100)
     lab.start_all(lab.check_one_leader(), commands)
     lab.sleep(lab.random() * UNDER_WAY_S)
-    seen = {index for member in lab.members for index in lab.look_at(member)}
+    seen = {index for member in lab.members for index in lab.checked_commands(member)}
     _restart_all(lab)
     lab.one(by=3)
     for member in lab.members:
-        applied = lab.look_at(member)
+        applied = lab.checked_commands(member)
         assert seen <= applied.keys(), f"member {member} lacks what somebody had applied at {seen - applied.keys()}"
         counts = Counter(applied.values())
         assert max(counts[command] for command in commands) <= 1, f"member {member} applied a command twice"
@@ -49,7 +46,7 @@ def snapshot_4c(lab: Lab) -> None:
         lab.one(by=3)
     lab.until(lambda: lab.log_bytes() <= LOG_BYTES, COMMIT_S, f"no log is larger than {LOG_BYTES} bytes")
     assert all(lab.snapshot_index(member) for member in lab.members), "somebody has no snapshot"
-    _restart_all_and_go_on(lab)
+    _restart_all_and_continue(lab)
 
 
 def _restart_all(lab: Lab) -> None:
@@ -58,15 +55,15 @@ def _restart_all(lab: Lab) -> None:
     lab.restart(*lab.members)
 
 
-def _restart_all_and_go_on(lab: Lab) -> None:
+def _restart_all_and_continue(lab: Lab) -> None:
     """What was applied stays as it was, and nothing but a new command comes behind it."""
-    before = lab.look_at(0)
+    before = lab.checked_commands(0)
     assert len(set(before.values())) == 100
     _restart_all(lab)
     command = lab.next_command()
     lab.one(command, by=3)
     for member in lab.members:
-        applied = lab.look_at(member)
+        applied = lab.checked_commands(member)
         assert before.items() <= applied.items(), f"member {member} lost something"
         assert {applied[index] for index in applied.keys() - before.keys()} == {command}
 

@@ -1,12 +1,7 @@
-"""A service under load and faults, as the labs' tests of a key-value store have it (2.2, 2.7, 2.10).
+"""The generic key-value test of MIT's labs, on Ray: clients work through three rounds of partitions and crashes.
 
-Here:   `ServiceRow`, what a row does to the store; `Service`, which plays it: clients that continue whatever
-        happens, the hand that splits and kills, three rounds.
-Never:  which rows there are (service_rows.py), whether the history makes sense (analysis.check_run, on the run that is
-        recorded meanwhile).
-
-Each client does what the labs' clients do, in turns: appends to a key of its own, puts on condition of a version that
-others race for, and reads, puts and appends of any key. Clients reach all servers; servers are cut from each other.
+A `ServiceRow` holds the parameters, and `Service` runs it. Each client appends to its own key, races the others with
+conditional puts, and reads and writes shared keys. Partitions separate only the members: clients reach every server.
 """
 
 from __future__ import annotations
@@ -26,26 +21,26 @@ from tests.support.cluster.world import Load, eventually
 
 ROUNDS: Final = 3
 BEGIN_S: Final = 1.0
-"""Clients are at it for so long before members end."""
+"""How long the clients run before members are killed."""
 SPLITS: Final = 3
-"""Partitions of a round, one after the other, from when all members run: else most of it would find nobody there."""
+"""The partitions in one round. They begin when all members run, or most would hit a group that is down."""
 SPLIT_S: Final = (1.0, 1.2)
 """From one to the next, as in the labs."""
 DOWN_S: Final = 1.0
 ROUND_S: Final = 5.0
-"""A round lasts so long at least, as in Ruaft's rows and the labs', and clients are at it all the time."""
+"""The shortest length of a round, as in the original tests."""
 HEALED_S: Final = 1.0
-"""So long of it at least when all is healed."""
-GET_ON_S: Final = 8.0
-"""Each has done its operations by then: a round of Ruaft's rows lasts as long."""
+"""The shortest part of a round without faults."""
+PROGRESS_S: Final = 8.0
+"""The time limit for each client's required operations."""
 OPERATION_S: Final = 3.0
 ENOUGH_S: Final = 20.0
-"""For a read when all is healed."""
+"""The timeout of a read after the faults have healed."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceRow:
-    """One row: how many ask, what goes wrong meanwhile, and what is demanded."""
+    """The parameters of one test: its clients, its faults and the required progress."""
 
     name: str
     clients: int = 5
@@ -59,19 +54,19 @@ class ServiceRow:
     least: int = 10
     """Operations of each client that go well after the faults of each round."""
     keys: int = 20
-    """That all clients share."""
+    """The number of keys that all clients share."""
 
 
 RACED_FOR: Final = "raced for"
 
 
 def any_key(number: int) -> str:
-    """One of those that all clients share."""
+    """Returns the name of a shared key."""
     return f"any {number}"
 
 
 class ServiceClient:
-    """Asks one thing after the other. What it is told, the run records."""
+    """A client that runs one random operation after another."""
 
     def __init__(self, store: kv.Client, number: int, keys: int) -> None:
         self.writes: list[Write] = []
@@ -82,7 +77,7 @@ class ServiceClient:
         self._keys = keys
         self._rng = Random(number)
 
-    def go_on(self, label: str) -> None:
+    def step(self, label: str) -> None:
         """One operation; its label is what it writes."""
         act = self._rng.choice((self._append_own, self._append_own, self._read_own, self._race, self._any, self._any))
         act(label)
@@ -128,8 +123,7 @@ class Service:
         self._clients = [ServiceClient(connect(f"c{i}"), i, row.keys) for i in range(row.clients)]
 
     def play(self, store: kv.Client) -> None:
-        """Three rounds; after each all is healed, every acknowledged append is there once, and what clients share is
-        read: the judge of the run sees what became of it."""
+        """Runs three rounds. After each, checks the appends, and reads the shared keys into the recorded history."""
         if self._row.unreliable:
             self._faults.unreliable()
         for _ in range(ROUNDS):
@@ -142,15 +136,15 @@ class Service:
 
     def _round(self) -> None:
         end_s = time.monotonic() + ROUND_S
-        with Load(*(client.go_on for client in self._clients), threads=1) as load:
+        with Load(*(client.step for client in self._clients), threads=1) as load:
             self._disturb()
             end_s = max(end_s, time.monotonic() + HEALED_S)
             load.wait_for_more(1, COMMIT_S)  # of all, after the healing
-            load.wait_for_more_of_each(self._row.least, GET_ON_S)
+            load.wait_for_more_of_each(self._row.least, PROGRESS_S)
             time.sleep(max(0.0, end_s - time.monotonic()))
 
     def _disturb(self) -> None:
-        """What the row wants to go wrong; all is repaired in the end."""
+        """Injects the row's faults, and heals them."""
         cut = self._split()
         time.sleep(BEGIN_S)
         if self._row.crashes:
@@ -172,7 +166,7 @@ class Service:
         return all(row.state == "running" and row.server_pid is not None for row in members)
 
     def _split(self) -> str | None:
-        """The members in two parts, whoever they are, and neither is empty; None: the row wants no such thing."""
+        """Partitions the members at random into two sides. Returns None if the row has no partitions."""
         if not self._row.partitions:
             return None
         members = list(range(self._row.size))

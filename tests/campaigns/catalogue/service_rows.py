@@ -1,9 +1,4 @@
-"""The generic rows of the labs' key-value store, one line each (2.2, 2.7, 2.10).
-
-Here:   `SERVICE_ROWS`.
-Never:  what a row does (service.py), rows that do something of their own
-        (tests/integration/cluster/test_service_rows.py).
-"""
+"""The parameters of the generic key-value tests of MIT's labs and Ruaft. service.py and service_world.py run them."""
 
 from __future__ import annotations
 

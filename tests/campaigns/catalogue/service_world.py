@@ -1,11 +1,9 @@
-"""`python -m tests.campaigns.catalogue.service_world ROW LIMIT SEED`: a row of the key-value store in a world.
+"""Runs one key-value test of service_rows.py in the simulator.
 
-Here:   `ServiceWorld`, whose clients continue whatever the row does to the group; `play_service`; the command line.
-Never:  which rows there are (service_rows.py), random faults; what must be true of histories
-        (tests/simulation/sim/checks).
+    python -m tests.campaigns.catalogue.service_world ROW LIMIT SEED
 
-A row of service.py, played once: a round of faults, then all is healed, and every client has to get on. What clients
-ask for is what those of all worlds do: puts, some on condition, appends, deletes, reads of both kinds.
+The simulator's usual clients work through one round of the row's faults. After the faults heal, each client must make
+progress, and the history must be linearizable.
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ from raft_actors.analysis.checker.history import Outcome
 from raft_actors.network.fault_plan import Plan
 from tests.campaigns.catalogue.lab import COMMIT_S
 from tests.campaigns.catalogue.row import config_of
-from tests.campaigns.catalogue.service import BEGIN_S, DOWN_S, GET_ON_S, OPERATION_S, SPLIT_S, SPLITS, ServiceRow
+from tests.campaigns.catalogue.service import BEGIN_S, DOWN_S, OPERATION_S, PROGRESS_S, SPLIT_S, SPLITS, ServiceRow
 from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
 from tests.campaigns.catalogue.sim_lab import options_of
 from tests.simulation.sim.checks import Violation
@@ -38,8 +36,8 @@ LIMITS: Final = (1, 1_000, 10_000, None)
 GAP_US: Final = (1_000, 60_000)
 """Between two operations of a client."""
 LEAST_MAX: Final = 5
-"""Operations of each client that have to go well after a round, of those that a row demands on real actors."""
-LOOK_S: Final = 0.05
+"""A cap on the successful operations that a row requires of each client."""
+POLL_S: Final = 0.05
 
 
 class ServiceWorld(Simulation):
@@ -82,7 +80,7 @@ class ServiceWorld(Simulation):
         try:
             self._disturb()
             self._obey(None)
-            self._until_all_get_on()
+            self._await_progress()
             self._heal()
             Rest(self).demand()
             self.checks.verdict()
@@ -99,7 +97,7 @@ class ServiceWorld(Simulation):
             self._pass(self.rng.uniform(*SPLIT_S))
 
     def _split(self) -> None:
-        """The members in two parts, whoever they are, and neither is empty."""
+        """Partitions the members at random into two sides."""
         if self._row.partitions:
             members = self.rng.sample(list(self.members), len(self.members))
             self._obey(self.rng.randint(1, len(members) - 1), members)
@@ -122,13 +120,13 @@ class ServiceWorld(Simulation):
         self.plan.set_rules(plan.rules)
         self.network.let_go()
 
-    def _until_all_get_on(self) -> None:
-        """After all was healed."""
+    def _await_progress(self) -> None:
+        """Waits until each client has completed its required operations."""
         least, before = min(self._row.least, LEAST_MAX), self._went_well.copy()
         self._until("somebody is served", COMMIT_S, lambda: self._went_well != before)
         self._until(
             "all clients get on",
-            GET_ON_S,
+            PROGRESS_S,
             lambda: all(self._went_well[client.name] >= before[client.name] + least for client in self.clients),
         )
 
@@ -137,7 +135,7 @@ class ServiceWorld(Simulation):
         while not look():
             if self.timeline.now_us > end_us:
                 raise Violation(what, f"not within {within_s:g} s after all was healed: {dict(self._went_well)}")
-            self._pass(LOOK_S)
+            self._pass(POLL_S)
 
     def _pass(self, seconds: float) -> None:
         if not self.timeline.play_for(round(seconds * SECOND_US), STILL_HAPPENINGS):

@@ -1,12 +1,9 @@
-"""`python -m tests.campaigns.catalogue.sim_lab ROW SEED`: a group of the simulator, which a row of the catalogue
-drives.
+"""The `Lab` (lab.py) in the simulator, and a command that replays one row.
 
-Here:   `SimLab`, the world behind it, `play_row`; the command line plays one row again and prints what happened last.
-Never:  rows, random faults, clients: what goes wrong in such a world, the row does. What must be true of it after every
-        event is checked as in every world (tests/simulation/sim/checks).
+    python -m tests.campaigns.catalogue.sim_lab ROW SEED
 
-A seed is a group: its delays, its disks, how fast a caller learns that a process is gone. All of that is drawn as it
-might be on one machine or in one rack. Members of a world are numbered from 1, those of a lab from 0.
+The seed chooses delays that are realistic for one machine or rack. Only the row injects faults, and the simulator's
+checks run after every event. The simulator numbers members from 1, and a lab from 0.
 """
 
 from __future__ import annotations
@@ -42,15 +39,15 @@ from tests.simulation.sim.world import Simulation, WorldFailed
 ROUNDS_SHARE: Final = 8
 """One world plays an eighth of a long row; two hundred of them play 25 times as much of it."""
 TICK_US: Final = 5 * TICK_SOON_US
-"""Most looks of a peer's owner find nothing, and all of them took a sixth of the time."""
+"""Most ticks find nothing to do, and more frequent ones would take a sixth of the time."""
 SNAPSHOT_S: Final = 2.0
 """Snapshots that were asked for are there by then."""
 LINES: Final = 60
-"""Of the story, at the command line."""
+"""How many lines of the trace the command prints."""
 
 
 def options_of(size: int, config: RaftConfig, rng: random.Random) -> Options:
-    """A realistic group, and nothing that goes wrong by itself."""
+    """Returns the options of a realistic group without random faults."""
     return Options(
         members=size,
         learners=0,
@@ -116,7 +113,7 @@ class RowWorld(Simulation):
 
 
 class SimLab(Lab):
-    """One world. It stands still but for `sleep`."""
+    """A simulated lab, in which time passes only in `sleep`."""
 
     first_number = 1
     rpc_limits = (10, 28, 20)
@@ -130,7 +127,7 @@ class SimLab(Lab):
 
     def end(self) -> None:
         """Everything is healed; the group has to agree once more, and to come to rest, its logs and states equal."""
-        self.world.tell("", "-- the row is over, everything is healed")
+        self.world.log_event("", "-- the row is over, everything is healed")
         self.set_network(unreliable=False, long_reordering=False)
         self.restart(*self.down)
         self.heal()
@@ -164,7 +161,7 @@ class SimLab(Lab):
         peer.propose(join_batches([raw_batch([command])]), answers.append)
         match answers:
             case [application_messages.Started(index=index)]:
-                self.world.tell(peer.name, f"is offered {command!r:.40}: index {index}")
+                self.world.log_event(peer.name, f"is offered {command!r:.40}: index {index}")
                 return index
             case [application_messages.NotLeader()]:
                 return None
@@ -205,7 +202,7 @@ class SimLab(Lab):
         self.until(lambda: not self._lack_snapshots(wanted), SNAPSHOT_S, "all are there")
 
     def _lack_snapshots(self, wanted: dict[int, int]) -> list[int]:
-        """Who has none of this index. A peer may hear a little later than we what was applied: it is asked again."""
+        """Returns the members that lack the wanted snapshot, and asks them again."""
         lacking = [member for member, index in wanted.items() if self.snapshot_index(member) < index]
         for member in lacking:
             peer = self._at(member).peer
@@ -228,7 +225,9 @@ class SimLab(Lab):
 
     def set_links(self, cut: set[tuple[int, int]]) -> None:
         if cut != self._cut:
-            self.world.tell("", f"-- cut: {' '.join(f'{src + 1}-{dst + 1}' for src, dst in sorted(cut)) or 'nothing'}")
+            self.world.log_event(
+                "", f"-- cut: {' '.join(f'{src + 1}-{dst + 1}' for src, dst in sorted(cut)) or 'nothing'}"
+            )
         super().set_links(cut)
 
     def set_rules(self, rules: Sequence[Rule]) -> None:
@@ -240,7 +239,7 @@ class SimLab(Lab):
 
 
 def play_row(row: Row, seed: int, *, kept: int | None = KEPT) -> SimLab:
-    """The row, and rest. Raises `WorldFailed`, whatever is wrong: a rule, the product, what the row says."""
+    """Runs the row and the final checks. Raises `WorldFailed` for any failure."""
     lab = SimLab(row, seed, kept=kept)
     try:
         row.play(lab)
@@ -267,7 +266,7 @@ def main() -> int:
         print(failed, end="\n\n")
         traceback.print_exception(failed.__cause__, file=sys.stdout)
         return 1
-    print("\n".join(lab.world.story.lines()))
+    print("\n".join(lab.world.event_log.lines()))
     world = lab.world
     print(f"{parsed.row}, seed {parsed.seed}: {world.event_count} events in {lab.now_s():.1f} s, nothing found")
     return 0

@@ -1,4 +1,4 @@
-"""Every acknowledged write is there exactly once, and every way to break that is seen."""
+"""Tests that `append_faults` accepts correct lists, and reports lost, repeated, reordered and foreign appends."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class TestAppends:
             ["a1", "a3", "a2", "b1"],  # an unknown one may be there, anywhere
         ],
     )
-    def test_all_acknowledged_once_and_in_their_clients_order_is_no_fault(self, tokens: list[str]) -> None:
+    def test_acknowledged_appends_once_and_in_client_order_pass(self, tokens: list[str]) -> None:
         assert append_faults(APPENDS, {"k": tokens}) == []
 
     @pytest.mark.parametrize(
@@ -45,6 +45,6 @@ class TestAppends:
     def test_a_key_that_is_missing_as_a_whole_has_lost_its_acknowledged_appends(self) -> None:
         assert len(append_faults(APPENDS, {})) == 3
 
-    def test_a_token_under_the_wrong_key_is_lost_there_and_foreign_here(self) -> None:
+    def test_a_token_under_the_wrong_key_is_reported_as_lost_and_as_foreign(self) -> None:
         faults = append_faults([write("a1", key="k1")], {"k2": ["a1"]})
         assert faults == ["k1: the acknowledged append a1 is lost", "k2: nobody appended a1"]

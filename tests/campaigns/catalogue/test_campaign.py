@@ -1,4 +1,4 @@
-"""What a batch of the catalogue's tests says of itself, read from pytest's own report."""
+"""Tests how the catalogue campaign splits tests into batches, and turns pytest's JUnit report into findings."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ REPORT = """<testsuites><testsuite>
 </testsuite></testsuites>"""
 
 
-def test_a_failure_is_a_finding_that_says_how_to_see_it_again() -> None:
+def test_a_failed_test_becomes_a_finding_with_a_replay_command() -> None:
     outcome = outcome_of(REPORT.format(last='<testcase classname="m" name="test_c"/>'), IDS)
     assert (outcome.done, dict(outcome.counters)) == (3, {"test_a": 1, "test_b[x]": 1, "test_c": 1})
     (found,) = outcome.findings
@@ -23,8 +23,8 @@ def test_a_failure_is_a_finding_that_says_how_to_see_it_again() -> None:
     )
 
 
-def test_what_did_not_run_or_ended_badly_is_no_success() -> None:
-    """A test that is there twice failed in its teardown, too; it ran once."""
+def test_a_missing_test_and_a_teardown_error_are_findings() -> None:
+    """The report lists a test twice if its teardown fails. It counts as one run."""
     assert [found.rule for found in outcome_of(REPORT.format(last=""), IDS).findings] == ["test_b[x]", "test_c"]
     twice = (
         '<testcase classname="m" name="test_c"/><testcase classname="m" name="test_c"><error message="e"/></testcase>'
@@ -33,7 +33,7 @@ def test_what_did_not_run_or_ended_badly_is_no_success() -> None:
     assert (outcome.done, [found.text for found in outcome.findings]) == (3, ["a long story", "e"])
 
 
-def test_a_batch_is_of_one_module_and_nothing_is_left_out() -> None:
+def test_batches_stay_within_a_module_and_cover_all_tests() -> None:
     ids = [f"{module}.py::test_{number}" for module in "ab" for number in range(BATCH + 3)]
     found = batches(ids)
     assert [test for batch in found for test in batch] == ids

@@ -1,4 +1,4 @@
-"""The machine that keeps what it was given."""
+"""Tests `Ledger`, the state machine that records the commands in the catalogue's tests."""
 
 from __future__ import annotations
 
@@ -15,22 +15,22 @@ def ledger(*indexes: int) -> Ledger:
     return made
 
 
-def test_it_is_a_state_machine() -> None:
+def test_a_ledger_is_a_valid_state_machine() -> None:
     assert isinstance(create_machine(Ledger, b"settings"), Ledger)
 
 
-def test_a_query_tells_all_of_it() -> None:
+def test_a_query_returns_all_commands() -> None:
     assert read_commands(ledger(2, 3, 7).query(b"")) == {2: b"at 2", 3: b"at 3", 7: b"at 7"}
     assert read_commands(Ledger().query(b"")) == {}
 
 
 @pytest.mark.parametrize("late", [1, 3])
-def test_what_comes_again_or_too_late_stops_it(late: int) -> None:
+def test_a_repeated_or_out_of_order_index_raises(late: int) -> None:
     with pytest.raises(ValueError, match=f"entry {late} was applied after entry 3"):
         ledger(1, 3).apply(late, b"late")
 
 
-def test_a_snapshot_carries_it_whichever_way_its_bytes_are_cut() -> None:
+def test_a_snapshot_restores_from_chunks_of_any_size() -> None:
     data, restored = b"".join(ledger(2, 300).snapshot()), Ledger()
     restored.restore(memoryview(data)[at : at + 3] for at in range(0, len(data), 3))
     assert restored.commands == {2: b"at 2", 300: b"at 300"}

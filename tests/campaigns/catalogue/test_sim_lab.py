@@ -1,4 +1,4 @@
-"""The simulated lab: that its words mean what they say, and that a row which fails says how it is played again."""
+"""Tests `SimLab`, the simulated harness of the catalogue: its commands, links, time limits and failure reports."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ BEATS_S = 0.5
 
 
 def nothing(lab: Lab) -> None:
-    """A row that asks for nothing."""
+    """A row that does nothing."""
 
 
 def wrong(lab: Lab) -> None:
-    """A row that is not so."""
+    """A row that always fails."""
     lab.check_one_leader()
     raise AssertionError("the row says no")
 
@@ -37,12 +37,12 @@ def lab_of(
 
 
 class TestSeeds:
-    def test_a_seed_is_a_group(self) -> None:
+    def test_the_same_seed_gives_the_same_trace(self) -> None:
         row = Row(re_election, size=3)
         traces = [play_row(row, seed, kept=None).world.trace() for seed in (7, 7, 8)]
         assert traces[0] == traces[1] != traces[2]
 
-    def test_a_row_that_fails_says_its_seed_and_how_it_is_played_again(self) -> None:
+    def test_a_failing_row_reports_its_seed_and_replay_command(self) -> None:
         with pytest.raises(WorldFailed) as failed:
             play_row(Row(wrong, size=3), 11)
         text = str(failed.value)
@@ -73,7 +73,7 @@ class TestSeeds:
 
 
 class TestCommands:
-    def test_the_leader_alone_takes_them_and_time_stands_still(self) -> None:
+    def test_only_the_leader_accepts_a_command_and_no_time_passes(self) -> None:
         lab = lab_of()
         leader = lab.check_one_leader()
         now_s = lab.now_s()
@@ -84,7 +84,7 @@ class TestCommands:
         lab.sleep(BEATS_S)
         assert [list(lab.applied_by(member).values()) for member in lab.members] == [[b"x", b"y"]] * 3
 
-    def test_what_was_applied_is_there_after_a_restart_and_in_a_snapshot_of_another_member(self) -> None:
+    def test_applied_by_includes_commands_received_in_a_snapshot(self) -> None:
         lab = lab_of(log_bytes=1000)
         behind = lab.others(lab.check_one_leader())[0]
         lab.crash(behind)
@@ -96,7 +96,7 @@ class TestCommands:
         assert counts["application restored from a snapshot"] > 0
         assert lab.snapshot_index(behind) > 0
 
-    def test_a_member_that_is_down_says_nothing(self) -> None:
+    def test_a_crashed_member_returns_empty_answers(self) -> None:
         lab = lab_of()
         lab.one(by=3)
         lab.crash(0)
@@ -106,7 +106,7 @@ class TestCommands:
         assert lab.down == set()
         lab.one(by=3)
 
-    def test_the_logs_grow_by_what_they_are_given(self) -> None:
+    def test_log_bytes_grows_by_the_size_of_a_command(self) -> None:
         lab = lab_of()
         before_bytes = lab.log_bytes()
         lab.one(b"x" * 5000, by=3)
@@ -114,7 +114,7 @@ class TestCommands:
 
 
 class TestLimits:
-    def test_one_leads_within_five_seconds_in_all(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_check_one_leader_fails_after_five_seconds_in_total(self, monkeypatch: pytest.MonkeyPatch) -> None:
         lab = lab_of()
         monkeypatch.setattr(lab, "leaders", lambda: {1: [0], 2: [1]} if lab.now_s() > 4.0 else {})
         with pytest.raises(AssertionError, match="not within 5 s: one leads"):
@@ -130,7 +130,7 @@ class TestLimits:
             lab.heal()
         assert lab.now_s() < before_s + 2.1
 
-    def test_who_is_cut_off_and_leads_takes_what_is_offered_to_all(self) -> None:
+    def test_offer_to_all_reaches_a_disconnected_leader(self) -> None:
         lab = lab_of()
         lab.one(by=3)
         leader = lab.check_one_leader()
@@ -161,7 +161,7 @@ class TestLinks:
         rows = [row for row in lab.world.plan.counts() if row["cut"]]
         assert {(row["src"], row["dst"]) for row in rows} == {(leader + 1, deaf + 1)}
 
-    def test_who_is_disconnected_comes_back(self) -> None:
+    def test_a_disconnected_member_catches_up_after_connect(self) -> None:
         lab = lab_of()
         lab.one(by=3)
         alone = lab.others(lab.check_one_leader())[0]

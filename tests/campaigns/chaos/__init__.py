@@ -1,5 +1,5 @@
-"""Chaos: a store on several nodes, two drivers of clients, and one fault after the other while they are at it.
+"""The chaos campaign: injects random faults into a store on several Ray nodes, and checks the clients' history.
 
-`make campaign NAME=chaos ARGS=--chaos=60` plays segments of five minutes, each with a group, a Ray and a history of its
-own, and continues where it was interrupted. What came of it: docs/results/chaos.csv, docs/internals/test-results.md.
+`make campaign NAME=chaos ARGS=--chaos=60` runs an hour in "segments" of five minutes, each with a new Ray cluster and
+store. An interrupted run can be resumed. The results are in docs/results/chaos.csv.
 """

@@ -1,8 +1,4 @@
-"""`python -m tests.campaigns.chaos`: minutes of faults on real actors, in segments, each with a verdict on its history.
-
-Here:   the command line.
-Never:  one segment (segment.py), what makes a run void (command.py).
-"""
+"""Runs the chaos campaign, which injects random faults into a real store: `python -m tests.campaigns.chaos`."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
-"""The command line that chaos and partitions between hosts share, and what makes a whole run void.
+"""The command line that the chaos and netns campaigns share: runs their segments, and prints a table of results.
 
-Here:   `add_options`, `play`, the table of a run's segments.
-Never:  one segment (segment.py, tests/campaigns/netns/segment.py).
+A run is "void" if too few faults took effect, or too few operations were answered, for it to prove anything.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from tests.campaigns.chaos.disturbance import Begun, name_of
 from tests.campaigns.state import RunState
 
 SEGMENT_MINUTES: Final = 5.0
-BITES_PER_HOUR: Final = 5
+EFFECTS_PER_HOUR: Final = 5
 ANSWERED_PER_S: Final = 50
 
 
 def add_options(parser: argparse.ArgumentParser, minutes: float) -> None:
-    """`minutes`: of faults, unless it is said."""
+    """Adds the shared options. `minutes` is the default duration of the faults."""
     parser.add_argument(
         "--chaos", type=float, default=minutes, metavar="M", help=f"minutes of faults (default {minutes:g})"
     )
@@ -70,9 +69,9 @@ def play(
 
 
 def why_void(kinds: Sequence[str], run: RunState) -> list[str]:
-    """Each kind has to take effect as often as is due; none is in a run too short for one of each."""
+    """Returns the reasons why the run is void. A very short run need not contain every kind of fault."""
     counters, seconds = run.counters, run.counters["seconds"]
-    due = BITES_PER_HOUR * seconds / 3600
+    due = EFFECTS_PER_HOUR * seconds / 3600
     why = [f"{kind} took effect {counters[kind]} times" for kind in kinds if due >= 1 and counters[kind] < due]
     if counters["answered"] < ANSWERED_PER_S * seconds:
         why.append(f"{counters['answered'] / seconds:.1f} operations a second were answered")
@@ -80,7 +79,7 @@ def why_void(kinds: Sequence[str], run: RunState) -> list[str]:
 
 
 def segments_of(state: RunState, path: Path | None) -> None:
-    """A line for each, on stdout; in the file, too, in the place of what the same run wrote there before."""
+    """Prints a row for each segment, and replaces this run's rows in the file."""
     rows = pd.DataFrame([row for _, row in sorted(state.rows, key=lambda each: each[0])])
     if rows.empty:
         return

@@ -1,8 +1,4 @@
-"""One fault after the other, several at a time: the loop that all kinds of chaos share.
-
-Here:   `Disturbance`; `Begun`, a fault that has begun; `Kind`, what begins one; `Deck`.
-Never:  what faults do (kinds.py, tests/campaigns/netns/kinds.py), verdicts.
-"""
+"""The fault loop of the chaos and netns campaigns: starts a random fault every few seconds, and ends each in time."""
 
 from __future__ import annotations
 
@@ -18,10 +14,10 @@ from raft_actors.errors import FaultFailed, RaftActorsError, TargetGone
 from tests.campaigns.chaos.members import Members, NotNow
 
 APART_S: Final = (3.0, 10.0)
-"""From one fault's begin to the next one's."""
+"""The time between the starts of two faults."""
 LASTS_S: Final = (2.0, 12.0)
-LOOK_S: Final = 0.5
-"""After a fault that had nobody to hit."""
+POLL_S: Final = 0.5
+"""The pause after a fault found no target."""
 
 S = TypeVar("S", bound=Members)
 
@@ -32,15 +28,14 @@ def _certainly() -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Begun:
-    """What a fault is until it ends."""
+    """A fault that has started."""
 
     took_effect: Callable[[], bool] = _certainly
-    """Asked when all is over: whether it did anything. What raises where it does nothing had its effect when it
-    began."""
+    """Called at the end of the run. The default suits faults that raise if they have no effect."""
     end: Callable[[], object] | None = None
-    """None: it is over already."""
+    """Ends the fault. None for an instantaneous fault."""
     hits: frozenset[int] = frozenset()
-    """Members that no other fault of processes and disks may hit meanwhile, as nobody could say which one bit."""
+    """The members that other process and disk faults must spare meanwhile, so that each effect has one cause."""
     lasts_s: tuple[float, float] = LASTS_S
 
 
@@ -48,12 +43,12 @@ Kind: TypeAlias = Callable[[S], Begun]
 
 
 def name_of(kind: Callable[..., Begun]) -> str:
-    """As it stands in tables."""
+    """Returns the name of a kind of fault, for tables."""
     return kind.__name__.replace("_", " ")
 
 
 class Deck(Generic[S]):
-    """Kinds in an order that deals each as often as any other."""
+    """Deals the kinds of faults like shuffled cards, so that each comes up equally often."""
 
     def __init__(self, kinds: Sequence[Kind[S]], rng: Random) -> None:
         self._kinds = kinds
@@ -61,13 +56,13 @@ class Deck(Generic[S]):
         self._cards: list[Kind[S]] = []
 
     def deal(self) -> Kind[S]:
-        """The next one."""
+        """Returns the next kind."""
         if not self._cards:
             self._cards = self._rng.sample(self._kinds, len(self._kinds))
         return self._cards.pop()
 
     def put_back(self, kind: Kind[S]) -> None:
-        """It could not be played; it comes again soon."""
+        """Returns a kind that found no target to the deck."""
         self._cards.insert(self._rng.randint(0, len(self._cards)), kind)
 
 
@@ -79,7 +74,7 @@ class _Lasting:
 
 
 class Disturbance(Generic[S]):
-    """Of one segment."""
+    """The fault loop of one segment."""
 
     def __init__(self, scene: S, kinds: Sequence[Kind[S]]) -> None:
         self._scene = scene
@@ -87,17 +82,17 @@ class Disturbance(Generic[S]):
         self._lasting: list[_Lasting] = []
         self._begun: list[tuple[str, Begun]] = []
         self.failures: list[str] = []
-        """What could not be done."""
+        """The errors of faults that could not be started or ended."""
 
-    def go_on_for(self, seconds: float) -> None:
-        """Until then; all that lasts still is ended."""
+    def run_for(self, seconds: float) -> None:
+        """Injects faults for `seconds`, and then ends all that remain."""
         end_s = time.monotonic() + seconds
         next_s = time.monotonic() + self._scene.rng.uniform(*APART_S)
         while (now_s := time.monotonic()) < end_s:
             if self._lasting and self._lasting[0].until_s <= now_s:
                 self._end(heapq.heappop(self._lasting))
             elif next_s <= now_s:
-                next_s = now_s + self._scene.rng.uniform(*APART_S) if self._begin() else now_s + LOOK_S
+                next_s = now_s + self._scene.rng.uniform(*APART_S) if self._begin() else now_s + POLL_S
             else:
                 ends_s = self._lasting[0].until_s if self._lasting else end_s
                 time.sleep(max(0.0, min(end_s, next_s, ends_s) - now_s))
@@ -110,7 +105,7 @@ class Disturbance(Generic[S]):
 
     @property
     def count(self) -> int:
-        """Of faults."""
+        """The number of faults so far."""
         return len(self._begun)
 
     def _begin(self) -> bool:

@@ -1,13 +1,7 @@
-"""`python -m tests.campaigns.chaos.driver`: one of the drivers of a segment, with clients that continue whatever
-happens.
+"""The client process of the chaos campaign: runs random operations and a watch until its stdin closes.
 
-Here:   `ChaosClient`, which asks one thing after the other; `Follower`, which hears of every change; `keys_since`, all
-        that can have been written; the program, which ends when its input does.
-Never:  faults, verdicts: what clients were told is in the run that the group records.
-
-Each client does everything that a store is for, on few keys that all clients share, so that many operations on a key
-are under way at a time. The keys change with the clock: a judge that searches for an order has a history of one window
-for each, however long the run.
+drivers.py starts it. All clients share a few keys, so that operations on a key overlap. The keys change every
+`WINDOW_S` seconds, which keeps each key's history short enough for the linearizability checker.
 """
 
 from __future__ import annotations
@@ -26,7 +20,7 @@ from raft_actors.errors import OperationError
 
 WINDOW_S: Final = 20
 KEYS: Final = 8
-"""In each window."""
+"""The number of keys in each window."""
 TIMEOUT_S: Final = 3.0
 PAUSE_S: Final = 0.03
 """The longest, between two operations of a client."""
@@ -36,7 +30,7 @@ LARGE_BYTES: Final = 4096
 PAGE: Final = 50
 END_S: Final = 30.0
 FAREWELL: Final = "farewell"
-"""A key that nobody writes, and each client asks for last: a run that tells it lacks none of the client's last rows."""
+"""The key that each client reads last. If the record has this read, the client's last rows were not lost."""
 BALLAST: Final = "ballast"
 """A key that no client touches: with its value snapshots are so large that they pass Ray's object store."""
 
@@ -47,7 +41,7 @@ TTL_S: Final = 5.0
 
 
 def keys_since(began_s: float) -> list[str]:
-    """Of every window from then (UTC, seconds) to now, and the ballast: nobody has ever written another one."""
+    """Returns every key that can have been written since `began_s` (UTC)."""
     windows = range(_window_at(began_s), _window_at(time.time()) + 1)
     return [BALLAST, EXCLUSIVE, *(_key(window, number) for window in windows for number in range(KEYS))]
 
@@ -61,7 +55,7 @@ def _key(window: int, number: int) -> str:
 
 
 class ChaosClient:
-    """Of one label."""
+    """One client, which runs random operations."""
 
     def __init__(self, store: kv.Client, label: str, seed: int) -> None:
         self._store = store
@@ -82,8 +76,8 @@ class ChaosClient:
             self._work,
         )
 
-    def go_on_until(self, over: threading.Event) -> None:
-        """One operation after the other, and a farewell. Whatever is no answer of the store is raised."""
+    def run_until(self, over: threading.Event) -> None:
+        """Runs operations until `over` is set, and then reads `FAREWELL`. Raises any error but `OperationError`."""
         while not over.wait(self._rng.uniform(0, PAUSE_S)):
             with contextlib.suppress(OperationError):  # the run says how it ended
                 self._rng.choice(self._acts)()
@@ -95,7 +89,7 @@ class ChaosClient:
         return [_key(window, number) for number in self._rng.sample(range(KEYS), count)]
 
     def _value(self) -> str:
-        """No two are equal."""
+        """Returns a unique value."""
         self._count += 1
         value = f"({self._label} {self._count})"
         return value if self._rng.random() < 0.9 else value + "." * self._rng.randrange(LARGE_BYTES)
@@ -137,7 +131,7 @@ class ChaosClient:
         self._store.transact(swap)
 
     def _lock(self) -> None:
-        """Count one up under the lock: nobody else can have done so since this one got in."""
+        """Increments a number under the lock, and checks that no other client did so meanwhile."""
         with self._store.lock("lock", ttl_s=TTL_S, timeout_s=TIMEOUT_S) as held:
             found = self._store.get_versioned(EXCLUSIVE)
             before, version = (0, 0) if found is None else (found.value, found.version)
@@ -147,7 +141,7 @@ class ChaosClient:
                 raise RuntimeError(f"two were in: {EXCLUSIVE!r} changed from {version} to {other.current}") from other
 
     def _work(self) -> None:
-        """A job of its own, and whichever comes next."""
+        """Enqueues a job, and processes the next one."""
         jobs = self._store.queue("jobs")
         jobs.put_nowait_batch([self._value()])
         if (job := jobs.claim(ttl_s=TTL_S)) is not None:
@@ -162,7 +156,7 @@ class ChaosClient:
 
 
 class Follower(threading.Thread):
-    """Keeps what a watch tells, and knows nothing of gaps, leaders and members."""
+    """Maintains a copy of the store from a watch alone."""
 
     def __init__(self, store: kv.Client) -> None:
         super().__init__(name="follower", daemon=True)
@@ -170,7 +164,6 @@ class Follower(threading.Thread):
         self._told: dict[str, object] = {}
 
     def run(self) -> None:
-        """Until the process ends."""
         for change in self._store.watch(silence_s=3600):
             if change.kind == "put":
                 self._told[change.key] = change.value
@@ -178,20 +171,19 @@ class Follower(threading.Thread):
                 del self._told[change.key]
 
     def differences(self) -> set[str]:
-        """Keys of which it was told otherwise than the store says, when nobody writes any more; in the end none."""
+        """Returns the keys in which the copy still differs from the store, after the writes have stopped."""
         until_s = time.monotonic() + END_S
         while True:
             there = dict(self._store.scan_iter(timeout_s=END_S))
-            told = dict(self._told)
-            keys = {key for key in there.keys() | told.keys() if there.get(key) != told.get(key)}
+            copy = dict(self._told)
+            keys = {key for key in there.keys() | copy.keys() if there.get(key) != copy.get(key)}
             if not keys or time.monotonic() > until_s or not self.is_alive():
                 return keys
             time.sleep(0.1)
 
 
 def main(address: str, group: str, seed: int, labels: list[str]) -> int:
-    """Connect; continue from the first line of the input until its end. 0 unless a client failed otherwise than a store
-    may."""
+    """Runs the clients from the first line of stdin until its end. Returns 0 unless one failed unexpectedly."""
     ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     print("connected", flush=True)
     if not sys.stdin.readline():
@@ -202,7 +194,7 @@ def main(address: str, group: str, seed: int, labels: list[str]) -> int:
     def run(label: str) -> None:
         try:
             with kv.connect(group, label=label, timeout_s=TIMEOUT_S, connect_timeout_s=END_S) as store:
-                ChaosClient(store, label, seed).go_on_until(over)
+                ChaosClient(store, label, seed).run_until(over)
         except BaseException as failure:
             failures.append((label, failure))
             raise

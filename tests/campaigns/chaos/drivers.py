@@ -1,8 +1,4 @@
-"""The drivers of a segment: processes of their own, with clients that begin and end when they are told.
-
-Here:   `Driver`.
-Never:  what clients do (driver.py).
-"""
+"""Starts and stops the chaos campaign's client processes (driver.py)."""
 
 from __future__ import annotations
 
@@ -18,12 +14,12 @@ END_S: Final = 60.0
 
 
 class Driver:
-    """One of them, connected to Ray. A context manager: it is gone in the end."""
+    """A context manager for one client process, which is connected to Ray."""
 
     def __init__(
         self, address: str, group: str, seed: int, labels: Sequence[str], *, prefix: Sequence[str] = ()
     ) -> None:
-        """`prefix`: of its command, for one that runs on another host."""
+        """`prefix` goes before the command, to run it on another host."""
         self._process = subprocess.Popen(
             [*prefix, sys.executable, "-m", "tests.campaigns.chaos.driver", address, group, str(seed), *labels],
             cwd=ROOT,
@@ -46,22 +42,22 @@ class Driver:
         self._process.wait()
 
     def go(self) -> None:
-        """Its clients begin."""
+        """Starts the clients."""
         _pipe(self._process.stdin).write("go\n")
         _pipe(self._process.stdin).flush()
 
     def stop(self) -> None:
-        """Its clients end what is under way."""
+        """Tells the clients to stop after their current operations."""
         _pipe(self._process.stdin).close()
         self._process.stdin = None  # or `communicate` would flush it
 
     def end(self) -> str:
-        """Why it did not end well after `stop`; empty where it did."""
+        """Waits for the process after `stop`. Returns its error, or ""."""
         try:
-            _, said = self._process.communicate(timeout=END_S)
+            _, stderr = self._process.communicate(timeout=END_S)
         except subprocess.TimeoutExpired:
             return f"it did not end within {END_S:.0f} s"
-        return "" if self._process.returncode == 0 else f"{self._process.returncode}: {said[-3000:]}"
+        return "" if self._process.returncode == 0 else f"{self._process.returncode}: {stderr[-3000:]}"
 
 
 def _pipe(stream: IO[str] | None) -> IO[str]:

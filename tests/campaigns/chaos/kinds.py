@@ -1,8 +1,4 @@
-"""Every kind of fault of the injector, as chaos does it: to whom, and what ends it.
-
-Here:   `KINDS`.
-Never:  when and which (disturbance.py), whom a fault may hit (scene.py).
-"""
+"""The faults of the chaos campaign. Each function picks a target, injects one fault, and returns how to end it."""
 
 from __future__ import annotations
 
@@ -16,9 +12,9 @@ from tests.campaigns.chaos.scene import NotNow, Scene
 SAVE_S: Final = 20.0
 HELD_S: Final = 10.0
 SNAPSHOT_S: Final = (15.0, 25.0)
-"""In which a member takes a snapshot under load."""
+"""Long enough for a member under load to take a snapshot."""
 BRIEF_S: Final = (2.0, 8.0)
-"""How long members are away that are few at a time."""
+"""The duration of faults that keep members down."""
 
 
 # -- the network ---------------------------------------------------------------------------------------------------
@@ -55,12 +51,12 @@ def _sides(scene: Scene) -> tuple[list[Node], list[Node]]:
 
 
 def isolate_leader(scene: Scene) -> Begun:
-    """It reaches nobody, neither its peer nor its server."""
+    """Isolates the leader's peer and server."""
     return _rules(scene, scene.uncut().isolate(scene.leader()))
 
 
 def isolate_follower(scene: Scene) -> Begun:
-    """The same, for one that does not lead."""
+    """Isolates a follower's peer and server."""
     return _rules(scene, scene.uncut().isolate(scene.follower()))
 
 
@@ -104,12 +100,12 @@ def duplicate(scene: Scene) -> Begun:
 
 
 def unreliable(scene: Scene) -> Begun:
-    """The labs' network."""
+    """Drops and delays messages, as in MIT's labs."""
     return _rules(scene, scene.faults.unreliable())
 
 
 def long_reordering(scene: Scene) -> Begun:
-    """The labs' late answers."""
+    """Delays many replies for long, as in MIT's labs."""
     return _rules(scene, scene.faults.long_reordering())
 
 
@@ -122,44 +118,44 @@ def long_delays(scene: Scene) -> Begun:
 
 
 def kill_member(scene: Scene) -> Begun:
-    """Both processes."""
+    """Kills a member's peer and server."""
     scene.faults.kill(scene.target())
     return Begun()
 
 
 def kill_peer(scene: Scene) -> Begun:
-    """The peer alone."""
+    """Kills only a member's peer."""
     scene.faults.kill(scene.target(), only="peer")
     return Begun()
 
 
 def kill_server(scene: Scene) -> Begun:
-    """The server alone."""
+    """Kills only a member's server."""
     scene.faults.kill(scene.target(), only="server")
     return Begun()
 
 
 def kill_leader(scene: Scene) -> Begun:
-    """Both processes of whoever leads."""
+    """Kills the leader's peer and server."""
     scene.faults.kill(scene.leader(unharmed=True))
     return Begun()
 
 
 def kill_all(scene: Scene) -> Begun:
-    """The whole cluster at once."""
+    """Kills all members at once."""
     scene.faults.kill(*scene.all_unharmed())
     return Begun()
 
 
 def keep_down(scene: Scene) -> Begun:
-    """Killed without a restart, until the end."""
+    """Kills a member, and keeps it down until the fault ends."""
     member = scene.target()
     scene.faults.kill(member, stay_down=True)
     return Begun(end=lambda: scene.faults.restart(member), hits=frozenset({member}), lasts_s=BRIEF_S)
 
 
 def remove_actor(scene: Scene) -> Begun:
-    """Its actors are gone permanently: the keeper makes them again."""
+    """Removes a member's actors, which the keeper must recreate."""
     scene.faults.remove_actor(scene.target())
     return Begun()
 
@@ -170,7 +166,7 @@ def _pause(scene: Scene, member: int, only: str | None = None) -> Begun:
 
 
 def pause_leader(scene: Scene) -> Begun:
-    """SIGSTOP for both processes of whoever leads; it continues, and believes it leads."""
+    """Suspends the leader's peer and server. When resumed, the member still believes that it leads."""
     return _pause(scene, scene.leader(unharmed=True))
 
 
@@ -185,7 +181,7 @@ def pause_server(scene: Scene) -> Begun:
 
 
 def slow_member(scene: Scene) -> Begun:
-    """It stands still half of the time."""
+    """Suspends a member for half of the time."""
     member = scene.target()
     scene.faults.slow(member)
     return Begun(end=lambda: scene.faults.end_slow(member), hits=frozenset({member}))
@@ -214,19 +210,19 @@ def wipe(scene: Scene) -> Begun:
 
 
 def damage_log(scene: Scene) -> Begun:
-    """A bit of a log is not what it was."""
+    """Flips a bit in a member's log."""
     scene.faults.damage(scene.expendable(), "log")
     return Begun()
 
 
 def damage_snapshot(scene: Scene) -> Begun:
-    """A bit of a snapshot is not what it was."""
+    """Flips a bit in a member's snapshot."""
     scene.faults.damage(scene.expendable(with_snapshot=True), "snapshot")
     return Begun()
 
 
 def fill_object_store(scene: Scene) -> Begun:
-    """Snapshots have to do without it."""
+    """Fills the object store of a member's node, through which snapshots pass."""
     member, had_effect = scene.target(), False
     scene.faults.fill_object_store(member)
     newest = scene.snapshot_index(member)
@@ -247,10 +243,7 @@ def kill_node(scene: Scene) -> Begun:
 
 
 def kill_owner_of_snapshot(scene: Scene) -> Begun:
-    """A member needs a snapshot; whoever sends it dies between its answer and the fetch of the bytes.
-
-    It takes the others' majority to get there, so nobody else may be away.
-    """
+    """Kills a snapshot's sender between its answer and the fetch of the bytes. Needs all members to be healthy."""
     scene.uncut()
     if not scene.is_whole():
         raise NotNow("somebody is away, or behind")

@@ -1,8 +1,4 @@
-"""Who is there now in a group that faults hit, and whom the next one may hit.
-
-Here:   `Members`; `NotNow`, for a fault that must wait.
-Never:  faults (kinds.py), when (disturbance.py).
-"""
+"""Chooses the target of the next chaos fault from the current status of a group's members."""
 
 from __future__ import annotations
 
@@ -18,15 +14,15 @@ from tests.support.cluster.three_nodes import RACKS
 T = TypeVar("T")
 
 LAG_MAX: Final = 50
-"""Entries under way: while clients write, a follower is always some messages behind."""
+"""The lag in entries that counts as up to date. Under load, a follower is always slightly behind."""
 
 
 class NotNow(Exception):
-    """This fault has nobody to hit at this moment."""
+    """The fault has no suitable target now, and should be tried later."""
 
 
 class Members:
-    """Of one group."""
+    """The members of one group, as targets of faults."""
 
     def __init__(self, group: str, size: int, rng: Random) -> None:
         self.group = group
@@ -36,37 +32,37 @@ class Members:
         """Members that a lasting fault of processes or disks has hit."""
 
     def shuffled(self, things: Sequence[T]) -> list[T]:
-        """All of them."""
+        """Returns the items in random order."""
         return self.rng.sample(list(things), len(things))
 
     # -- whom ---------------------------------------------------------------------------------------------------------
 
     def leader(self, *, unharmed: bool = False) -> int:
-        """Of the highest term. Raises `NotNow`."""
+        """Returns the leader with the highest term. Raises `NotNow`."""
         leads = [row for row in self._unharmed() if row.role == "leader"] if unharmed else self._leaders()
         if not leads:
             raise NotNow("nobody leads who may be hit")
         return max(leads, key=lambda row: row.term).id
 
     def follower(self, *, unharmed: bool = False) -> int:
-        """Anybody who does not lead. Raises `NotNow`."""
+        """Returns a random follower. Raises `NotNow`."""
         leads = self.leader()
         rows = self._unharmed() if unharmed else self._running()
         return self._any([row for row in rows if row.id != leads])
 
     def target(self) -> int:
-        """Anybody whose both processes run. Raises `NotNow`."""
+        """Returns a random member whose peer and server run. Raises `NotNow`."""
         return self._any(self._unharmed())
 
     def all_unharmed(self) -> list[int]:
-        """Everybody whose both processes run; a quorum at least. Raises `NotNow`."""
+        """Returns all members whose peer and server run. Raises `NotNow` unless they are a quorum."""
         found = [row.id for row in self._unharmed()]
         if len(found) <= len(self.members) // 2:
             raise NotNow("too few are there")
         return found
 
     def is_whole(self) -> bool:
-        """Whether all members are voters in step, and nothing lasts."""
+        """Whether all members are up-to-date voters, and none is under a fault."""
         try:
             return bool(self._whole())
         except (NotNow, RaftActorsError):
@@ -100,5 +96,5 @@ class Members:
 
 
 def rack_of(member: int) -> str:
-    """Where it is placed."""
+    """Returns the label of the member's node."""
     return RACKS[member % len(RACKS)]

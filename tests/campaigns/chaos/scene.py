@@ -1,12 +1,9 @@
-"""What the injector's faults need: it, the nodes of Ray, and those without whom a group can do.
+"""`Scene`: gives a chaos fault access to the injector, the Ray nodes and safe targets.
 
-Here:   `Scene`.
-Never:  what faults do (kinds.py), when (disturbance.py).
-
-Three rules keep a run meaningful. What ends or stops processes hits nobody twice at a time: of two such faults one does
-nothing, and a fault that did nothing makes the run void. For the same reason one fault at a time cuts links: nobody
-could say which of two lost a message. And what takes a disk permanently waits until all members are voters in step: no
-store survives the loss of a majority's disks, so a run in which that happens shows nothing.
+Three rules keep a run meaningful:
+- A member is under at most one process fault. A second would have no effect, which makes the run void.
+- Only one fault at a time cuts links, so that each lost message has one cause.
+- A disk is destroyed only while all members are up-to-date voters. No store survives losing a majority's disks.
 """
 
 from __future__ import annotations
@@ -26,11 +23,11 @@ from tests.support.cluster.three_nodes import RACKS, Nodes
 from tests.support.cluster.world import eventually
 
 CUTS: Final = ("partition", "isolate", "cut")
-"""Kinds of faults that do."""
+"""The injector's faults that cut links."""
 
 
 class Scene(Members):
-    """Of one segment."""
+    """The environment of one segment's faults."""
 
     def __init__(
         self, group: str, size: int, rng: Random, *, clients: Sequence[str], faults: Faults, nodes: Nodes
@@ -41,13 +38,13 @@ class Scene(Members):
         self._nodes = nodes
 
     def uncut(self) -> Faults:
-        """The injector, while it cuts no link. Raises `NotNow`."""
+        """Returns the injector. Raises `NotNow` if a link is cut already."""
         if any(row["t_end"] is None and row["kind"] in CUTS for row in self.faults.faults()):
             raise NotNow("some link is cut already")
         return self.faults
 
     def expendable(self, *, with_snapshot: bool = False) -> int:
-        """Somebody without whom the others can do. Raises `NotNow`."""
+        """Returns a member whose disk may be destroyed. Raises `NotNow`."""
         rows = self._whole()
         return self._any([row for row in rows if row.snapshot_index or not with_snapshot])
 
@@ -58,17 +55,17 @@ class Scene(Members):
         return self.rng.choice(sorted(self.members_on(rack))), rack
 
     def members_on(self, rack: str) -> frozenset[int]:
-        """Whose place it is."""
+        """Returns the members on this node."""
         return frozenset(member for member in self.members if rack_of(member) == rack)
 
     def snapshot_index(self, member: int) -> int | None:
-        """Of its newest snapshot; None: it does not say."""
+        """Returns the index of the member's newest snapshot, or None if it does not answer."""
         return {row.id: row.snapshot_index for row in self._statuses()}.get(member)
 
     # -- what kinds need besides --------------------------------------------------------------------------------------
 
     def save_snapshots(self, member: int, within_s: float) -> None:
-        """Two, of states that differ: its log then begins behind whoever is down. Raises `NotNow`."""
+        """Takes two snapshots, so that the log is compacted past any member that is down. Raises `NotNow`."""
         try:
             peer: Any = ray.get_actor(peer_name(self.group, MemberId(member)), namespace=NAMESPACE)
             first = ray.get(peer.save_snapshot.remote(within_s), timeout=within_s + 1.0)

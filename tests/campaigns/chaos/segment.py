@@ -1,8 +1,4 @@
-"""One segment: a fresh Ray, a group, two drivers, faults for some minutes; then everything heals and is judged.
-
-Here:   `run_segment`, the unit of `python -m tests.campaigns.chaos`.
-Never:  kinds of faults (kinds.py), their loop (disturbance.py), the verdict (verdict.py), the command line.
-"""
+"""Runs one segment of the chaos campaign: starts Ray, a store and clients, injects faults, heals, and checks."""
 
 from __future__ import annotations
 
@@ -25,14 +21,14 @@ from tests.campaigns.chaos.drivers import Driver
 from tests.campaigns.chaos.kinds import KINDS
 from tests.campaigns.chaos.members import rack_of
 from tests.campaigns.chaos.scene import Scene
-from tests.campaigns.chaos.verdict import Found, Row, judged, last_look, wait_until
+from tests.campaigns.chaos.verdict import Found, Row, check_final_state, check_history, wait_until
 from tests.support.cluster.three_nodes import RACKS, Nodes
 
 SIZES: Final = (3, 5)
-"""Of the groups, in turns."""
+"""The group sizes, which alternate between segments."""
 DRIVERS: Final = 2
 CLIENTS: Final = 4
-"""Of each driver."""
+"""The clients in each driver."""
 REPLACE_AFTER_S: Final = 10.0
 WRITE_S: Final = 20.0
 SNAPSHOT_LOG_BYTES: Final = 100_000
@@ -41,7 +37,7 @@ BALLAST_BYTES: Final = 4 * INLINE_BYTES_MAX
 
 
 def run_segment(unit: int, *, minutes: float, seed: int) -> UnitResult:
-    """Faults for so many minutes, then the verdict. What it leaves on the disk stays where something was found."""
+    """Injects faults for `minutes`, and checks the run. Keeps the files if there is a finding."""
     directory = Path(tempfile.mkdtemp(prefix="chaos-", dir="/var/tmp"))
     try:
         found, row, effective = _play(unit, minutes, seed, directory)
@@ -102,7 +98,7 @@ def _play(unit: int, minutes: float, seed: int, directory: Path) -> tuple[Found,
             began_s = time.monotonic()
             for driver in drivers:
                 driver.go()
-            disturbance.go_on_for(minutes * 60)
+            disturbance.run_for(minutes * 60)
             injector.heal()
             for driver in drivers:
                 driver.stop()
@@ -111,12 +107,12 @@ def _play(unit: int, minutes: float, seed: int, directory: Path) -> tuple[Found,
             healed_s = wait_until(scene.is_whole)
             if healed_s is None:
                 found.append(("not whole when all is healed", "\n".join(map(str, kv.status(group).members))))
-            found += [("a last look", why) for why in last_look(store)]
+            found += [("a last look", why) for why in check_final_state(store)]
             effective = disturbance.effective()
     finally:
-        with contextlib.suppress(Exception):  # what Ray says at its end is not ours
+        with contextlib.suppress(Exception):  # ignore errors of Ray's own shutdown
             nodes.close()
-    faulty, row = judged(directory / "run", clients, seconds, disturbance.failures)
+    faulty, row = check_history(directory / "run", clients, seconds, disturbance.failures)
     facts: Row = {"segment": unit, "members": size, "seconds": round(seconds), "faults": disturbance.count}
     healed: Row = {"healed_s": round(-1.0 if healed_s is None else healed_s, 1)}
     return found + faulty, facts | row | healed, effective

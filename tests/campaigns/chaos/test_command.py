@@ -1,4 +1,4 @@
-"""What a run of chaos says of its segments, on the screen and in the results."""
+"""Tests the chaos campaign's table of segments, and its rules for when a run has covered too little (is "void")."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def run_of(started: str, *answered: int) -> RunState:
     return state
 
 
-def test_a_run_that_continues_takes_the_place_of_its_earlier_part(tmp_path: Path) -> None:
+def test_a_resumed_run_replaces_its_earlier_rows(tmp_path: Path) -> None:
     path = tmp_path / "segments.csv"
     segments_of(run_of("first", 7), path)
     segments_of(run_of("second", 8), path)
@@ -43,7 +43,7 @@ def test_a_run_without_segments_writes_nothing(tmp_path: Path) -> None:
         (10, 0, []),
     ],
 )
-def test_each_kind_has_to_bite_five_times_an_hour(minutes: int, bites: int, why: list[str]) -> None:
+def test_each_kind_of_fault_must_take_effect_five_times_an_hour(minutes: int, bites: int, why: list[str]) -> None:
     run = run_of("now")
     run.counters.update({"seconds": 60 * minutes, "answered": 3000 * minutes, "kill": bites})
     assert why_void(["kill"], run) == why

@@ -1,4 +1,6 @@
-"""Kinds of chaos: what they say to the injector can take effect, and what did is known from what did not."""
+"""Tests the chaos faults (kinds.py) on a fake injector: their rules match real messages, and their
+effect is detected.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ MESSAGES = [
     for src, dst in CALLS
     for message in (Message(src, dst, "called", Part.REQUEST), Message(dst, src, "called", Part.REPLY))
 ]
-"""Both legs of every call that passes a network."""
+"""The request and the reply of every call that crosses the network."""
 
 CUTS: list[Kind[Scene]] = [
     *(kinds.partition, kinds.partition_held, kinds.isolate_leader, kinds.isolate_follower, kinds.one_way),
@@ -41,7 +43,7 @@ OTHERS: list[Kind[Scene]] = [
 
 
 class Injector:
-    """Its words, on a plan of this process; what is done to a disk does nothing."""
+    """A fake injector that applies network faults to a local plan, and ignores disk faults."""
 
     def __init__(self) -> None:
         self.plan = Plan()
@@ -96,7 +98,7 @@ class Calm(Scene):
 
 
 @pytest.mark.parametrize("kind", [*CUTS, *OTHERS])
-def test_every_rule_of_a_kind_is_for_some_message(kind: Kind[Scene]) -> None:
+def test_every_rule_of_a_fault_matches_some_message(kind: Kind[Scene]) -> None:
     scene = Calm()
     kind(scene)
     rules = [rule for rule in scene.injector.plan.rules if not isinstance(rule, Unavailable)]
@@ -106,7 +108,7 @@ def test_every_rule_of_a_kind_is_for_some_message(kind: Kind[Scene]) -> None:
 
 @pytest.mark.parametrize("kind", CUTS)
 def test_a_cut_waits_for_the_end_of_another_one(kind: Kind[Scene]) -> None:
-    """What the first one loses would count as its own."""
+    """Otherwise the messages that the first cut drops would count as the second one's effect."""
     scene = Calm()
     lasting = kinds.partition(scene)
     with pytest.raises(NotNow, match="cut already"):
@@ -117,9 +119,7 @@ def test_a_cut_waits_for_the_end_of_another_one(kind: Kind[Scene]) -> None:
 
 
 @pytest.mark.parametrize("is_gone", [None, True], ids=["never wrote", "ended"])
-def test_a_failing_disk_bit_when_the_peer_ended_although_no_successor_answers_yet(
-    is_gone: bool | None, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_disk_failure_took_effect_if_the_peer_died(is_gone: bool | None, monkeypatch: pytest.MonkeyPatch) -> None:
     scene = Calm()
     rows = [{"fault_id": f"f{at}", "params": {"took_effect": effect}} for at, effect in enumerate([True, is_gone])]
     monkeypatch.setattr(scene.injector, "faults", lambda: rows)
@@ -133,7 +133,7 @@ def test_a_failing_disk_bit_when_the_peer_ended_although_no_successor_answers_ye
 @pytest.mark.parametrize(
     ("afterwards", "took_effect"), [(5, False), (None, False), (6, True)], ids=["took none", "does not say", "took one"]
 )
-def test_a_full_object_store_bit_when_a_snapshot_was_taken_meanwhile(afterwards: int | None, took_effect: bool) -> None:
+def test_a_full_object_store_took_effect_if_a_snapshot_was_taken(afterwards: int | None, took_effect: bool) -> None:
     scene = Calm()
     begun = kinds.fill_object_store(scene)
     scene.snapshots = [afterwards] * 3

@@ -1,8 +1,4 @@
-"""What a segment is judged by when all is healed: the members' states, and the history.
-
-Here:   `last_look`, `judged`, `wait_until`.
-Never:  faults, clients.
-"""
+"""The final checks of a chaos segment: all members have the same state, and the recorded history is linearizable."""
 
 from __future__ import annotations
 
@@ -22,7 +18,7 @@ from tests.campaigns.chaos.driver import FAREWELL, keys_since
 from tests.support.cluster.world import eventually
 
 HEAL_S: Final = 180.0
-"""All members are voters in step by then, whatever was done to them."""
+"""The time limit for all members to be up-to-date voters again."""
 READ_S: Final = 30.0
 PAGE_KEYS: Final = 100
 JUDGE_S: Final = 120.0
@@ -33,7 +29,7 @@ Found = list[tuple[str, str]]
 
 
 def wait_until(look: Callable[[], bool]) -> float | None:
-    """Seconds until it is so; None: it was not."""
+    """Returns the seconds until the condition holds, or None on a timeout."""
     began_s = time.monotonic()
     try:
         eventually(look, HEAL_S)
@@ -42,12 +38,11 @@ def wait_until(look: Callable[[], bool]) -> float | None:
     return time.monotonic() - began_s
 
 
-def last_look(store: kv.Client) -> Iterator[str]:
-    """Whether all members have the same state, and every key that clients ever wrote is there as they were told.
+def check_final_state(store: kv.Client) -> Iterator[str]:
+    """Checks that all members have the same state hash, and the same value for each key.
 
-    The first is asked of the members: their state hashes, and each key as each of them reads it itself. The second
-    the judges say: each key is read once more, linearizably, and that is the history's last word on it. So what was
-    acknowledged and is lost at all members alike makes the history illegal.
+    Also reads each key linearizably into the recorded history. If all members have lost an acknowledged write, that
+    read makes the history illegal.
     """
     members: list[Any] = []
 
@@ -65,9 +60,9 @@ def last_look(store: kv.Client) -> Iterator[str]:
     if len(servers) != len(members):
         yield f"only {len(servers)} of {len(members)} members could be asked"
     for key, answer in found.items():
-        told = ray.get([server.get_versioned.remote(key, "stale") for server in servers], timeout=READ_S)
-        if any(each != answer for each in told):
-            yield f"{key!r} was read as {answer!r:.500}, and by the members themselves as {told!r:.2000}"
+        answers = ray.get([server.get_versioned.remote(key, "stale") for server in servers], timeout=READ_S)
+        if any(each != answer for each in answers):
+            yield f"{key!r} was read as {answer!r:.500}, and by the members themselves as {answers!r:.2000}"
     if strangers := {key for key, _ in store.scan_iter(limit=PAGE_KEYS, timeout_s=READ_S)} - found.keys():
         yield f"keys that no client wrote: {sorted(strangers)}"
 
@@ -79,10 +74,10 @@ def _began_s(group: str) -> float:
     return clock.utc_start_ns / 1e9
 
 
-def judged(runs: Path, clients: Sequence[str], seconds: float, failures: list[str]) -> tuple[Found, Row]:
-    """The verdict on the run that was recorded there, and how these clients fared, who were at it for so long.
+def check_history(runs: Path, clients: Sequence[str], seconds: float, failures: list[str]) -> tuple[Found, Row]:
+    """Checks the run that was recorded in `runs`, and summarizes the clients' operations over `seconds`.
 
-    `failures`: what else may explain a run that is void.
+    `failures` are injector errors, which may explain a void run.
     """
     (path,) = runs.iterdir()
     run = load_run(path)

@@ -1,5 +1,7 @@
-"""`python -m tests.campaigns.churn`: drains and kills the worker nodes of a store under load, while Ray's autoscaler
-replaces them with empty ones. The store has to look after itself."""
+"""Drains and kills the worker nodes of a store under load, while Ray's autoscaler replaces them with empty ones.
+
+The store must repair itself. Run as root: `python -m tests.campaigns.churn`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The campaign's durable actor."""
+"""A durable counter that the churn campaign calls while nodes are lost, to check that each call takes effect once."""
 
 from __future__ import annotations
 

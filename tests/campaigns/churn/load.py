@@ -26,13 +26,13 @@ from tests.support.cluster.world import eventually
 WRITE_EVERY_S: Final = 0.05
 """The resolution with which pauses of writes are measured."""
 STEP_EVERY_S: Final = 0.2
-"""For the other clients. The load is light, because all machines share the computer's cores."""
+"""The pause of the other clients. The load is light, because all machines share the computer's cores."""
 HOLD_S: Final = 0.3
 """Longer than `STEP_EVERY_S`, so that the lock nearly always has a holder and a waiter."""
 WAIT_S: Final = 5.0
-"""For the lock, and for a queue to accept an item."""
+"""The timeout for the lock, and for a queue to accept an item."""
 FINISH_S: Final = 90.0
-"""For each step of the end. It covers the restart of the durable actor, and the expiry of a claim."""
+"""The timeout of each step of `finish`. It covers the restart of the durable actor, and the expiry of a claim."""
 SHARED_KEYS: Final = ("shared/a", "shared/b", "shared/c")
 GUARDED_KEY: Final = "guarded"
 ONCE_PREFIX: Final = "once/"

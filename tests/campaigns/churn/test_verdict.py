@@ -130,5 +130,5 @@ def test_three_running_voters_on_three_machines_are_whole() -> None:
         ({"node": "n1"}, "only on ['n1', 'n2']"),
     ],
 )
-def test_a_store_is_not_whole(change: dict[str, Any], text: str) -> None:
+def test_why_not_whole_names_each_problem(change: dict[str, Any], text: str) -> None:
     assert text in (problem(**change) or "")

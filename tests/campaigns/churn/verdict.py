@@ -1,4 +1,4 @@
-"""What the load has recorded, and the checks of that record. All times are nanoseconds of one monotonic clock."""
+"""The churn campaign's record of client operations, and its checks. Times are nanoseconds of one monotonic clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.campaigns.outcome import Finding
 
 MEMBERS: Final = 3
 SEARCH_S: Final = 60.0
-"""For each key that the write numbers leave undecided."""
+"""The search time for each key that the write numbers leave undecided."""
 EXAMPLES: Final = 5
 
 

@@ -1,1 +1,1 @@
-"""Durable actors on a real Ray, under kills and pauses: each call has to count once."""
+"""A campaign that kills and pauses durable actors on real Ray, and checks that each call takes effect exactly once."""

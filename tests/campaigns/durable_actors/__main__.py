@@ -1,4 +1,6 @@
-"""`python -m tests.campaigns.durable_actors`: a counter and a ledger, four callers, and a fault in each round of calls.
+"""Calls a durable counter and ledger during kills and pauses, and checks that each call takes effect exactly once.
+
+    python -m tests.campaigns.durable_actors
 
 The store and the callers are on the head node. The actors are on another node, which is killed and replaced. The case
 `leases` adds reading calls, and a threaded and an async counter whose calls share snapshots.
@@ -147,7 +149,7 @@ def create_actors(case: str, lines: list[Any]) -> list[Any]:
 
 
 def under_faults(stage: Stage, calls: int, rng: random.Random, *, only_kills: bool, reads: bool) -> Answers:
-    """All kinds of faults come up before one comes up again. One counts only if it has met open calls."""
+    """Makes calls while cycling through the faults. A fault is counted only if calls were in flight."""
     remote: Any = ray.remote(num_cpus=0, label_selector={"rack": "head"})
     callers = [remote(Caller).remote() for _ in range(CALLERS)]
     ray.get([caller.make_calls.remote(stage.actors, 0, 0) for caller in callers], timeout=TIMEOUT_S)

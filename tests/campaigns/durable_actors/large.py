@@ -1,4 +1,4 @@
-"""The case `large`: a state, changes and results beyond the store's limits, with a kill during each large call."""
+"""The `large` case of the durable actor campaign: kills the actor during calls that exceed the store's size limits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The actors of the campaign, their callers, and the verdict on what the callers got."""
+"""The actors and callers of the durable actor campaign, and the check that their answers match the final state."""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The campaign's verdict finds each way of miscounting."""
+"""Tests that the durable actor campaign's check (`Answers.faults`) detects lost calls, repeated
+calls and stale reads.
+"""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""A store on three nodes with small real disks, which it or another program fills (docs/internals/adr/0030)."""
+"""A campaign that fills the small, real disks of a store on three nodes (docs/internals/adr/0030)."""

@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.full_disks`: three members on loop-mounted ext4 disks of 108 MiB, with default settings.
+"""Tests a store whose three ext4 disks of 108 MiB fill up: `python -m tests.campaigns.full_disks`.
 
 Needs root and loop devices; without them it says what is missing and does nothing. The mounts belong to this process
 and its children, and go with them.

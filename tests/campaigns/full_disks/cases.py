@@ -1,4 +1,4 @@
-"""The ways in which disks fill, and what must hold in each. Every case leaves the store empty and healthy."""
+"""The cases of the full-disk campaign. Each fills disks in its own way, and leaves the store empty and healthy."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ class Site:
         return f"  rejected at {len(self.keys) * len(VALUE) / 1e6:.0f} MB of values: {text}"
 
     def require_way_out(self, jobs: kv.Queue) -> None:
-        """Everything but growth continues. `jobs` holds three items."""
+        """Asserts that operations that do not grow the store still work. `jobs` holds three items."""
         store = self.store
         assert store.get(self.keys[0]) == VALUE
         assert store.count("big/") == len(self.keys), "a rejected put has had an effect, or another is lost"

@@ -74,10 +74,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--storage-path", help="an empty one; by default a temporary folder")
     options = parser.parse_args()
-    dice, history = random.Random(options.seed), History({}, 0)
+    rng, history = random.Random(options.seed), History({}, 0)
     with tempfile.TemporaryDirectory(prefix="lost-clusters-", dir="/var/tmp") as root:
         for number in range(options.rounds + 1):
-            load_s = dice.uniform(*LOAD_S) if number < options.rounds else 0.0
+            load_s = rng.uniform(*LOAD_S) if number < options.rounds else 0.0
             events = events_of_a_cluster(Path(root), options.storage_path or f"{root}/archive", number, load_s)
             with contextlib.closing(events):
                 start = next(events)

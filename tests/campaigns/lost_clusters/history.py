@@ -1,4 +1,6 @@
-"""What the clients of one cluster were promised, and the judgement of what the next cluster finds."""
+"""Checks that a store restored from its archive holds a prefix of the acknowledged writes,
+including all flushed ones.
+"""
 
 from __future__ import annotations
 

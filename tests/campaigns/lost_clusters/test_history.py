@@ -1,4 +1,4 @@
-"""The campaign's judge finds each kind of loss."""
+"""Tests that `History.faults`, the check of the lost-clusters campaign, detects each kind of lost write."""
 
 from __future__ import annotations
 

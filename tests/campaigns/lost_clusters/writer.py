@@ -1,4 +1,4 @@
-"""One Ray cluster of three nodes, as a process: it starts the store, reports what came back, and writes until killed.
+"""The process that the lost-clusters campaign kills: it starts Ray and the store, reports the contents, and writes.
 
 Each line of stdout is one event as JSON. A write is reported after it was acknowledged.
 """
@@ -36,7 +36,7 @@ def report(**event: Any) -> None:
 
 
 def write(store: kv.Client, prefix: str, *, flushes: bool) -> None:
-    dice, flush_at_s = random.Random(prefix), 0.0
+    rng, flush_at_s = random.Random(prefix), 0.0
     for number in itertools.count(1):
         key = f"{prefix}/{number}"
         report(key=key, version=store.put(key, key + PADDING, timeout_s=CALL_S))
@@ -44,7 +44,7 @@ def write(store: kv.Client, prefix: str, *, flushes: bool) -> None:
             report(flush="begins")
             store.flush(timeout_s=CALL_S)
             report(flush="returned")
-            flush_at_s = time.monotonic() + dice.uniform(0, FLUSH_GAP_S_MAX)
+            flush_at_s = time.monotonic() + rng.uniform(0, FLUSH_GAP_S_MAX)
 
 
 def versions_in(store: kv.Client) -> dict[str, int]:

@@ -1,5 +1,4 @@
-"""Several hosts on one machine: a network namespace for each node of Ray, real partitions by nftables.
+"""A campaign with real network partitions: each Ray node has a network namespace, and nftables drops its packets.
 
-`make campaign NAME=netns-chaos ARGS=--chaos=20` (root). What came of it: docs/results/netns-chaos.csv,
-docs/internals/test-results.md.
+Run it as root: `make campaign NAME=netns-chaos ARGS=--chaos=20`. The results are in docs/results/netns-chaos.csv.
 """

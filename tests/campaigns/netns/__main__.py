@@ -1,9 +1,4 @@
-"""`python -m tests.campaigns.netns`: partitions between real hosts of one machine, each segment judged; how long Ray
-takes.
-
-Here:   the command line.
-Never:  one segment (segment.py), what makes a run void (tests/campaigns/chaos/command.py).
-"""
+"""Tests a store under real partitions between network namespaces: `python -m tests.campaigns.netns`."""
 
 from __future__ import annotations
 

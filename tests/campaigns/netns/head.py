@@ -1,7 +1,6 @@
-"""`python -m tests.campaigns.netns head`: three hosts with a member each lose Ray's head, in each of several ways.
+"""Tests a store on three hosts whose Ray head is killed, frozen or cut off: `python -m tests.campaigns.netns head`.
 
-Here:   the loss, how long the store continues, what the commands say, and the start with a new head.
-Never:  the calls and their verdict (tests/support/cluster/without_head.py), the program that makes them (head_user.py).
+Measures how long the store keeps working, checks the errors of calls and commands, and restarts with a new head.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ SETTINGS: Final = {
         "RAY_grpc_client_keepalive_timeout_ms": "120000",
     },
 }
-"""Of all processes, where they differ from `ENVIRONMENT`."""
+"""The environment variables of each case, where they differ from `ENVIRONMENT`."""
 LOSSES: Final = ("killed", "frozen", "cut", "cut-and-back", *SETTINGS)
 OUTAGE_S: Final = 20.0
-"""Of "cut-and-back"."""
+"""The length of the outage in "cut-and-back"."""
 OBSERVED_S: Final = 150.0
 COMMANDS: Final = (("status",), ("doctor",), ("get", "before"), ("start",), ("shutdown",))
 COMMAND_TIMEOUT_S: Final = 2.0

@@ -1,7 +1,6 @@
-"""`python -m tests.campaigns.netns.head_user`: a user's program on a host that is not the head. head.py commands it by
-lines.
+"""The user's program in the lost-head test. It runs on a worker host, and head.py controls it through stdin.
 
-It starts or resumes the store, and writes numbered keys for as long as it lives.
+It starts or resumes the store, and keeps writing numbered keys.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Partitions of real hosts: who no longer hears whom, and for how long.
-
-Here:   `KINDS`; `Hosts`, whom they hit: member i is on host i.
-Never:  when and which (tests/campaigns/chaos/disturbance.py).
-"""
+"""The partitions of the netns campaign. Each function cuts some links between the hosts. Member i runs on host i."""
 
 from __future__ import annotations
 
@@ -16,11 +12,11 @@ from tests.campaigns.chaos.members import Members
 from tests.campaigns.netns.network import Network
 
 LONG_S: Final = (25.0, 45.0)
-"""Ray's head takes a node that it does not hear for dead before that, and the node ends and is started again."""
+"""Long enough for Ray's head to declare the node dead. The node then exits, and is restarted."""
 
 
 class Hosts(Members):
-    """Of one segment."""
+    """The hosts of one segment, as targets of partitions."""
 
     def __init__(self, group: str, rng: Random, network: Network) -> None:
         super().__init__(group, len(network.hosts), rng)
@@ -31,12 +27,12 @@ class Hosts(Members):
         return self.rng.choice(self.network.hosts[1:])
 
     def apart(self, host: int) -> list[tuple[int, int]]:
-        """Both directions between this one and all others."""
+        """Returns the links from and to this host."""
         return [pair for pair in permutations(self.network.hosts, 2) if host in pair]
 
 
 def _cut(hosts: Hosts, pairs: Iterable[tuple[int, int]], lasts_s: tuple[float, float] = LASTS_S) -> Begun:
-    """It took effect if packets were lost that no earlier cut, which still lasts, would have kept back."""
+    """Cuts the links. The fault took effect if it dropped packets on a link that was not cut already."""
     network, lost = hosts.network, 0
     cut = list(pairs)
     ours = [pair for pair in cut if network.cut(*pair)]
@@ -61,7 +57,7 @@ def follower_apart(hosts: Hosts) -> Begun:
 
 
 def all_apart(hosts: Hosts) -> Begun:
-    """Nobody hears anybody."""
+    """Cuts all links."""
     return _cut(hosts, permutations(hosts.network.hosts, 2))
 
 
@@ -72,7 +68,7 @@ def leader_deaf(hosts: Hosts) -> Begun:
 
 
 def leader_mute(hosts: Hosts) -> Begun:
-    """Nobody hears the leader's host; it hears all."""
+    """Cuts the links from the leader's host, but not those to it."""
     leads = hosts.leader()
     return _cut(hosts, [(src, dst) for src, dst in hosts.apart(leads) if src == leads])
 

@@ -1,8 +1,4 @@
-"""Which hosts Ray has given up, and when: their members are gone, though the links may be there again.
-
-Here:   `LostHosts`.
-Never:  links (network.py), nodes that are started again (rays.py).
-"""
+"""Records when Ray considers which hosts dead. Such a host's member is gone even if its links work again."""
 
 from __future__ import annotations
 
@@ -17,17 +13,17 @@ from raft_actors.cluster.nodes import live_nodes
 from tests.campaigns.chaos.members import rack_of
 from tests.campaigns.netns.silence import Cuts, of_lost
 
-LOOK_S: Final = 0.5
+POLL_S: Final = 0.5
 
 
 class LostHosts:
-    """A context manager: it looks while it is open."""
+    """A context manager that polls Ray's list of nodes."""
 
     def __init__(self, size: int) -> None:
         self._size = size
         self.history: list[tuple[float, Cuts]] = [(time.time(), frozenset())]
         self._over = threading.Event()
-        self._thread = threading.Thread(target=self._look_on, name="lost hosts", daemon=True)
+        self._thread = threading.Thread(target=self._poll, name="lost hosts", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -37,10 +33,10 @@ class LostHosts:
         self, kind: type[BaseException] | None, failure: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._over.set()
-        self._thread.join(10 * LOOK_S)
+        self._thread.join(10 * POLL_S)
 
-    def _look_on(self) -> None:
-        while not self._over.wait(LOOK_S):
+    def _poll(self) -> None:
+        while not self._over.wait(POLL_S):
             try:
                 there = {node.labels.get("rack") for node in live_nodes()}
             except RayError:

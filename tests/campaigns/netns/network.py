@@ -1,9 +1,6 @@
-"""Hosts that are network namespaces of one machine, joined by a switch; what one sends to another can be dropped.
+"""Builds hosts from Linux network namespaces, joined by a bridge, and cuts the links between them with nftables.
 
-Here:   `Network`; `missing`, why there can be none here.
-Never:  what runs on the hosts.
-
-A host drops what it is *sent* by another one, so a cut has a direction, as a broken cable's strand has. Packets are
+The receiving host drops the packets, so a cut has a direction. Packets are
 dropped in the kernel, below TCP: what is on its way is sent again by the sender's kernel, later and later, so a
 connection stays silent for some time after the cut is healed, as on real hosts. The machine's own network is not
 touched: the switch is in a namespace of its own.
@@ -67,7 +64,7 @@ class Network:
         self.close()
 
     def address(self, host: int) -> str:
-        """Its own, in the network that they share."""
+        """Returns the host's IP address."""
         return f"{SUBNET}.{host + 1}"
 
     def on(self, host: int, *command: str) -> list[str]:
@@ -94,9 +91,9 @@ class Network:
             self._remember()
 
     def lost_packets(self, src: int, dst: int) -> int:
-        """How many were, since this direction was cut."""
-        told = json.loads(self._nft(dst, "-j", "list", "set", *TABLE, "lost"))
-        (found,) = [item["set"] for item in told["nftables"] if "set" in item]
+        """Returns the number of packets that were dropped since this link was cut."""
+        listing = json.loads(self._nft(dst, "-j", "list", "set", *TABLE, "lost"))
+        (found,) = [item["set"] for item in listing["nftables"] if "set" in item]
         elements = [each["elem"] for each in found.get("elem", ())]
         return sum(each["counter"]["packets"] for each in elements if each["val"] == self.address(src))
 
@@ -143,7 +140,8 @@ class Network:
         _run("ip", "-n", name, "address", "add", f"{self.address(host)}/24", "dev", "eth0")
         for device in ("lo", "eth0"):
             _run("ip", "-n", name, "link", "set", device, "up")
-        _run("ip", "-n", name, "route", "add", "default", "dev", "eth0")  # who asks for his own address goes this way
+        # Ray finds its own address by the default route
+        _run("ip", "-n", name, "route", "add", "default", "dev", "eth0")
         self._nft(host, "add", "table", *TABLE)
         self._nft(host, "add", "set", *TABLE, "lost", "{ type ipv4_addr; counter; }")
         self._nft(host, "add", "chain", *TABLE, "arriving", "{ type filter hook input priority 0; }")

@@ -1,7 +1,6 @@
-"""`python -m tests.campaigns.netns.play`: a segment as it runs on the first host. Leaves what it found as JSON.
+"""The main script of a netns segment: starts a store and clients, partitions the hosts, and checks the run.
 
-Here:   a group with a member on each host, two drivers beside Ray's head, partitions, the verdict.
-Never:  the hosts and their Ray, which are there before (segment.py).
+segment.py sets up the hosts and Ray, runs this script on the first host, and reads its result from a JSON file.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from tests.campaigns.chaos.disturbance import Disturbance
 from tests.campaigns.chaos.drivers import Driver
 from tests.campaigns.chaos.members import rack_of
-from tests.campaigns.chaos.verdict import Found, judged, last_look, wait_until
+from tests.campaigns.chaos.verdict import Found, check_final_state, check_history, wait_until
 from tests.campaigns.netns.kinds import KINDS, Hosts
 from tests.campaigns.netns.lost_hosts import LostHosts
 from tests.campaigns.netns.network import Network
@@ -34,12 +33,11 @@ from tests.campaigns.netns.silence import longest_silence, merged
 SIZE: Final = 3
 GROUP: Final = "netns"
 RESULT: Final = "result.json"
-"""In the directory of what runs on the hosts: Ray writes into everybody's output."""
+"""The result is a file, because Ray writes to every process's output."""
 SILENCE_S: Final = 15.0
-"""While a majority is linked and Ray has all hosts. It is back within seconds after an outage, a member whose host was
-given up a little later; then there is an election."""
+"""The longest allowed time without an answer while a majority is connected. It covers a reconnect and an election."""
 LABELS: Final = (("c0", "c1", "c2", "c3"), ("c4", "c5", "c6", "c7"))
-"""Of each driver's clients."""
+"""The labels of each driver's clients."""
 
 
 def start_store(directory: Path | None) -> kv.Client:
@@ -54,7 +52,7 @@ def start_store(directory: Path | None) -> kv.Client:
 
 
 def answers_s(runs: Path) -> list[float]:
-    """When clients were told of something that went well, UTC in seconds, in order."""
+    """Returns the sorted UTC times of the successful operations."""
     (path,) = runs.iterdir()
     run = load_run(path)
     returned = run.ops.loc[run.ops["status"] == "ok", "t_return"].sort_values()
@@ -62,10 +60,7 @@ def answers_s(runs: Path) -> list[float]:
 
 
 def record_cuts(recorder: RemoteRecorder, history: Sequence[tuple[float, frozenset[tuple[int, int]]]]) -> None:
-    """One fault of the run for each direction and each time it was cut; the last entry of the history is without any.
-
-    Whether they bit is in the table of what did.
-    """
+    """Records each cut of a link as a fault of the run. The history must end without cuts."""
     began: dict[tuple[int, int], int] = {}
     offset_ns = recorder.now_ns() - time.time_ns()
     count = itertools.count(1)
@@ -81,7 +76,7 @@ def record_cuts(recorder: RemoteRecorder, history: Sequence[tuple[float, frozens
 
 
 def main(address: str, prefix: str, directory: Path, seconds: float, seed: int) -> dict[str, Any]:
-    """Play it."""
+    """Runs the segment, and returns its result."""
     ray.init(address=address, log_to_driver=False, logging_level="ERROR")
     found: Found = []
     with contextlib.ExitStack() as stack:
@@ -94,7 +89,7 @@ def main(address: str, prefix: str, directory: Path, seconds: float, seed: int) 
         began_s = time.monotonic()
         for driver in drivers:
             driver.go()
-        disturbance.go_on_for(seconds)
+        disturbance.run_for(seconds)
         recorder = find_recorder(GROUP)
         assert recorder is not None, "the group is recorded"
         record_cuts(recorder, hosts.network.history)
@@ -105,8 +100,8 @@ def main(address: str, prefix: str, directory: Path, seconds: float, seed: int) 
         healed_s = wait_until(hosts.is_whole)
         if healed_s is None:
             found.append(("not whole when all is healed", "\n".join(map(str, kv.status(GROUP).members))))
-        found += [("a last look", why) for why in last_look(store)]
-    faulty, row = judged(directory / "run", [*chain(*LABELS)], lasted_s, disturbance.failures)
+        found += [("a last look", why) for why in check_final_state(store)]
+    faulty, row = check_history(directory / "run", [*chain(*LABELS)], lasted_s, disturbance.failures)
     history = merged(hosts.network.history, lost.history)
     silence_s = longest_silence(answers_s(directory / "run"), history, SIZE, end_s)
     if silence_s > SILENCE_S:

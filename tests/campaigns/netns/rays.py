@@ -1,8 +1,4 @@
-"""A Ray whose nodes are hosts of a `Network`.
-
-Here:   `Rays`.
-Never:  the network (network.py), what runs on Ray.
-"""
+"""Starts a Ray cluster with one node on each host of a `Network`, and restarts nodes that exit."""
 
 from __future__ import annotations
 
@@ -29,8 +25,11 @@ ENVIRONMENT: Final = {
     "RAY_grpc_client_keepalive_time_ms": "10000",
     "RAY_grpc_client_keepalive_timeout_ms": "10000",
 }
-"""Of all that runs on the hosts. Nobody else is in this network, so no token is needed; the others are what
-docs/operations/deploying.md recommends for several hosts."""
+"""The environment of all processes on the hosts.
+
+Nobody else is in this network, so no token is needed; the others are what docs/operations/deploying.md recommends for
+several hosts.
+"""
 
 
 class Rays:
@@ -45,7 +44,7 @@ class Rays:
 
     @property
     def address(self) -> str:
-        """For drivers."""
+        """The address at which drivers connect."""
         return f"{self._network.address(0)}:{PORT}"
 
     def __enter__(self) -> Self:
@@ -65,15 +64,14 @@ class Rays:
         self.close()
 
     def repair(self) -> list[int]:
-        """Start again what ended by itself, and say where: a node that its head took for dead ends, and one that begins
-        while its host is cut off does not come up."""
+        """Restarts the nodes that have exited, such as those that the head declared dead. Returns their hosts."""
         gone = [host for host, node in self._nodes.items() if node.poll() is not None]
         for host in gone:
             self._start(host)
         return gone
 
     def close(self) -> None:
-        """At once: an orderly end would say goodbye to hosts that may be cut off, and take half a minute for each."""
+        """Kills all nodes. A graceful stop would wait half a minute for each host that is cut off."""
         for host, node in self._nodes.items():
             eventually(lambda host=host: self._network.kill_all(host) == 0, END_S)
             node.wait()

@@ -1,12 +1,7 @@
-"""`python -m tests.campaigns.netns.reconnect`: how long Ray needs after an outage, and how long the store needs beside
-it.
+"""Measures how soon a plain Ray actor and the store answer again after a complete network outage.
 
-Here:   all hosts are apart for some seconds; from the healing on, the first answer of a plain actor on another host,
-        and the first acknowledged write of a store with a member on each. Leaves rows as JSON.
-Never:  the hosts (segment.py).
-
-The kernel sends again what was lost, each time after twice as long, so the silence continues for up to as long again as
-the outage lasted. Whatever a store on Ray does, it hears nothing before Ray does.
+segment.py runs this script on the first host. TCP doubles its retransmission delay, so a connection can stay silent for
+as long again as the outage lasted. The plain actor shows that lower bound.
 """
 
 from __future__ import annotations
@@ -37,7 +32,7 @@ PATIENCE_S: Final = 60.0
 
 
 class Echo:
-    """Answers."""
+    """The baseline: a plain actor."""
 
     def echo(self, number: int) -> int:
         return number

@@ -1,8 +1,4 @@
-"""One segment: three hosts, a Ray on them, and the play on the first; nodes that Ray gives up are started again.
-
-Here:   `run_segment`, the unit of `python -m tests.campaigns.netns`; `on_hosts`, which runs any module of ours there.
-Never:  partitions (kinds.py), the verdict (play.py), the command line (__main__.py).
-"""
+"""Sets up three hosts with Ray for one segment of the netns campaign, and runs play.py on the first."""
 
 from __future__ import annotations
 
@@ -25,34 +21,34 @@ from tests.campaigns.outcome import ROOT
 
 HOSTS: Final = 3
 AFTERWARDS_S: Final = 600.0
-"""For the beginning, the healing and the verdict."""
-LOOK_S: Final = 0.5
+"""The extra time for a segment's start, healing and checks."""
+POLL_S: Final = 0.5
 
 
 def run_segment(unit: int, *, minutes: float, seed: int) -> UnitResult:
     """Partitions for so many minutes, then the verdict."""
-    said = on_hosts("tests.campaigns.netns.play", minutes * 60, seed + unit)
+    report = on_hosts("tests.campaigns.netns.play", minutes * 60, seed + unit)
     row, again = (
-        said["row"],
+        report["row"],
         f"python -m tests.campaigns.netns chaos --seed {seed} --only {unit} --segment-minutes {minutes:g}",
     )
-    seconds = round(said["seconds"])
+    seconds = round(report["seconds"])
     return UnitResult(
-        counters={"seconds": seconds, "answered": row["answered"], **said["effective"]},
-        findings=tuple(Finding(rule=rule, text=text, replay=again) for rule, text in said["found"]),
-        rows=({"segment": unit, "seconds": seconds, **row, "nodes_restarted": said["restarted"]},),
+        counters={"seconds": seconds, "answered": row["answered"], **report["effective"]},
+        findings=tuple(Finding(rule=rule, text=text, replay=again) for rule, text in report["found"]),
+        rows=({"segment": unit, "seconds": seconds, **row, "nodes_restarted": report["restarted"]},),
     )
 
 
 def on_hosts(module: str, seconds: float, seed: int) -> dict[str, Any]:
-    """What this module says that runs on the first host for about so long. What it leaves stays if it fails."""
+    """Runs the module on the first host, and returns its result. Keeps the files if it fails."""
     directory = Path(tempfile.mkdtemp(prefix="nc-", dir="/var/tmp"))  # short: Ray's sockets have names below it
     prefix, restarted = f"nc{os.getpid()}", 0
     with Network(HOSTS, prefix=prefix) as network, Rays(network, directory) as rays:
         command = [sys.executable, "-m", module, rays.address, prefix, str(directory), str(seconds), str(seed)]
-        with (directory / "said").open("w") as told:
+        with (directory / "said").open("w") as log:
             playing = subprocess.Popen(
-                network.on(0, *command), cwd=ROOT, stdout=told, stderr=told, env={**os.environ, **ENVIRONMENT}
+                network.on(0, *command), cwd=ROOT, stdout=log, stderr=log, env={**os.environ, **ENVIRONMENT}
             )
         deadline_s = time.monotonic() + seconds + AFTERWARDS_S
         try:
@@ -61,7 +57,7 @@ def on_hosts(module: str, seconds: float, seed: int) -> dict[str, Any]:
                     raise TimeoutError(f"{module} did not end in time; what it said is in {directory}")
                 restarted += len(rays.repair())
                 with suppress(subprocess.TimeoutExpired):
-                    playing.wait(LOOK_S)
+                    playing.wait(POLL_S)
         finally:
             playing.kill()
             playing.wait()
@@ -69,9 +65,9 @@ def on_hosts(module: str, seconds: float, seed: int) -> dict[str, Any]:
     if playing.returncode != 0 or not result.exists():
         told_last = (directory / "said").read_text(errors="replace").splitlines()[-40:]
         raise RuntimeError(f"{module} failed, see {directory}: " + "\n".join(told_last))
-    said: dict[str, Any] = json.loads(result.read_text())
-    if said.get("found"):
+    report: dict[str, Any] = json.loads(result.read_text())
+    if report.get("found"):
         print(f"what was recorded stays in {directory}", file=sys.stderr, flush=True)
     else:
         shutil.rmtree(directory)
-    return said | {"restarted": restarted}
+    return report | {"restarted": restarted}

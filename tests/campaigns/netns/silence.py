@@ -1,10 +1,6 @@
-"""How long nobody was answered though somebody could have been: a run's answers, held against the links of the time.
+"""Computes the longest time in which clients got no answer although the network allowed the store to serve.
 
-Here:   `can_serve`, `longest_silence`, `merged`.
-Never:  links (network.py), runs.
-
-A long silence while no majority is linked is Raft's promise; one that outlasts the cuts needs an explanation. Clients
-are on host 0.
+Time without a connected majority is not counted, because Raft cannot serve then. The clients are on host 0.
 """
 
 from __future__ import annotations
@@ -30,12 +26,12 @@ def can_serve(cuts: Cuts, size: int) -> bool:
 
 
 def of_lost(hosts: Iterable[int], size: int) -> Cuts:
-    """What Ray has given up is reached by nobody, whatever its links do."""
+    """Returns the cuts that stand for hosts that Ray has declared dead."""
     return frozenset(pair for pair in permutations(range(size), 2) if not {*pair}.isdisjoint(hosts))
 
 
 def merged(one: History, other: History) -> History:
-    """Cut is what either says."""
+    """Merges two histories. A link is cut while it is cut in either."""
     history: list[tuple[float, Cuts]] = []
     now: dict[int, Cuts] = {}
     changes = [(at_s, source, cuts) for source, each in enumerate((one, other)) for at_s, cuts in each]

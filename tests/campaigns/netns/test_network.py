@@ -1,4 +1,4 @@
-"""Hosts that are network namespaces: a cut has a direction, takes effect, and ends with as many mendings as cuts."""
+"""Tests the netns campaign's `Network` of namespaces: one-way cuts, killing a host's processes, and cleanup."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def network() -> Iterator[Network]:
 
 
 def reaches(network: Network, src: int, dst: int) -> bool:
-    """Whether a datagram does. It has half a second from when it was sent, however long a process takes to send it."""
+    """Whether a datagram from `src` reaches `dst` within half a second."""
     listen = (
         "import socket, sys; s = socket.socket(type=socket.SOCK_DGRAM); s.bind(('', 4711)); print('ready', flush=True);"
         "sys.stdin.read(); s.settimeout(0.5); print(s.recv(9))"
@@ -47,7 +47,7 @@ def reaches(network: Network, src: int, dst: int) -> bool:
 
 
 @pytest.mark.slow
-def test_a_cut_has_a_direction_and_bites(network: Network) -> None:
+def test_a_cut_drops_packets_in_one_direction_until_it_is_repaired(network: Network) -> None:
     assert reaches(network, 0, 1)
     assert reaches(network, 1, 0)
     assert network.cut(0, 1)
@@ -63,16 +63,16 @@ def test_a_cut_has_a_direction_and_bites(network: Network) -> None:
 
 
 @pytest.mark.slow
-def test_what_runs_on_a_host_can_be_ended(network: Network) -> None:
+def test_kill_all_kills_a_hosts_processes(network: Network) -> None:
     with subprocess.Popen(network.on(0, "sleep", "60")) as sleeping:
-        while network.kill_all(0) == 0:  # it is on its way there
+        while network.kill_all(0) == 0:  # the process has not entered the namespace yet
             assert sleeping.poll() is None
         assert sleeping.wait() == -signal.SIGKILL
     assert network.kill_all(0) == 0
 
 
 @pytest.mark.slow
-def test_nothing_is_left_of_hosts(network: Network) -> None:
+def test_closing_the_network_removes_its_namespaces(network: Network) -> None:
     prefix = f"gone{os.getpid()}"
     with Network(1, prefix=prefix):
         assert prefix in subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout

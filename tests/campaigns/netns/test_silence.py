@@ -1,4 +1,4 @@
-"""Which silences between hosts are nobody's fault."""
+"""Tests silence.py, which measures how long a store gave no answer although a majority was connected."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def both(near: int, far: int) -> Cuts:
         pytest.param(ALL_APART, False, id="all apart"),
     ],
 )
-def test_when_the_store_can_serve(cuts: Cuts, serves: bool) -> None:
+def test_the_store_can_serve_if_clients_reach_a_majority(cuts: Cuts, serves: bool) -> None:
     assert can_serve(cuts, 3) is serves
 
 
@@ -39,13 +39,12 @@ def test_silence_counts_from_the_healing_on_and_until_the_end() -> None:
     assert longest_silence([], history, 3, end_s=31.0) == 10.0
 
 
-def test_a_cut_that_leaves_a_majority_is_no_excuse() -> None:
-    """Nor does it begin the count again."""
+def test_silence_counts_during_a_cut_that_leaves_a_majority() -> None:
     history = [(0.0, NOTHING), (10.0, both(0, 1) | both(1, 2)), (30.0, NOTHING)]
     assert longest_silence([5.0, 35.0], history, 3, end_s=36.0) == 30.0
 
 
-def test_what_ray_has_given_up_counts_as_cut() -> None:
+def test_a_host_that_ray_declared_dead_counts_as_cut_off() -> None:
     links = [(0.0, NOTHING), (10.0, both(0, 1)), (20.0, NOTHING)]
     lost = [(0.0, of_lost((), 3)), (15.0, of_lost((1,), 3)), (30.0, of_lost((), 3))]
     one_away = both(0, 1) | both(1, 2)

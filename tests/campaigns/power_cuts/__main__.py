@@ -1,10 +1,6 @@
-"""`python -m tests.campaigns.power_cuts`: cut the power of real file systems for long, or of one of them again.
+"""Tests the log under power cuts of real ext4 file systems: `python -m tests.campaigns.power_cuts`.
 
-Here:   the command line.
-Never:  what is done to an image (image.py).
-
-Needs root, ext4 and loop devices. Where that is not given it says what is missing and does nothing, which is no
-failure: nothing was shown either, so no result is written.
+Needs root, ext4 and loop devices. Without them it says what is missing, writes no result, and exits with 0.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""One child of a member's disk thread, as a process of its own that can be killed or lose its disk at any moment.
-
-Here:   `Child`: fork it, hear what it says, end it; and what it does in there: open, tell, work, tell.
-Never:  what a message means for the promises (oracle.py).
-"""
+"""The child process of the power-cut campaign: opens the storage, writes, and reports each step to its parent."""
 
 from __future__ import annotations
 
@@ -26,12 +22,12 @@ from tests.campaigns.power_cuts.planted import OPENERS
 from tests.campaigns.power_cuts.workload import Pause, Step, Write, next_step
 
 CHILD_S_MAX: Final = 30
-"""A process that takes longer ends itself."""
+"""A child that runs longer terminates itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The next thing is to open the storage."""
+    """The child is about to open the storage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,12 +114,12 @@ class Child:
         self._ours.close()
 
     def kill(self) -> None:
-        """SIGKILL; what it said before can still be heard."""
+        """Sends SIGKILL. Earlier messages can still be received."""
         with suppress(ProcessLookupError):
             os.kill(self._pid, signal.SIGKILL)
 
-    def hear(self) -> Message | None:
-        """The next thing it says; None when it has ended."""
+    def receive(self) -> Message | None:
+        """Returns the child's next message, or None once it has ended."""
         assert self._ours is not None, "the context was entered"
         try:
             message: Message = self._ours.recv()
@@ -133,7 +129,7 @@ class Child:
 
 
 def _live(orders: Orders, connection: Connection) -> NoReturn:
-    """The child's whole child. It shares no file position with its parent and leaves without its cleanups."""
+    """The child's main function. It exits without running the parent's cleanups."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.alarm(CHILD_S_MAX)
     try:

@@ -1,8 +1,5 @@
 """A file system that can lose its power: ext4 on a loop device, cut by the file system's own shutdown call.
 
-Here:   `CutDisk`: make, mount, cut, mount again, check, and leave nothing behind, however the process ends.
-Never:  any device but the loop device that it made; mounts that another process could see.
-
 `EXT4_IOC_SHUTDOWN` stops the file system at once: with NOLOGFLUSH the journal's running transaction and all dirty pages
 are gone at the next mount, as after a power cut; with LOGFLUSH the journal is written first, so names and sizes survive
 whose data does not; with DEFAULT everything is written. Every later call of the process fails with EIO.
@@ -164,7 +161,7 @@ class CutDisk:
         self._mount()
 
     def check(self) -> bool:
-        """Unmounted in order, looked through by e2fsck, mounted again. Raises `BadFileSystem`.
+        """Unmounts the disk, runs e2fsck, and mounts it again. Raises `BadFileSystem`.
 
         False: nothing but a count of free inodes or blocks was wrong, and was repaired. The shutdown call may leave
         that behind (Linux 6.18, a log flush beside an open transaction); it says nothing about any file.

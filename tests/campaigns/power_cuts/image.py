@@ -1,7 +1,6 @@
-"""Everything that happens to one disk: children, kills, cuts, in an order drawn from a seed.
+"""Runs the power-cut campaign on one disk image: starts writers, kills them or cuts the power, and checks recovery.
 
-Here:   `run_image`, a campaign's unit: so many cuts of one file system, each followed by a start that must find all.
-Never:  what is right (oracle.py). The order of things repeats with the seed; the moments do not: that is their use.
+The seed fixes the order of the faults. Their exact timing varies from run to run, on purpose.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ EVIDENCE: Final = ROOT / "build" / "campaigns"
 
 _STEPS_MAX: Final = 24
 _CHECK_EVERY: Final = 12
-"""About every so many cuts e2fsck looks at the file system."""
+"""e2fsck runs about once in this many cuts."""
 
 
 class Moment(Enum):
-    """Where in a child the end comes."""
+    """The phase of a child in which a fault strikes."""
 
     OPENING = "while opening"
     ANSWERED = "at the first answer"
@@ -53,13 +52,13 @@ MUST_BE_SEEN: Final = (
     "children cut after a kill",
     "file systems checked",
 )
-"""What a campaign must have met, or it was none."""
+"""The situations that a full campaign must reach."""
 
 
 def run_image(
     unit: int, *, cuts: int, first: int = 0, opener: str = PRODUCT, evidence: Path | None = EVIDENCE
 ) -> UnitResult:
-    """So many power cuts of image `first + unit`; ends at the first finding, whose data directory is kept."""
+    """Runs `cuts` power cuts on image `first + unit`. Stops at the first finding, and keeps its data directory."""
     number = first + unit
     image = _Image(number, opener)
     with image.disk:
@@ -67,11 +66,11 @@ def run_image(
         try:
             for _ in range(cuts):
                 image.cut_once()
-            image.look()
+            image.final_check()
         except (BrokenPromise, BadFileSystem) as found:
             rule = "file system" if isinstance(found, BadFileSystem) else "durability"
             replay = f"python -m tests.campaigns.power_cuts --image {number} --cuts {cuts}"
-            finding = Finding(rule=rule, text=f"image {number}, {image.story}: {found}", replay=replay)
+            finding = Finding(rule=rule, text=f"image {number}, {image.history}: {found}", replay=replay)
             if evidence is not None and os.path.isdir(image.path):
                 shutil.copytree(image.path, evidence / f"power-cuts-{number}", dirs_exist_ok=True)
     counters = image.counters + image.oracle.counters
@@ -84,7 +83,7 @@ class _Image:
     def __init__(self, number: int, opener: str) -> None:
         self.counters: Counter[str] = Counter()
         self.oracle = Oracle()
-        self.story = ""
+        self.history = ""
         """The last events, for a finding."""
         self._number, self._opener = number, opener
         self._rng = random.Random(number)
@@ -102,24 +101,24 @@ class _Image:
 
     def cut_once(self) -> None:
         """Perhaps some children that end by SIGKILL, then one whose disk loses its power; then power is back."""
-        self.story = ""
+        self.history = ""
         kills = self._rng.choice((0, 0, 0, 1, 1, 2))
         for _ in range(kills):
             self._live_until_killed()
         how = self._rng.choices((Cut.NOLOGFLUSH, Cut.LOGFLUSH, Cut.DEFAULT), (7, 2, 1))[0]
-        told = self._live_until_cut(how)
+        has_started = self._live_until_cut(how)
         self.counters["cuts"] += 1
         self.counters[f"cuts {how.name}"] += 1
-        self.counters["children cut before their first answer"] += not told
+        self.counters["children cut before their first answer"] += not has_started
         self.counters["children cut after a kill"] += bool(kills)
         self.disk.again()
         if self._rng.random() < 1 / _CHECK_EVERY:
             self._check()
 
-    def look(self) -> None:
-        """A last child without harm: everything is there, and the file system is well."""
+    def final_check(self) -> None:
+        """Runs a last child without a fault, and checks the log and the file system."""
         with self._child(steps=0, close=True) as child:
-            while (message := child.hear()) is not None:
+            while (message := child.receive()) is not None:
                 self._judge(message, cut=False)
         self._check()
 
@@ -134,13 +133,13 @@ class _Image:
         with self._child(steps=_STEPS_MAX, close=False) as child:
             self._wait_for(child, moment)
             child.kill()
-            while (message := child.hear()) is not None:
+            while (message := child.receive()) is not None:
                 self._judge(message, cut=False)
         self.counters["kills"] += 1
-        self.story += f"killed {moment.value}; "
+        self.history += f"killed {moment.value}; "
 
     def _live_until_cut(self, how: Cut) -> bool:
-        """Whether the child told anything."""
+        """Runs a child until the power cut. Returns whether it reported a start."""
         moment = self._rng.choices(list(Moment), (6, 5, 10, 2))[0]
         starts_before = self.oracle.counters["starts told"]
         at_rest = moment is Moment.AT_REST
@@ -152,8 +151,8 @@ class _Image:
             self._wait_for(child, moment)
             self._cut_at_ns = time.monotonic_ns()
             self.disk.cut(how)
-            self.story += f"cut {moment.value} ({how.name}, {self.disk.make.options}); "
-            while (message := child.hear()) is not None:
+            self.history += f"cut {moment.value} ({how.name}, {self.disk.make.options}); "
+            while (message := child.receive()) is not None:
                 self._judge(message, cut=True)
         self.counters[f"cuts {moment.value}"] += 1
         return self.oracle.counters["starts told"] > starts_before
@@ -178,7 +177,7 @@ class _Image:
         messages = {Moment.OPENING: 1, Moment.ANSWERED: 2, Moment.WORKING: 2 + self._rng.randint(0, 12)}
         left = messages.get(moment, -1)
         at = time.perf_counter()
-        while left and (message := child.hear()) is not None:
+        while left and (message := child.receive()) is not None:
             self._judge(message, cut=False)
             left -= 1
             now = time.perf_counter()
@@ -193,7 +192,7 @@ class _Image:
             _spin(self._rng.uniform(0, 2 * self._step_s))
 
     def _judge(self, message: Message, *, cut: bool) -> None:
-        """What is said after the power began to go is said by a machine that is off. Raises `BrokenPromise`.
+        """Passes a message to the oracle, as "late" if it came after the cut began. Raises `BrokenPromise`.
 
         A sync that is under way then may return without an error though its journal was thrown away (Linux 6.18).
         """

@@ -1,12 +1,8 @@
-"""What a member's process was told to be durable, and whether what it finds later agrees.
+"""The power-cut campaign's check: tracks the acknowledged writes, and compares them with what each start recovers.
 
-Here:   `Oracle`: hears every message of the process, knows its steps from equal random generators, judges what is
-        found.
-Never:  processes, disks, the moment of a cut.
-
-After any end the log is exactly what the acknowledged groups add up to, or that and the one group that was under way.
-Once a start was told of one of the two, that is what holds. *Late* is what a process says after the power began to go:
-nobody can have heard it, so it promises nothing; but it may have happened.
+After a crash, the log must hold exactly the acknowledged write groups, with or without the one in progress. Whichever a
+start recovers must stay. A message is *late* if it was sent after the power cut began. A real machine could not have
+sent it, so its write may or may not be durable.
 """
 
 from __future__ import annotations
@@ -27,10 +23,13 @@ class Oracle:
     """The promises of one data directory, over all its starts."""
 
     def __init__(self) -> None:
-        """Of a directory that does not exist yet."""
+        """Starts with a directory that does not exist yet."""
         self.counters: Counter[str] = Counter()
         self._may_be = [LogState()]
-        """What the next start may find, beside the group under way; one, but for what was said late."""
+        """The logs that the next start may find, apart from the group in progress.
+
+        Only late messages add more than one.
+        """
         self._now = self._may_be[0]
         """What the process that lives holds, or the one that died last did."""
         self._under_way: tuple[LogRecord, ...] = ()
@@ -46,7 +45,7 @@ class Oracle:
         self._step = None
 
     def opened(self, found: Recovered, *, late: bool = False) -> None:
-        """A start was told this; from now on everybody may know it. Raises `BrokenPromise`."""
+        """Checks what a start has recovered, which is binding from now on. Raises `BrokenPromise`."""
         self._judge_start(found, late)
         may_be = self._candidates()
         self._now = self._judge_log(found, may_be)
@@ -101,7 +100,7 @@ class Oracle:
                 if self._under_way:
                     self.counters[f"group under way {'kept' if image is may_be[-1] else 'lost'}"] += 1
                 return image
-        allowed = "\nor ".join(map(_told, may_be))
+        allowed = "\nor ".join(map(_describe, may_be))
         raise BrokenPromise(f"acknowledged, the last perhaps under way: {allowed}\nfound: {_found(found)}")
 
 
@@ -123,13 +122,13 @@ def _is(found: Recovered, image: LogState) -> bool:
     )
 
 
-def _told(image: LogState) -> str:
+def _describe(image: LogState) -> str:
     vote = image.hard_state.voted_for
     return f"term {image.hard_state.term}, vote {vote!r}, last entry {image.last}, genesis {image.genesis is not None}"
 
 
 def _found(found: Recovered) -> str:
     return (
-        _told(LogState(found.genesis, found.hard_state, found.base, list(found.entries)))
+        _describe(LogState(found.genesis, found.hard_state, found.base, list(found.entries)))
         + f", {found.torn_bytes} torn bytes"
     )

@@ -1,7 +1,6 @@
-"""How a member's process opens its storage: as the product does, or with a fault planted to show that it is found.
+"""Ways to open the storage in the power-cut campaign: the real one, and some that skip syncs on purpose.
 
-Here:   `OPENERS`, by name, since a name crosses process borders.
-Never:  changes of the product's code: what is planted lies in the calls to the system.
+The broken variants show that the campaign detects a lack of durability.
 """
 
 from __future__ import annotations

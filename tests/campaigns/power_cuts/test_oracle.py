@@ -1,4 +1,4 @@
-"""What the oracle lets pass and what it does not; without disks and processes."""
+"""Tests which recovered logs the power-cut campaign's `Oracle` accepts, without disks or processes."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ ONE, TWO, THREE = (command(1, index) for index in (1, 2, 3))
 
 @pytest.fixture
 def oracle() -> Oracle:
-    """Told of a start, then one entry acknowledged, another under way."""
+    """An oracle after a start, with entry ONE acknowledged and entry TWO in progress."""
     made = Oracle()
     made.process_begins("seed")
     made._under_way = (GENESIS, vote(1))
@@ -49,13 +49,15 @@ def oracle() -> Oracle:
     return made
 
 
-class TestWhatWasAcknowledged:
+class TestAcknowledgedWrites:
     @pytest.mark.parametrize("entries", [(ONE,), (ONE, TWO)])
-    def test_is_found_with_or_without_what_was_under_way(self, oracle: Oracle, entries: tuple[Entry, ...]) -> None:
+    def test_a_log_with_or_without_the_unfinished_write_is_accepted(
+        self, oracle: Oracle, entries: tuple[Entry, ...]
+    ) -> None:
         oracle.opened(found(2, 1, *entries))
 
     @pytest.mark.parametrize("entries", [(), (TWO,), (ONE, THREE), (ONE, TWO, THREE)])
-    def test_is_missed_when_anything_else_is_found(self, oracle: Oracle, entries: tuple[Entry, ...]) -> None:
+    def test_any_other_log_is_rejected(self, oracle: Oracle, entries: tuple[Entry, ...]) -> None:
         with pytest.raises(BrokenPromise):
             oracle.opened(found(2, 1, *entries))
 
@@ -63,7 +65,7 @@ class TestWhatWasAcknowledged:
         with pytest.raises(BrokenPromise):
             oracle.opened(found(2, 0, ONE))
 
-    def test_is_what_a_start_told_from_then_on(self, oracle: Oracle) -> None:
+    def test_an_entry_that_one_start_recovered_must_stay(self, oracle: Oracle) -> None:
         oracle.opened(found(2, 1, ONE, TWO))
         oracle.process_begins("another")
         oracle._under_way = ()
@@ -73,45 +75,47 @@ class TestWhatWasAcknowledged:
 
 class TestAStart:
     @pytest.mark.parametrize(("start", "directory_id"), [(1, ID), (2, DirectoryId(b"E" * 16))])
-    def test_repeats_no_number_and_keeps_its_directory_id(
+    def test_a_repeated_start_count_or_a_changed_directory_id_is_rejected(
         self, oracle: Oracle, start: int, directory_id: DirectoryId
     ) -> None:
         with pytest.raises(BrokenPromise):
             oracle.opened(found(start, 1, ONE, directory_id=directory_id))
 
-    def test_finds_nothing_torn_after_a_clean_close(self, oracle: Oracle) -> None:
+    def test_a_torn_tail_after_a_clean_close_is_rejected(self, oracle: Oracle) -> None:
         oracle.closed()
         with pytest.raises(BrokenPromise, match="clean close"):
             oracle.opened(found(2, 1, ONE, torn=9))
 
-    def test_finds_no_group_that_was_not_begun_after_a_clean_close(self, oracle: Oracle) -> None:
+    def test_an_extra_entry_after_a_clean_close_is_rejected(self, oracle: Oracle) -> None:
         oracle.closed()
         with pytest.raises(BrokenPromise):
             oracle.opened(found(2, 1, ONE, TWO))
 
 
-class TestWhatIsSaidWithoutPower:
-    """Nobody can have heard it, but it may have happened."""
+class TestLateMessages:
+    """A step that is reported after the power cut began may or may not be durable."""
 
     @pytest.mark.parametrize("entries", [(ONE,), (ONE, TWO), (ONE, TWO, THREE)])
-    def test_a_group_promises_nothing(self, oracle: Oracle, entries: tuple[Entry, ...]) -> None:
+    def test_a_late_write_may_be_lost(self, oracle: Oracle, entries: tuple[Entry, ...]) -> None:
         oracle.done(late=True)
         step(oracle, append(THREE))
         oracle.opened(found(2, 1, *entries))
 
     @pytest.mark.parametrize("entries", [(), (TWO,), (ONE, THREE)])
-    def test_what_was_acknowledged_before_is_still_missed(self, oracle: Oracle, entries: tuple[Entry, ...]) -> None:
+    def test_losing_an_earlier_acknowledged_write_is_still_rejected(
+        self, oracle: Oracle, entries: tuple[Entry, ...]
+    ) -> None:
         oracle.done(late=True)
         step(oracle, append(THREE))
         with pytest.raises(BrokenPromise):
             oracle.opened(found(2, 1, *entries))
 
-    def test_a_start_takes_no_number_and_decides_nothing(self, oracle: Oracle) -> None:
+    def test_a_late_start_is_not_binding(self, oracle: Oracle) -> None:
         oracle.opened(found(2, 1, ONE, TWO), late=True)
         oracle._under_way = ()
         oracle.opened(found(2, 1, ONE))
 
-    def test_a_mark_and_a_close_promise_nothing(self, oracle: Oracle) -> None:
+    def test_a_late_mark_or_close_is_not_binding(self, oracle: Oracle) -> None:
         oracle._step, oracle._under_way = Pause.MARK, ()
         oracle.done(late=True)
         oracle.closed(late=True)

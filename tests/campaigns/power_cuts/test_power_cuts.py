@@ -1,4 +1,4 @@
-"""Real power cuts: a handful finds nothing, what is planted is found, nothing is left behind, a skip has its reason."""
+"""Tests the power-cut campaign itself: the real storage passes, planted bugs are found, and no mount is left behind."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def _a_real_disk() -> None:
 
 
 def campaign(home: Path, *, images: int, cuts: int, opener: str) -> Report:
-    """In a worker process, whose mounts are its own."""
+    """Runs a small campaign. Its worker process has its own mounts."""
     return Campaign(
         "power-cuts",
         units=images,
@@ -58,22 +58,21 @@ def ours_are_gone(place: str) -> bool:
 
 @pytest.mark.usefixtures("_a_real_disk")
 class TestCuts:
-    def test_nothing_is_found(self, tmp_path: Path) -> None:
+    def test_the_real_storage_survives_power_cuts(self, tmp_path: Path) -> None:
         report = campaign(tmp_path, images=2, cuts=6, opener=PRODUCT)
         assert (report.exit_code, report.state.findings) == (0, [])
         assert report.state.counters["cuts"] == report.state.items == 12
         assert report.state.counters["groups acknowledged"] > 0
 
     @pytest.mark.parametrize("opener", [name for name in OPENERS if name != PRODUCT])
-    def test_what_is_planted_is_found(self, tmp_path: Path, opener: str) -> None:
+    def test_a_planted_sync_bug_is_found(self, tmp_path: Path, opener: str) -> None:
         report = campaign(tmp_path, images=PLANTED_CUTS_MAX // 30, cuts=30, opener=opener)
         assert report.exit_code == 1
         assert report.state.findings[0]["rule"] == "durability"
         assert str(report.state.findings[0]["replay"]).startswith("python -m tests.campaigns.power_cuts --image ")
 
     @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
-    def test_nothing_is_left_behind(self, how: signal.Signals, tmp_path: Path) -> None:
-        """The kernel sees to it that no loop device and no mount outlives the process, however that ends."""
+    def test_no_mount_or_loop_device_outlives_the_process(self, how: signal.Signals, tmp_path: Path) -> None:
         script = (
             "import signal, sys, time\n"
             "from tests.campaigns.power_cuts.disk import CutDisk, Make\n"
@@ -99,15 +98,13 @@ class TestCuts:
             time.sleep(0.05)
         assert how is signal.SIGKILL or not list(tmp_path.iterdir())
 
-    def test_one_image_again(self) -> None:
+    def test_the_command_line_replays_one_image(self) -> None:
         ended = command_line("--image", "1", "--cuts", "2")
         assert ended.returncode == 0, ended.stdout + ended.stderr
         assert "cuts                 " in ended.stdout
 
 
-class TestWhatTheCheckSays:
-    """e2fsck's own words, of a count that is wrong and of a directory that is."""
-
+class TestFsckOutput:
     HEAD = (
         "e2fsck 1.47.0 (5-Feb-2023)\nPass 1: Checking inodes, blocks, and sizes\nPass 2: Checking directory structure\n"
     )
@@ -119,17 +116,17 @@ class TestWhatTheCheckSays:
     @pytest.mark.parametrize(
         "before", ["Entry 'x' in /0 (12) has deleted/unused inode 14.  Clear? no\n", "\nUnattached inode 9\n"]
     )
-    def test_anything_else_is(self, before: str) -> None:
+    def test_any_other_fsck_complaint_is_a_finding(self, before: str) -> None:
         assert not disk.only_counts_differ(self.HEAD + before + self.TAIL)
         assert not disk.only_counts_differ("e2fsck: Bad magic number in super-block\n")
 
 
 class TestWithoutADisk:
-    def test_who_is_not_root_hears_so(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_missing_root_rights_are_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(os, "geteuid", lambda: 1000)
         assert "need root" in (disk.static_obstacle() or "")
 
-    def test_another_system_is_named(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_unsupported_platform_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(sys, "platform", "darwin")
         assert "need Linux" in (disk.static_obstacle() or "")
 
@@ -138,7 +135,7 @@ class TestWithoutADisk:
         monkeypatch.setattr(shutil, "which", lambda _: None)
         assert "mkfs.ext4" in (disk.static_obstacle() or "")
 
-    def test_a_system_that_forbids_it_says_what(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_permission_error_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         rejection = "PermissionError: [Errno 1] cannot unshare a mount namespace: Operation not permitted"
         monkeypatch.setattr(disk, "static_obstacle", lambda: None)
         answer = subprocess.CompletedProcess([], 1, stdout="", stderr=f"Traceback\n{rejection}\n")

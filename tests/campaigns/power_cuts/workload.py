@@ -1,8 +1,7 @@
-"""What a member writes: one step after the other, from a random generator and from what its log holds.
+"""Generates the random writes of the power-cut campaign.
 
-Here:   `next_step`. The member's process and the one that watches it call it with equal random generators and equal
-        images, so the watcher knows what was written without being sent it.
-Never:  files, promises.
+The child and the oracle call `next_step` with equal seeds and equal logs, so the oracle knows each write without
+receiving it.
 """
 
 from __future__ import annotations

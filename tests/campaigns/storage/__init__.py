@@ -1,11 +1,9 @@
-"""The storage under attack: campaigns that crash it, damage it, fail it and lie to its decoders, from a seed.
+"""Four campaigns that test the storage on a simulated file system.
 
-Here:   workload.py (what a process writes), oracle.py (what must then be there), crashes.py (crash at every call),
-        damage.py (every bit, byte, length and sector of directories.py), failures.py (calls that fail),
-        fuzz.py with target.py, decoders.py and on_disk.py (decoders), memory.py (how much they may take),
-        found.py (a check that failed), kinds.py and __main__.py (the command line, long runs).
-Never:  real disks (tests/campaigns/power_cuts), the code under attack.
+    crashes.py    a kill or a power cut at every system call
+    damage.py     every possible corruption of a bit, byte, length or sector
+    failures.py   an I/O error at every system call
+    fuzz.py       mutated input for every decoder
 
-A campaign consists of *units*, numbered from 0. A unit is a plain function of its number: the same number does the same
-thing, takes some seconds and says what it did.
+A campaign consists of numbered units. A unit takes a few seconds, and its number determines all that it does.
 """

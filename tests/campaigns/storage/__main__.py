@@ -1,11 +1,7 @@
-"""`python -m tests.campaigns.storage crashes|damage|io-errors|fuzz|all`: attack the storage for long, or look at one
-unit again.
+"""Runs the storage campaigns: `python -m tests.campaigns.storage crashes|damage|io-errors|fuzz|all`.
 
-Here:   the command line.
-Never:  which campaigns there are (kinds.py).
-
-`--json` ends at the first finding and says it in a last line of JSON; with it, or with `--first`, nothing is recorded
-and nothing is gone on with: those are for looking at a change or at a finding.
+`--json` stops at the first finding, and prints it as a last line of JSON. A run with `--json` or `--first` is neither
+recorded nor resumed.
 """
 
 from __future__ import annotations
@@ -47,8 +43,8 @@ def run(name: str, *, first: int, count: int | None, options: Options) -> Report
     ).run()
 
 
-def said(name: str, first: int, report: Report) -> dict[str, Any]:
-    """The end of a campaign for a program: how much was run and, if something was found, the first of it."""
+def summary(name: str, first: int, report: Report) -> dict[str, Any]:
+    """Returns the summary for `--json`: how much was run, and the first finding."""
     facts = {
         "campaign": name,
         "end": report.end,
@@ -84,7 +80,7 @@ def main() -> int:
             report = run(name, first=first, count=parsed.count, options=options)
             code = code or report.exit_code
             if parsed.json:
-                print(json.dumps(said(name, first, report)), flush=True)
+                print(json.dumps(summary(name, first, report)), flush=True)
             if code == 130 or (code and parsed.json):
                 break
     return code

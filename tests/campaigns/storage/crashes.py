@@ -1,14 +1,9 @@
-"""The process or the machine stops at every call that changes something, and everything that may be left is opened.
+"""Crashes the storage at every modifying system call of a random workload, and checks each possible recovery.
 
-Here:   `run_unit`: workloads from seeds, at each call of each the images that a kill or a power cut may leave, crashes
-        inside the recovery of those, and power cuts after what a recovery has told.
-Never:  what is allowed to be found (oracle.py), errors that a process survives (failures.py).
-
-An *image* is the state of all files at a crash, opened by a new process. At a call that writes, part of it may have
-happened. Of what was not synced a power cut keeps nothing, everything, any prefix in order, only names and sizes, or
-any subset, in fragments of 512 bytes that are old, new, zero or garbage; a kill keeps all of it in the page cache, and
-only then may the power fail: what the recovery after the kill has told must be there (schedule 4). Images of a call
-that are equal to one before with the same promises are not opened again, nor counted.
+An *image* is the state of all files after a crash. A write in progress may be partial. Of the unsynced changes, a power
+cut keeps none, all, a prefix, only names and sizes, or a random subset of sectors, which may also be zero or garbage. A
+kill keeps the page cache, and the power may fail after the next recovery, whose result must then survive. Recoveries
+are crashed too. Duplicate images are skipped. oracle.py decides what a recovery may find.
 """
 
 from __future__ import annotations
@@ -69,7 +64,7 @@ def run_unit(unit: int, *, images: int = IMAGES_PER_UNIT) -> UnitResult:
             crashes.run()
         except Found as found:
             replay = f"python -m tests.campaigns.storage crashes --first {unit} --count 1"
-            finding = Finding(rule=found.rule, text=f"{found.text}\n{crashes.story()}", replay=replay)
+            finding = Finding(rule=found.rule, text=f"{found.text}\n{crashes.history()}", replay=replay)
             return UnitResult(done=tally["images"], counters=tally, findings=(finding,))
         if tally["images"] >= images:
             break
@@ -88,7 +83,7 @@ class Crashes:
         self._player = Player(self._files, self._workload, rng=self._rng)
         self._seen: set[tuple[object, ...]] = set()
         self._where: list[str] = []
-        """How the files came to be as they are, crash by crash; only for the story."""
+        """The crashes that led to the current image, for the failure message."""
 
     def run(self) -> None:
         """Perform the workload, and stop it at every call. Raises `Found`."""
@@ -100,7 +95,7 @@ class Crashes:
         self._stop_here("the end")
         self._tally["segments begun by a compaction"] += self._player.segments_begun
 
-    def story(self) -> str:
+    def history(self) -> str:
         """What led to the present image."""
         at = self._player.at
         lines = [f"seed {self._seed}, during step {at} ({step_text(self._workload.steps[at])}):", *self._where]
@@ -113,8 +108,8 @@ class Crashes:
         self._images_at(what, self._files, self._player.oracle, depth=1)
 
     def _images_at(self, what: str, files: FaultyFiles, oracle: Oracle, *, depth: int) -> None:
-        """Everything that may be left if it stops before this call, or within it."""
-        said = len(self._where)
+        """Checks every image that a crash before or during this call can leave."""
+        length_before = len(self._where)
         for part, stopped in self._parts(files):
             self._where.append(f"- stopped at call {len(files.calls)}, {what}{part}")
             for name, keep in self._keeps(stopped.changes, depth):
@@ -128,7 +123,7 @@ class Crashes:
                 stopped.kill()
                 self._judge(stopped, oracle.copy(), depth, in_cache=True)
                 self._where.pop()
-            del self._where[said:]
+            del self._where[length_before:]
 
     def _parts(self, files: FaultyFiles) -> Iterator[tuple[str, FaultyFiles]]:
         """The files as they are; and, at a write, with parts of it in the page cache."""
@@ -183,7 +178,7 @@ class Crashes:
             self._again(image, oracle)
 
     def _again(self, image: FaultyFiles, oracle: Oracle) -> None:
-        """What a recovery told is durable, and the next recovery finds the same and nothing torn."""
+        """Cuts the power after a recovery. The next recovery must find the same, and no torn bytes."""
         keep = self._rng.choice((nothing, nothing, everything, some(self._rng)))
         self._where.append("- that was recovered, and the power failed again")
         image.power_cut(keep)
@@ -203,7 +198,7 @@ class Crashes:
         self._where.pop()
 
     def _open(self, image: FaultyFiles, oracle: Oracle) -> int:
-        """A start finds what it must; returns the torn bytes. Raises `Found`."""
+        """Opens the image, checks the result, and returns the number of torn bytes. Raises `Found`."""
         self._tally["recoveries"] += 1
         try:
             start = partial(open_storage, image, self._workload.segment_bytes_max)

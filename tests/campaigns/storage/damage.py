@@ -1,20 +1,17 @@
-"""Every bit, byte value, length and sector of a data directory changed, and nothing acknowledged lost in silence.
+"""Corrupts a synced data directory at every bit, byte, length and sector, and checks that no loss goes unreported.
 
-Here:   `run_unit`: every single change of a directory (directories.py), opened, and what may then be said.
-Never:  crashes (crashes.py): here everything was synced, and then the disk or somebody changed it.
-
-What a start may say of a changed directory:
+Opening a corrupted directory may give only these results:
 
 - the same data, if the change does not matter, or hurts what a snapshot holds, too;
 - the same data without the newest snapshot, if that is what was changed, and it says so;
-- a rejection, `LogDamaged`, that names the file and an offset not behind the change, and says what to do;
-- the log without its end, and it counts torn bytes: only from the change on, and only if no *mark* behind it survived
+- a rejection, `LogDamaged`, that names the file and an offset not after the change, and says what to do;
+- the log without its end, and it counts torn bytes: only from the change on, and only if no *mark* after it survived
   (docs/internals/formats.md: a group header, a synced mark, the header of a later file). A single bit or byte can so
   take the last group before its mark is there, and nothing else (docs/internals/divergence.md); a lost sector or a
   shorter file can take what lies in it with its marks. A file cut short at the end of a group is an older state of the
   directory, and looks like one: nobody can tell.
 
-Never other data, another exception, a start counter told before, or more than 64 MiB of memory.
+Never other data, another exception, a start counter used before, or more than 64 MiB of memory.
 """
 
 from __future__ import annotations
@@ -44,7 +41,7 @@ UNITS_PER_LOG: Final = 211
 kind."""
 Change: TypeAlias = Callable[[FaultyFiles], None]
 Span: TypeAlias = tuple[int, int | None]
-"""First byte that is changed, and the one behind the last; None: all the rest of the file is another."""
+"""The start and the end of the changed bytes. An end of None means the rest of the file."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,7 +124,7 @@ def _cut(files: FaultyFiles, *, name: str, size: int) -> None:
 
 
 def judge(log: Log, case: Case) -> str:
-    """Open a copy of the directory with this change, in a word what came of it. Raises `Found`."""
+    """Opens a copy of the directory with this change, and returns a label for the result. Raises `Found`."""
     image = log.files.copy()
     case.change(image)
     try:
@@ -171,11 +168,11 @@ def judge(log: Log, case: Case) -> str:
 
 
 def _expect_unchanged(log: Log, case: Case, image: FaultyFiles) -> None:
-    """A start that rejects has left the directory as it found it, for whoever wants to look into it."""
+    """Checks that a rejected start has left the directory unchanged, so that it can be inspected."""
     before = log.files.copy()
     case.change(before)
     for files in (before, image):
-        files.cached_names.pop(LOCK, None)  # it says who looked last
+        files.cached_names.pop(LOCK, None)  # every open rewrites this file
     expect(image.cached_names == before.cached_names, "a rejection changed something", case.name)
 
 
@@ -201,7 +198,7 @@ def _is_an_older_state(log: Log, case: Case) -> bool:
 
 
 def _mark_survives(log: Log, case: Case) -> bool:
-    """Whether something behind the first changed byte is as it was, and says that all before it was synced."""
+    """Whether an intact sync mark follows the first changed byte."""
     begin = case.spans[0][0]
     for name, first, end in log.marks:
         if name > case.name:
@@ -249,10 +246,10 @@ def _run_cases(unit: int, seed: int, mine: Sequence[tuple[Form, Case]]) -> UnitR
     for number, (form, case) in enumerate(mine, 1):
         where = f"log {seed}, {form.value}: {case.kind} in {case.name} at {case.spans}"
         try:
-            said = measured(partial(judge, make(seed, form), case), True)
+            label = measured(partial(judge, make(seed, form), case), True)
         except Found as found:
             finding = Finding(rule=found.rule, text=f"{where}\n{found.text}", replay=replay)
             return UnitResult(done=number, counters=tally, findings=(finding,))
         tally[case.kind] += 1
-        tally[f"{said}, {form.value}"] += 1
+        tally[f"{label}, {form.value}"] += 1
     return UnitResult(done=len(mine), counters=tally)

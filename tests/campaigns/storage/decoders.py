@@ -1,8 +1,7 @@
-"""Everything in the product that makes values of bytes, each with good bytes, its declared errors and its way back.
+"""The list of the product's decoders for fuzz.py, each with valid samples, its allowed errors and its encoder.
 
-Here:   `DECODERS`: those of the wire, of the log's content, of the store and of the recorder.
-Never:  what is on a disk (on_disk.py), how bytes are changed and what is judged (fuzz.py). No pickle is opened: that
-        runs its writer's code, by design, and is the caller's explicit choice.
+This file defines those of peer messages, log entries and the store, and collects the rest. Pickles are not fuzzed,
+because loading one runs its writer's code by design.
 """
 
 from __future__ import annotations
@@ -55,7 +54,7 @@ from raft_actors.protocol import peer_messages
 from raft_actors.protocol.codec import Malformed
 from raft_actors.protocol.rejections import AwaitingFirstSnapshot, Superseded
 from tests.campaigns.storage.decoders_of_messages import APPLICATION
-from tests.campaigns.storage.decoders_of_the_archive import COPY
+from tests.campaigns.storage.decoders_of_the_archive import ARCHIVE
 from tests.campaigns.storage.on_disk import ON_DISK
 from tests.campaigns.storage.target import Decoder
 from tests.support import error_cases
@@ -232,7 +231,7 @@ def _machine() -> KVMachine:
 
 
 def _apply(data: bytes) -> bytes:
-    """A machine takes anything: a rejection is a result, in bytes; and afterwards it can still be stored."""
+    """Applies any bytes. The machine must not raise, and its snapshot must still restore."""
     machine = _machine()
     answer = machine.apply(9, data)
     KVMachine(_LIMITS).restore(map(memoryview, machine.snapshot()))
@@ -646,5 +645,5 @@ _STORE: Final = (
     ),
 )
 
-DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK, *COPY)
+DECODERS: Final[tuple[Decoder, ...]] = (*_PEERS, *APPLICATION, *_STORE, *ON_DISK, *ARCHIVE)
 """In a fixed order: a case is the n-th try of a unit."""

@@ -1,8 +1,4 @@
-"""What a peer, its application and clients say to each other, for the campaign on decoders.
-
-Here:   `APPLICATION`: every codec of messages, batches, settings, the socket, a state.
-Never:  what peers say to peers, the log, the store (decoders.py), what is on a disk (on_disk.py).
-"""
+"""The decoders of the messages between clients, application and peer, with valid samples, for fuzz.py."""
 
 from __future__ import annotations
 
@@ -77,7 +73,7 @@ def _read_slice(data: bytes) -> tuple[Slice, bytes]:
 
 
 def _state() -> bytes:
-    """Of a host with sessions, results and commands."""
+    """Returns the snapshot of a host with sessions, results and commands."""
     host = ApplicationHost(Journal(), settings.SessionLimits())
     host.attach(EPOCH)
     for index in range(1, 6):

@@ -31,7 +31,7 @@ _NAMES_WITH_TIMES: Final = (
     b".manifest-000001-0000000000000041",
 )
 
-COPY: Final[tuple[Decoder, ...]] = (
+ARCHIVE: Final[tuple[Decoder, ...]] = (
     *(
         Decoder(
             name=f"archive: {kind}",

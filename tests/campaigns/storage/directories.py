@@ -1,7 +1,5 @@
-"""The data directories of `damage`: a log of 16 KiB, its marks intact or not, and a compacted one beside two snapshots.
-
-Here:   `make`: a directory from a seed, and what may be said of it (`Log`).
-Never:  what is changed in it and how a start is judged (damage.py).
+"""Builds the data directories that damage.py corrupts: a log with or without its last sync mark,
+and a compacted log.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ STATE: Final = bytes(range(250)) * 4
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """A directory as it was left, and what may be said of it."""
+    """A data directory, with the facts that are needed to judge its recovery."""
 
     files: FaultyFiles
     states: tuple[Model, ...]
@@ -39,7 +37,7 @@ class Log:
     group_ends: tuple[tuple[str, int], ...]
     """File and offset behind each group; of a group that is written twice, the later place."""
     marks: tuple[tuple[str, int, int], ...]
-    """File, first byte and end of everything that says: all before was synced."""
+    """The file, start and end of each sync mark."""
     start_count: int
     states_of_snapshots: dict[EntryId, bytes]
     """What each snapshot holds, by the last entry that it covers."""

@@ -1,13 +1,9 @@
-"""The n-th call fails, once or for ever, or does less than was asked; for every n of every workload.
+"""Injects an I/O error or a short write at every system call of a random workload, and checks the storage's reaction.
 
-Here:   `run_unit`: workloads from seeds, each call of each failing in each way; what a storage may do after that, and
-        what the next start finds.
-Never:  a process that ends (crashes.py).
-
-After an error of the disk a storage acknowledges nothing any more, whatever it is asked, and lets its directory go when
-it is closed. What it had acknowledged is found by the next start, when the disk works again, and again after a power
-cut. An error while looking rejects the start and changes nothing: it is never taken for damage. Two errors do less: a
-snapshot that cannot be written is written once more, and a file that a compaction cannot remove stays.
+After a write error, the storage must acknowledge nothing more, and must release its directory when it is closed. The
+next start must find all acknowledged writes, also after a power cut. A read error must fail the start without changing
+anything, and must not be taken for corruption. There are two exceptions: a failed snapshot is written again, and a file
+that a compaction cannot delete stays.
 """
 
 from __future__ import annotations
@@ -57,7 +53,7 @@ FAILURES: Final = (
     Failure(errno.EINTR),
 )
 
-LOOK_FAILURES: Final = (Failure(errno.EIO), Failure(errno.EINTR))
+READ_FAILURES: Final = (Failure(errno.EIO), Failure(errno.EINTR))
 
 
 def run_unit(unit: int) -> UnitResult:
@@ -68,7 +64,7 @@ def run_unit(unit: int) -> UnitResult:
         runs.run()
     except Found as found:
         replay = f"python -m tests.campaigns.storage io-errors --first {unit} --count 1"
-        finding = Finding(rule=found.rule, text=f"{runs.story()}\n{found.text}", replay=replay)
+        finding = Finding(rule=found.rule, text=f"{runs.history()}\n{found.text}", replay=replay)
         return UnitResult(done=tally["runs"], counters=tally, findings=(finding,))
     return UnitResult(done=tally["runs"], counters=tally)
 
@@ -92,10 +88,10 @@ class Failures:
             for number, what in enumerate(short.calls if failure.short_writes else calm.calls):
                 self._disturbed(f"call {number} ({what})", failure, at=number)
         for number in range(calm.read_calls):
-            for failure in LOOK_FAILURES:
-                self._disturbed(f"look {number}", failure, look_at=number)
+            for failure in READ_FAILURES:
+                self._disturbed(f"look {number}", failure, read_at=number)
 
-    def story(self) -> str:
+    def history(self) -> str:
         """What was being done."""
         at = 0 if self._player is None else self._player.at
         step = step_text(self._workload.steps[at])
@@ -121,9 +117,9 @@ class Failures:
         self._afterwards(files, player.oracle, rng)
         return files
 
-    def _disturbed(self, where: str, failure: Failure, *, at: int | None = None, look_at: int | None = None) -> None:
+    def _disturbed(self, where: str, failure: Failure, *, at: int | None = None, read_at: int | None = None) -> None:
         files, player, rng = self._prepare(f"{where}: {failure}")
-        files.fail_at, files.fail_read_at = at, look_at
+        files.fail_at, files.fail_read_at = at, read_at
         files.error, files.fail_for_ever, files.short_writes = failure.error, failure.for_ever, failure.short_writes
         files.failed_sync = rng.choice((nothing, everything, some(rng)))
         failed_in: list[int] = []
@@ -151,7 +147,9 @@ class Failures:
         self._afterwards(files, player.oracle, rng)
 
     def _probe(self, files: FaultyFiles, storage: FileStorage) -> None:
-        """A storage that failed does nothing more, though the disk works again, and gives its directory free."""
+        """Checks that a failed storage rejects all calls, even though the disk works again, and
+        releases its directory.
+        """
         if storage._failure is not None:
             files.fail_at = files.fail_read_at = None
             before = len(files.calls)
@@ -174,7 +172,7 @@ class Failures:
         )
 
     def _start_on_a_broken_disk(self, files: FaultyFiles) -> None:
-        """It says so, holds nothing, and harms nothing."""
+        """Checks that a start on a failing disk raises, and leaves no file open."""
         files.kill()
         files.fail_at = 0
         try:

@@ -1,8 +1,4 @@
-"""A check that failed.
-
-Here:   `Found`, which every check of these campaigns raises; `expect`; `trace` of an exception that was not expected.
-Never:  what is checked.
-"""
+"""`Found`, the exception that a failed check of the storage campaigns raises, and two helpers for it."""
 
 from __future__ import annotations
 
@@ -10,7 +6,7 @@ import traceback
 
 
 class Found(Exception):
-    """Something is not as it must be. No AssertionError: those are the product's own, and finds themselves."""
+    """A check has failed. This is not an `AssertionError`, to keep it apart from the product's own assertions."""
 
     def __init__(self, rule: str, text: str) -> None:
         super().__init__(f"{rule}: {text}")

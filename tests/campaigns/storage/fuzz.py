@@ -1,14 +1,9 @@
-"""Lies told to every decoder. It answers, or rejects with its declared error, and takes little memory for either.
+"""Fuzzes every decoder: it must return a value or raise its declared error, and use little memory.
 
-Here:   `run_unit`: so many changed inputs for the decoders in turn; how bytes are changed; what is judged.
-Never:  the decoders (decoders.py, on_disk.py).
+An input is a valid sample with up to eight mutations, such as flipped bits, boundary numbers, removed or repeated
+parts, huge declared lengths and deep nesting. Where there is a checksum, half of the inputs get a recomputed one.
 
-An input is a good one that was changed, up to eight times: bits, bytes, numbers at the border of what a field holds,
-parts cut out, repeated, exchanged with those of other inputs; or one that announces far more than it holds, a list in
-a list in a list, or noise. Where a checksum would catch that, half of the inputs get a good one again.
-
-What a decoder accepts must survive the way: it encodes to bytes that are decoded to the same, and to the very same
-bytes where each value has one form only.
+An accepted value must round-trip through its encoder, and to the identical bytes if the encoding is canonical.
 """
 
 from __future__ import annotations
@@ -27,12 +22,12 @@ from tests.campaigns.storage.target import Decoder
 from tests.support import error_cases
 
 INPUTS_PER_UNIT: Final = 2_000
-"""Of all decoders together; about a second."""
+"""The inputs for all decoders together, which take about a second."""
 
 CHANGES_MAX: Final = 8
 INPUT_BYTES_MAX: Final = 64 * 1024
 SHOWN_BYTES_MAX: Final = 600
-"""Of an input in a finding; the unit makes it again."""
+"""How much of an input a finding shows."""
 
 BORDERS: Final = tuple(
     sorted({number + near for bits in (0, 7, 8, 15, 16, 31, 32, 63, 64) for number in (1 << bits,) for near in (-1, 0)})
@@ -56,7 +51,7 @@ def _set(rng: random.Random, data: bytearray) -> None:
 
 
 def _border(rng: random.Random, data: bytearray) -> None:
-    """A number of 1 to 8 bytes, of either byte order, becomes one of those at which things end."""
+    """Overwrites 1 to 8 bytes with a boundary value, in either byte order."""
     size = rng.choice((1, 2, 4, 8))
     if len(data) >= size:
         at = rng.randrange(len(data) - size + 1)
@@ -97,7 +92,7 @@ def _insert(rng: random.Random, data: bytearray) -> None:
 
 
 def _announce(rng: random.Random, data: bytearray) -> None:
-    """msgpack's word for a list, map, text or extension of many elements, here or within each other."""
+    """Inserts msgpack headers that declare many elements, possibly nested."""
     word = rng.choice((b"\xdd", b"\xdc", b"\xdf", b"\xde", b"\xc6", b"\xdb", b"\xc9", b"\x91", b"\x81", b"\xc7"))
     width = {0xDD: 4, 0xDF: 4, 0xC6: 4, 0xDB: 4, 0xC9: 4, 0xDC: 2, 0xDE: 2, 0xC7: 1}.get(word[0], 0)
     count = rng.choice((len(data), 65_535, 65_536, 20_000, 1 << 20, (1 << 32) - 1)) & ((1 << 8 * width) - 1)
@@ -114,7 +109,7 @@ CHANGES: Final[tuple[Change, ...]] = (
 
 
 def changed(rng: random.Random, decoder: Decoder) -> bytes:
-    """An input that is not good, or only by chance."""
+    """Returns a mutated input."""
     data = bytearray(rng.choice(decoder.samples))
     kind = rng.random()
     if kind < 0.03:
@@ -134,7 +129,7 @@ def changed(rng: random.Random, decoder: Decoder) -> bytes:
 
 
 def judge(decoder: Decoder, data: bytes) -> str:
-    """Decode, measured; in a word what came of it. Raises `Found`."""
+    """Decodes within the memory limit, and returns a label for the result. Raises `Found`."""
     rejected = False
     try:
         value = measured(partial(decoder.decode, data), True)
@@ -193,8 +188,8 @@ def run_unit(unit: int, *, inputs: int = INPUTS_PER_UNIT) -> UnitResult:
             decoder = DECODERS[number % len(DECODERS)]
             data = changed(rng, decoder)
         try:
-            said = judge(decoder, data)
-            good_rejected = number < 0 and decoder.exact and said == "rejected"
+            label = judge(decoder, data)
+            good_rejected = number < 0 and decoder.exact and label == "rejected"
             expect(not good_rejected, "a good one is rejected", decoder.name)
         except Found as found:
             replay = f"python -m tests.campaigns.storage fuzz --first {unit} --count 1"
@@ -202,5 +197,5 @@ def run_unit(unit: int, *, inputs: int = INPUTS_PER_UNIT) -> UnitResult:
             finding = Finding(rule=found.rule, text=text, replay=replay)
             return UnitResult(done=max(number + 1, 0), counters=tally, findings=(finding,))
         if number >= 0:
-            tally[said] += 1
+            tally[label] += 1
     return UnitResult(done=inputs, counters=tally)

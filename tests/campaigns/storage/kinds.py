@@ -1,7 +1,6 @@
-"""The four campaigns, as data, and one unit of one of them within its limit of memory.
+"""The table of the four storage campaigns, and the function that runs one unit under a memory limit.
 
-Here:   `KINDS`, `run_unit`. Apart from the command line: worker processes do not import a package's `__main__` again.
-Never:  what a unit does (crashes.py, damage.py, failures.py, fuzz.py).
+This is not in `__main__.py`, because worker processes cannot import that.
 """
 
 from __future__ import annotations
@@ -22,11 +21,11 @@ class Kind:
     run_unit: Callable[[int], UnitResult]
     noun: str
     units: int
-    """Without `--count`."""
+    """The default number of units."""
     items_per_unit: int
-    """At least, or about; for the time that is left."""
+    """An estimate, for the remaining time."""
     must_be_seen: tuple[str, ...]
-    """By a run of at least that many units."""
+    """The counters that a full run must raise above 0."""
 
 
 def _fuzz(unit: int) -> UnitResult:
@@ -97,6 +96,6 @@ KINDS: Final[Mapping[str, Kind]] = {
 
 
 def run_unit(unit: int, *, kind: str, first: int) -> UnitResult:
-    """In a worker: unit `first + unit` of a campaign, and not more memory than it may take."""
+    """Runs unit `first + unit` of a campaign under the memory limit."""
     limit_address_space()
     return KINDS[kind].run_unit(first + unit)

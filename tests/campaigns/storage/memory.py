@@ -1,7 +1,5 @@
-"""No input makes the code under attack allocate much.
-
-Here:   the peak of one call, against a limit; an address-space limit for a whole process.
-Never:  what is called.
+"""Memory limits for the storage campaigns, which detect an input that makes a decoder or a recovery
+allocate too much.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ def tracing() -> Iterator[None]:
 
 
 def measured(call: Callable[[], T], measure: bool, *, limit: int = MEMORY_BYTES_MAX) -> T:
-    """What `call` returns; if `measure`, its peak is taken, and more than `limit` bytes are a find."""
+    """Returns `call()`. With `measure`, raises `Found` if its peak allocation exceeds `limit`."""
     if not measure:
         return call()
     with nullcontext() if tracemalloc.is_tracing() else tracing():

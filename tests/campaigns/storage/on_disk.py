@@ -1,8 +1,7 @@
-"""The decoders of a data directory: single records, marks, IDENTITY, headers, and the recovery of whole files.
+"""The decoders of a data directory for fuzz.py: records, marks, IDENTITY, headers, and the recovery of whole files.
 
-Here:   `ON_DISK`, and `sealed`, which gives changed records good checksums.
-Never:  damage and crashes (damage.py, crashes.py): those break checksums. Here the checksum holds and the content lies,
-        as no disk would and a program of another version, or an attacker, might.
+`sealed` recomputes the checksums of mutated records, as another version or an attacker could. damage.py covers
+corruption that breaks the checksums.
 """
 
 from __future__ import annotations
@@ -57,14 +56,14 @@ REJECTIONS: Final = (LogDamaged, error_cases.NEWER_FORMAT, error_cases.FOREIGN_D
 
 
 class NoRecord(Exception):
-    """The frame does not hold; the caller decides what that means."""
+    """The bytes are not a valid record frame."""
 
 
 # -- good checksums -----------------------------------------------------------------------------------------------
 
 
 def sealed(data: bytes, *, directory_id: bytes = DIRECTORY, segment: int = PLACE.segment, base: int = 0) -> bytes:
-    """The same bytes, cut into records as their lengths say, each with the checksum that belongs there.
+    """Splits the bytes into records by their length fields, and recomputes each checksum.
 
     `base` is the offset in the file at which `data` begins. What follows the last whole record stays as it is.
     """

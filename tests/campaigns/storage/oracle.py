@@ -1,8 +1,6 @@
-"""What must be there after a crash: the groups that were acknowledged, and perhaps the one that was being written.
+"""Decides what the storage may recover after a crash: all acknowledged write groups, and perhaps the one in progress.
 
-Here:   `Model`, what records and snapshots add up to, written a second time and simply; `Oracle`, which knows what was
-        promised to whom and judges what a start found.
-Never:  files; the product's own `LogState`, which would agree with itself.
+`Model` is an independent, simple model of the log. The product's own `LogState` would share the product's bugs.
 """
 
 from __future__ import annotations
@@ -93,24 +91,24 @@ class Model:
 
     @classmethod
     def of(cls, found: Recovered) -> Model:
-        """What a start found, in the same words."""
+        """Converts a recovery's result into a model."""
         hard_state = found.hard_state
         return cls(found.genesis, hard_state.term, hard_state.voted_for, found.base, found.entries, found.snapshot)
 
 
 @dataclass(slots=True)
 class Oracle:
-    """What was promised to whom. A copy of it goes with every copy of the files."""
+    """Tracks what the storage has acknowledged. Each copy of the files gets a copy of the oracle."""
 
     acknowledged: Model = Model()
     """All groups whose write returned, and all that a start told."""
     in_flight: Model | None = None
-    """The same and the group that is being written, which may be found or not."""
+    """The log including the unfinished write group, which a start may find or not."""
     start_count_told: int = 0
     directory_id_told: DirectoryId | None = None
 
     def copy(self) -> Oracle:
-        """The same promises, to go another way from here."""
+        """Returns an independent copy."""
         return replace(self)
 
     def begin(self, records: Iterable[LogRecord]) -> None:
@@ -126,12 +124,12 @@ class Oracle:
         self.acknowledged = replace(self.acknowledged, forgotten=max(to, self.acknowledged.forgotten))
 
     def acknowledge(self) -> None:
-        """Its write returned: from here on it may be known to others."""
+        """Records that the write has returned, and so must be durable."""
         assert self.in_flight is not None, "nothing is being written"
         self.acknowledged, self.in_flight = self.in_flight, None
 
     def told(self, found: Recovered) -> None:
-        """`open` returned, and from here on all of what it found may be known to others. Raises `Found`."""
+        """Checks the result of `open`, which must be durable from now on. Raises `Found`."""
         count, directory_id = found.incarnation.start_count, found.incarnation.directory_id
         expect(
             count > self.start_count_told,

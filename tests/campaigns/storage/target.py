@@ -1,8 +1,4 @@
-"""What a decoder promises, as data.
-
-Here:   `Decoder`.
-Never:  decoders of the product (decoders.py, on_disk.py), the fuzz itself (fuzz.py).
-"""
+"""`Decoder`: describes one target of the fuzzer (fuzz.py), with its valid samples and allowed errors."""
 
 from __future__ import annotations
 
@@ -17,17 +13,17 @@ Encode: TypeAlias = Callable[[Any], bytes | None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Decoder:
-    """One way from bytes to a value."""
+    """A function from bytes to a value, and its contract."""
 
     name: str
     decode: Callable[[bytes], Any]
     samples: tuple[bytes, ...]
-    """Good bytes; what is tried are changes of them. A decoder without declared errors takes anything."""
+    """Valid inputs, which the fuzzer mutates."""
     errors: tuple[error_cases.Expected, ...] = ()
     """What it may raise, and nothing else."""
     encode: Encode | None = None
-    """Its reverse; None for a value that only a foreign program could have written."""
+    """The inverse of `decode`. Returns None for a value that the product never writes."""
     exact: bool = False
     """Every value has one form: what is accepted encodes to the very same bytes."""
     seal: Callable[[bytes], bytes] | None = None
-    """Makes checksums right again, so that a lie gets behind them."""
+    """Recomputes the checksums, so that a mutation gets past them."""

@@ -1,4 +1,4 @@
-"""The limits on memory of the campaigns: what is over for one case, and what a process of theirs gets at all."""
+"""Tests the storage campaigns' memory limits (memory.py): the peak of one call, and the address space of a process."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ MIB = 1 << 20
 
 
 class TestMemory:
-    def test_a_peak_is_seen_although_it_is_over(self) -> None:
+    def test_a_peak_is_detected_after_the_memory_is_freed(self) -> None:
         with pytest.raises(Found, match="too much memory"):
             measured(lambda: len(bytearray(65 * MIB)), True)
         assert measured(lambda: len(bytearray(60 * MIB)), True) == 60 * MIB
 
-    def test_what_was_there_before_does_not_count_while_tracing_continues(self) -> None:
+    def test_memory_allocated_before_the_call_does_not_count(self) -> None:
         with tracing():
             kept = bytearray(60 * MIB)
             assert measured(lambda: len(bytearray(60 * MIB)), True) == len(kept)
             with pytest.raises(Found, match="too much memory"):
                 measured(lambda: len(bytearray(65 * MIB)), True)
 
-    def test_a_process_of_a_campaign_gets_no_more_than_its_address_space(self) -> None:
+    def test_an_allocation_beyond_the_address_space_limit_fails(self) -> None:
         script = (
             "from tests.campaigns.storage.memory import *\n"
             "limit_address_space()\n"

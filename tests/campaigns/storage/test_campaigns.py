@@ -1,4 +1,4 @@
-"""A small part of each campaign finds nothing; and each finds what was planted, so that its silence means something."""
+"""Tests the four storage campaigns: a short run of each passes on the real code, and detects planted bugs."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def nothing_happens(*_: Any, **__: Any) -> None:
-    """In the place of what matters."""
+    """A no-op, with which a test disables a function of the product."""
 
 
 # -- crashes -----------------------------------------------------------------------------------------------------------
@@ -56,7 +56,7 @@ def nothing_happens(*_: Any, **__: Any) -> None:
 @pytest.mark.usefixtures("small")
 @pytest.mark.long
 class TestCrashes:
-    def test_nothing_is_found_and_all_kinds_of_images_are_seen(self) -> None:
+    def test_the_real_storage_passes_and_all_kinds_of_images_occur(self) -> None:
         outcome = crashes.run_unit(1, images=600)
         assert rules(outcome) == set()
         assert outcome.done >= 600
@@ -74,12 +74,12 @@ class TestCrashes:
             (recovery, "_read_group", lambda *_: reject(), {"a crash became a rejection"}),
             # No counter, so two starts with one number.
             (recovery, "max", lambda *_, default=0: default, {"start counter repeated", "a crash became a rejection"}),
-            # Damage not looked for, torn bytes that stay for ever behind the end.
+            # No sync marks are written.
             (wal, "encode_mark", lambda *_, **__: (b"", 0), {"a crash became a rejection"}),
         ],
         ids=["no sync", "a tear is damage", "no start counter", "no mark"],
     )
-    def test_what_is_planted_is_found(
+    def test_a_planted_durability_bug_is_found(
         self, where: Any, name: str, planted: object, found: set[str], monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(where, name, planted, raising=False)
@@ -93,7 +93,7 @@ class TestCrashes:
         found = {rule for unit in range(3) for rule in rules(crashes.run_unit(unit, images=600))}
         assert found & {"acknowledged entry lost", "term back", "vote changed", "start counter repeated"}
 
-    def test_a_finding_tells_its_story_and_how_to_see_it_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_finding_has_the_crash_history_and_a_replay_command(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(FaultyFiles, "sync_data", nothing_happens)
         (finding,) = crashes.run_unit(1, images=600).findings
         assert "then the power failed and left" in finding.text
@@ -117,7 +117,7 @@ def begin_without_syncing(self: FileStorage, log: recovery.RecoveredLog) -> None
 
 
 class SyncsNothing:
-    """Files that say yes."""
+    """A wrapper of `Files` whose syncs do nothing."""
 
     def __init__(self, files: Files) -> None:
         self._files = files
@@ -149,12 +149,12 @@ def without_checksum(data: bytes, at: int, end: int, chain: int) -> RecordFrame 
 
 
 def judge_sample() -> dict[str, int]:
-    """Some of the changes of every kind; what came of them."""
-    said: dict[str, int] = {}
+    """Runs a sample of the corruptions, and counts the results."""
+    counts: dict[str, int] = {}
     for form, case in damage._plan(0)[SAMPLE]:
         word = measured(partial(damage.judge, directories.make(0, form), case), True)
-        said[word] = said.get(word, 0) + 1
-    return said
+        counts[word] = counts.get(word, 0) + 1
+    return counts
 
 
 @pytest.mark.long
@@ -172,7 +172,7 @@ class TestDamage:
         cuts = {(case.name, case.spans[0][0]) for case in plan if case.kind == "cut short"}
         assert {(name, at) for name, size in sizes.items() for at in range(size)} <= cuts
 
-    def test_nothing_is_found(self) -> None:
+    def test_the_real_storage_passes_a_sample_of_corruptions(self) -> None:
         assert set(judge_sample()) >= {"rejected", "the last group lost", "an older snapshot and the same log"}
 
     @pytest.mark.parametrize(
@@ -187,7 +187,7 @@ class TestDamage:
         ],
         ids=["every tear is a torn tail", "checksums are not looked at"],
     )
-    def test_what_is_planted_is_found(
+    def test_a_planted_recovery_bug_is_found(
         self, name: str, planted: Callable[..., Any], found: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         damage._plan(0)
@@ -196,7 +196,7 @@ class TestDamage:
             judge_sample()
         assert caught.value.rule in (found, "changed data")
 
-    def test_a_rejection_without_a_place_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_rejection_that_does_not_locate_the_damage_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
         damage._plan(0)
         vague = LogDamaged("something is damaged; run `raft-kv member replace`", file="/data/x", offset=0, index=0)
         monkeypatch.setattr(recovery, "damaged", lambda *_: vague)
@@ -221,7 +221,7 @@ def tidy_up(directory: Any) -> None:
 @pytest.mark.usefixtures("small")
 @pytest.mark.long
 class TestFailures:
-    def test_nothing_is_found(self) -> None:
+    def test_the_real_storage_passes_every_io_error(self) -> None:
         outcome = failures.run_unit(1)
         assert rules(outcome) == set()
         assert {f"stopped: {failure}" for failure in failures.FAILURES} <= set(+Counter(outcome.counters))
@@ -237,7 +237,7 @@ class TestFailures:
         assert rules(failures.run_unit(1)) & {"an error went unnoticed", "acknowledged entry lost", "term back"}
 
     def test_a_failed_sync_that_is_tried_again_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The second one says ok, and the bytes are gone (bug F3)."""
+        """The second sync succeeds, but the bytes are lost (bug F3)."""
         sync = FaultyFiles.sync_data
 
         def sync_twice(self: FaultyFiles, descriptor: int) -> None:
@@ -276,7 +276,7 @@ def planted(decode: Callable[[bytes], Any], **more: Any) -> Decoder:
 
 
 class TestFuzz:
-    def test_nothing_is_found_and_lies_get_behind_the_checksums(self) -> None:
+    def test_the_real_decoders_pass_and_mutations_get_past_the_checksums(self) -> None:
         outcome = fuzz.run_unit(0, inputs=1_000)
         assert rules(outcome) == set()
         assert outcome.done == 1_000
@@ -285,8 +285,7 @@ class TestFuzz:
     def test_a_unit_is_a_function_of_its_number(self) -> None:
         assert fuzz.run_unit(5, inputs=200) == fuzz.run_unit(5, inputs=200)
 
-    def test_every_decoder_of_the_product_is_there(self) -> None:
-        """By name, whoever adds one and forgets it here."""
+    def test_every_decoder_of_the_product_is_fuzzed(self) -> None:
         campaigns = ROOT / "tests/campaigns/storage"
         files = (
             *campaigns.glob("decoders*.py"),
@@ -307,11 +306,11 @@ class TestFuzz:
         ],
         ids=lambda given: given if isinstance(given, str) else "",
     )
-    def test_what_is_planted_is_found(self, decoder: Decoder, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_planted_decoder_bug_is_found(self, decoder: Decoder, rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(fuzz, "DECODERS", (replace(decoder, samples=(b"GOOD enough",)),))
         assert rules(fuzz.run_unit(0, inputs=300)) == {rule}
 
-    def test_a_declared_error_is_none(self) -> None:
+    def test_a_declared_error_is_not_a_finding(self) -> None:
         assert fuzz.judge(planted(int), b"x") == "rejected"
 
 
@@ -334,7 +333,7 @@ def decoder_names() -> list[str]:
 
 
 def command_line(*arguments: str, tree: Path = ROOT) -> tuple[int, dict[str, Any], str]:
-    """Its exit code, its last line, all it said."""
+    """Runs the campaign's command. Returns its exit code, its last line as JSON, and all output."""
     ended = subprocess.run(
         [sys.executable, "-m", "tests.campaigns.storage", *arguments],
         check=False,
@@ -351,24 +350,24 @@ def command_line(*arguments: str, tree: Path = ROOT) -> tuple[int, dict[str, Any
 
 @pytest.mark.long
 class TestCommandLine:
-    def test_one_unit_again_finds_nothing(self) -> None:
-        code, said, _ = command_line("fuzz", "--first", "2", "--count", "1", "--json")
+    def test_a_single_unit_can_be_run_by_its_number(self) -> None:
+        code, summary, _ = command_line("fuzz", "--first", "2", "--count", "1", "--json")
         assert code == 0
-        assert said == {"campaign": "fuzz", "end": "complete", "count_run": 1, "items_run": 2_000, "noun": "inputs"}
+        assert summary == {"campaign": "fuzz", "end": "complete", "count_run": 1, "items_run": 2_000, "noun": "inputs"}
 
-    def test_a_finding_is_said_and_seen_again_by_its_number(self, tmp_path: Path) -> None:
+    def test_a_finding_is_reported_and_reproduced_by_its_unit_number(self, tmp_path: Path) -> None:
         for package in ("raft_actors", "kv", "tests"):
             shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__"))
         broken = tmp_path / "raft_actors" / "storage" / "wal.py"
         source = broken.read_text()
         assert source.count("            self._files.sync_data(self._descriptor)\n") == 1
         broken.write_text(source.replace("            self._files.sync_data(self._descriptor)\n", ""))
-        code, said, text = command_line("crashes", "--json", tree=tmp_path)
-        assert (code, said["count_run"], said["case"]) == (1, 1, 0)
-        assert said["rule"] in text
-        assert "power failed" in said["text"]
+        code, summary, text = command_line("crashes", "--json", tree=tmp_path)
+        assert (code, summary["count_run"], summary["case"]) == (1, 1, 0)
+        assert summary["rule"] in text
+        assert "power failed" in summary["text"]
         code, again, _ = command_line("crashes", "--json", "--first", "0", "--count", "1", tree=tmp_path)
-        assert (code, again["rule"], again["text"]) == (1, said["rule"], said["text"])
+        assert (code, again["rule"], again["text"]) == (1, summary["rule"], summary["text"])
         assert not (tmp_path / "docs").exists()
 
     def test_an_unknown_campaign_is_rejected(self) -> None:

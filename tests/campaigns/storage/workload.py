@@ -1,8 +1,6 @@
-"""What a process does with its storage, drawn from a seed, as long as nothing stops it.
+"""Generates and runs the random workloads of the storage campaigns: writes, snapshots, compactions and restarts.
 
-Here:   `Step`, `draw`: legal groups of all kinds and sizes, idle marks, snapshots of the log, ahead of it and against
-        it, compactions, restarts, kills, power cuts; `Player`, which performs them and keeps the oracle.
-Never:  faults (crashes.py, failures.py), what is checked (oracle.py).
+`draw` creates a workload from a random generator. `Player` performs it, and keeps the oracle up to date.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ CANDIDATES: Final = tuple(DirectoryId(bytes([65 + number]) * 16) for number in r
 
 
 class Move(Enum):
-    """What is no write."""
+    """A step that writes no records."""
 
     MARK = "mark"
     RESTART = "restart"
@@ -71,7 +69,7 @@ class Workload:
 
 
 def step_text(step: Step) -> str:
-    """A step for people."""
+    """Describes a step, for failure messages."""
     match step:
         case Move():
             return step.value
@@ -136,7 +134,7 @@ def draw_group(rng: random.Random, model: Model) -> tuple[Record, ...]:
 
 
 def _draw_snapshot(rng: random.Random, model: Model) -> Take:
-    """Of something the log holds; or, as a leader may send it, ahead of the log or of another entry at its index."""
+    """Draws a snapshot of an entry in the log, or, as a leader may send, one beyond or in conflict with the log."""
     first, last = model.committed + 1, model.last
     term = max(model.term, last.term, 1)
     kind = rng.random()
@@ -164,7 +162,7 @@ def _take_at(rng: random.Random, at: EntryId) -> Take:
 
 
 def state_of(meta: SnapshotMeta, sizes: Sequence[int]) -> tuple[bytes, ...]:
-    """A state that tells its snapshot and its place in it."""
+    """Returns snapshot chunks whose bytes identify the snapshot and the chunk."""
     words = (b"%d/%d/%d " % (meta.last.term, meta.last.index, number) for number in range(len(sizes)))
     return tuple((word * (size // len(word) + 1))[:size] for word, size in zip(words, sizes, strict=True))
 
@@ -195,7 +193,7 @@ def _payload(rng: random.Random) -> Payload:
 
 
 class Player:
-    """One process after the other with the same directory; what they were told is in `oracle`."""
+    """Performs a workload on one directory, and records each acknowledgement in `oracle`."""
 
     def __init__(self, files: FaultyFiles, workload: Workload, *, rng: random.Random) -> None:
         self.files = files
@@ -204,11 +202,11 @@ class Player:
         """The step that is being taken."""
         self.storage: FileStorage | None = None
         self.states: dict[EntryId, bytes] = {}
-        """Of all snapshots that were begun."""
+        """The contents of all snapshots that were begun."""
         self.snapshots_failed = 0
-        """And were written once more."""
+        """How many snapshots failed, and were written again."""
         self.segments_begun = 0
-        """By compactions."""
+        """How many segments were begun by compactions."""
         self._workload = workload
         self._rng = rng
 
@@ -265,7 +263,7 @@ class Player:
 
 
 def open_storage(files: FaultyFiles, segment_bytes_max: int) -> FileStorage:
-    """The product's own."""
+    """Opens the real `FileStorage` on these files."""
     return FileStorage.open(PATH, group=GROUP, member_id=MEMBER, segment_bytes_max=segment_bytes_max, files=files)
 
 

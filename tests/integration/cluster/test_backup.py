@@ -114,9 +114,9 @@ class TestSaveAndRestore:
         saved = kv.save_snapshot(NAME, f"{s3.uri}/backup", storage_options=s3.options)
         in_bucket = (saved.path, f"--storage-option=endpoint={s3.options['endpoint']}")
         assert f"{s3.uri}/backup exists" in run(NAME, "snapshot", "save", *in_bucket).stderr
-        said = run(other, "snapshot", "restore", *in_bucket, "--members", "2", "--data-dir", data_dir)
-        assert said.exit_code == 0, said.output
-        assert f"Store '{other}' is restored, with {saved.state_bytes:,} bytes of state, and accepts" in said.stderr
+        result = run(other, "snapshot", "restore", *in_bucket, "--members", "2", "--data-dir", data_dir)
+        assert result.exit_code == 0, result.output
+        assert f"Store '{other}' is restored, with {saved.state_bytes:,} bytes of state, and accepts" in result.stderr
         assert [member.state for member in kv.status(other).members] == ["running"] * 2
         assert [row.is_ for row in kv.membership(other).list()] == ["voter"] * 2
         with kv.connect(other) as fresh:
@@ -130,15 +130,15 @@ class TestSaveAndRestore:
     ) -> None:
         file = tmp_path / "saved.backup"
         file.write_bytes(b"precious")
-        said = run(NAME, "snapshot", "save", str(file))
-        assert (said.exit_code, said.stdout) == (1, "")
-        assert f"{file} exists: give another name, or --force" in said.stderr
+        result = run(NAME, "snapshot", "save", str(file))
+        assert (result.exit_code, result.stdout) == (1, "")
+        assert f"{file} exists: give another name, or --force" in result.stderr
         assert file.read_bytes() == b"precious"
         assert run(NAME, "snapshot", "save", str(file), "--force", "--format", "json").exit_code == 0
         assert [path.name for path in tmp_path.iterdir()] == [file.name]
-        said = run(NAME, "snapshot", "restore", str(file), "--data-dir", str(tmp_path / "data"))
-        assert (said.exit_code, said.stdout) == (1, "")
-        assert f"a group '{NAME}' runs on this Ray cluster" in said.stderr
+        result = run(NAME, "snapshot", "restore", str(file), "--data-dir", str(tmp_path / "data"))
+        assert (result.exit_code, result.stdout) == (1, "")
+        assert f"a group '{NAME}' runs on this Ray cluster" in result.stderr
         with pytest.raises(AlreadyExists, match="runs on this Ray cluster"):
             kv.restore_snapshot(str(file), NAME, data_dir=module_data_dir)
         assert not (tmp_path / "data").exists()
@@ -296,22 +296,22 @@ class TestRecover:
             assert kv.save_snapshot(name, str(tmp_path / "file")).member == 0
             kv.shutdown(name)
             words = ["recover", "--from", "0", "--force-new-cluster", "--data-dir", data_dir]
-            said = run(name, *words, stdin="n\n")
-            assert said.exit_code == 1
-            assert "Aborted" in said.stderr
+            result = run(name, *words, stdin="n\n")
+            assert result.exit_code == 1
+            assert "Aborted" in result.stderr
             assert sorted(path.name for path in (Path(data_dir) / name).iterdir()) == ["0"]
             interrupt_recovery(name, data_dir)
             with pytest.raises((StartTimeout, StartFailed)):
                 kv.start(name, members=1, data_dir=data_dir, config=CONFIG, start_timeout_s=1)
             eventually(lambda: "the recovery of member 0 was interrupted" in str(kv.status(name).members))
-            said = run(name, *words, stdin="y\n")
-            assert said.exit_code == 0, said.output
-            assert "An earlier recovery from member 0 was interrupted" in said.stderr
+            result = run(name, *words, stdin="y\n")
+            assert result.exit_code == 0, result.output
+            assert "An earlier recovery from member 0 was interrupted" in result.stderr
             with kv.connect(name) as client:
                 found = client.get_versioned("key")
                 assert found is not None
                 assert (found.value, found.version) == ("value", version)
                 client.put("key", "again")
-            said = run(name, *words, "--yes")
-            assert (said.exit_code, said.stdout) == (1, "")
-            assert "has a quorum" in said.stderr
+            result = run(name, *words, "--yes")
+            assert (result.exit_code, result.stdout) == (1, "")
+            assert "has a quorum" in result.stderr

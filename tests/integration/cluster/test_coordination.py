@@ -62,13 +62,13 @@ class Holder:
     def write(self, key: str) -> str:
         """Tries a fenced write with the lock, and with a bare token that skips the local check. Returns the errors."""
         token: Any = kv.LeaseToken(NAME, self.held.id)
-        told = []
+        errors = []
         for fence in (self.held, token):
             try:
                 self.store.put(key, "late", fence=fence)
             except kv.OperationError as rejection:
-                told.append(type(rejection).__name__)
-        return " ".join(told)
+                errors.append(type(rejection).__name__)
+        return " ".join(errors)
 
 
 def take_over(store: kv.Client, name: str) -> tuple[kv.Permit, kv.Permit, kv.Claim]:

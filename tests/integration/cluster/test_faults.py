@@ -304,19 +304,19 @@ class TestProcesses:
     def test_a_timed_pause_ends_by_itself_and_its_real_times_are_recorded(self, injector: Faults) -> None:
         stopped = others_of_three(leader_of(NAME))[0]
         process = psutil.Process(row_of(NAME, stopped).pid)
-        looks_ns, answered_ns = [time.monotonic_ns()], []
+        polls_ns, answered_ns = [time.monotonic_ns()], []
         with ThreadPoolExecutor(1) as pool:
             pause = pool.submit(injector.pause, stopped, only="peer", for_s=1.0)
             pause.add_done_callback(lambda _: answered_ns.append(time.monotonic_ns()))
-            eventually(lambda: looks_ns.append(time.monotonic_ns()) or process.status() == psutil.STATUS_STOPPED)
-            last_ns = looked_ns = time.monotonic_ns()
-            while process.status() == psutil.STATUS_STOPPED:  # not earlier than looked_ns
-                last_ns, looked_ns = looked_ns, time.monotonic_ns()
+            eventually(lambda: polls_ns.append(time.monotonic_ns()) or process.status() == psutil.STATUS_STOPPED)
+            last_ns = polled_ns = time.monotonic_ns()
+            while process.status() == psutil.STATUS_STOPPED:  # not earlier than polled_ns
+                last_ns, polled_ns = polled_ns, time.monotonic_ns()
             pause.result()
-        asked_ns = eventually(lambda: time.monotonic_ns() > looked_ns + 1e9 and time.monotonic_ns())
+        asked_ns = eventually(lambda: time.monotonic_ns() > polled_ns + 1e9 and time.monotonic_ns())
         row = injector.faults()[-1]
         # The pause began after the last poll that saw the process running, and before `pause` returned.
-        assert looks_ns[-2] <= row["t_start"] <= answered_ns[0]
+        assert polls_ns[-2] <= row["t_start"] <= answered_ns[0]
         assert last_ns <= row["t_end"] < asked_ns, "when it ended, not when somebody asked"
 
     def test_a_paused_peer_stays_paused_when_its_server_is_killed(self, injector: Faults) -> None:

@@ -179,9 +179,9 @@ class TestPeers:
         other = encode_genesis(
             type(genesis)(cluster_id=b"another cluster!", group=NAME, configuration=genesis.configuration, settings=b"")
         )
-        said = ray.get([peer.bootstrap.remote(data) for data in (other, b"noise")], timeout=10)
-        assert "belongs to another cluster already" in said[0]
-        assert "no genesis record" in said[1]
+        replies = ray.get([peer.bootstrap.remote(data) for data in (other, b"noise")], timeout=10)
+        assert "belongs to another cluster already" in replies[0]
+        assert "no genesis record" in replies[1]
 
     @pytest.mark.parametrize(
         "said",
@@ -208,16 +208,16 @@ class TestServers:
     def test_a_malformed_request_is_rejected_and_counted(self) -> None:
         server, garbage = actor(server_name), [*malformed(), READ.encode(Read())]
         submitted = answers([server.submit.remote(data) for data in garbage])
-        assert [ANSWER.decode(said) for said in submitted] == [Unreadable()] * len(garbage)
+        assert [ANSWER.decode(reply) for reply in submitted] == [Unreadable()] * len(garbage)
         asked = answers([server.query.remote(data) for data in garbage])
-        assert {type(QUERY_ANSWER.decode(said)) for said in asked} == {Unknown}
+        assert {type(QUERY_ANSWER.decode(reply)) for reply in asked} == {Unknown}
         assert ray.get(server.status.remote(), timeout=10)["malformed"] >= 2 * len(garbage)
 
     def test_a_request_of_another_version_is_rejected(self) -> None:
         request = bytearray(encode_query(Query(requests=[b"x"], consistency="linearizable", timeout_ms=100)))
         request[0] ^= 0x40
-        (said,) = answers([actor(server_name).query.remote(bytes(request))])
-        answer = QUERY_ANSWER.decode(said)
+        (reply,) = answers([actor(server_name).query.remote(bytes(request))])
+        answer = QUERY_ANSWER.decode(reply)
         assert isinstance(answer, Unknown)
         assert "version of raft-actors that the group runs" in answer.why
 

@@ -95,11 +95,11 @@ def test_members_restart_after_the_starting_jobs_environment_is_gone(ray_cluster
     with shutting_down(name), shutting_down(f"{name}-large"):
         address = ray.get_runtime_context().gcs_address
         environment = {"PYTHONPATH": str(REPOSITORY)}
-        said = run_script(
+        output = run_script(
             tmp_path / "driver.py", address, str(python), str(home), name, environment=environment, timeout_s=240
         )
-        assert "COUNTED b'1'" in said
-        assert "VERSION" in said
+        assert "COUNTED b'1'" in output
+        assert "VERSION" in output
         python.unlink()
         (tmp_path / "beside.py").unlink()
         (before,) = kv.status(name).members

@@ -104,9 +104,9 @@ class TestALostDisk:
             eventually(lambda: status_of(name, lost).state == "uninitialised")
             running.wait_for_more()
             assert shape(members) == VOTERS, "the log still means the lost directory"
-            said: list[str] = []
-            members.replace(lost, on_progress=said.append)
-            assert said[0].startswith(f"starting member {lost}: "), said
+            progress: list[str] = []
+            members.replace(lost, on_progress=progress.append)
+            assert progress[0].startswith(f"starting member {lost}: "), progress
             assert shape(members) == VOTERS
             after = status_of(name, lost)
             assert (after.state, after.directory_id != before.directory_id) == ("running", True)
@@ -171,11 +171,11 @@ class TestALostDisk:
 class TestAddingAndRemoving:
     def test_the_group_grows_and_shrinks_and_its_clients_follow(self, counted: Counted) -> None:
         """Must be the last test on the shared group, because it leaves two members."""
-        said: list[str] = []
+        progress: list[str] = []
         with load(counted) as running:
-            assert counted.members.add(on_progress=said.append) == 3
+            assert counted.members.add(on_progress=progress.append) == 3
             assert shape(counted.members) == [*VOTERS, (3, "voter")]
-            assert any("behind" in sentence for sentence in said), said
+            assert any("behind" in sentence for sentence in progress), progress
             running.wait_for_more()
             # the client has never heard of 3, and follows a hint to it
             assert counted.members.move_leader(3) == 3
@@ -230,14 +230,14 @@ class TestTheCommands:
 
         rows = json.loads(run("member", "list")[0])
         assert [(row["id"], row["is"], row["state"]) for row in rows] == [(n, "voter", "running") for n in range(3)]
-        out, talk = run("member", "add")
-        assert "Added member 3 to store" in talk
+        out, stderr = run("member", "add")
+        assert "Added member 3 to store" in stderr
         assert [row["id"] for row in json.loads(out)] == [0, 1, 2, 3]
         assert "votes already" in run("member", "promote", "3", code=1)[1]
         assert "Member 2 is now the leader" in run("move-leader", "2")[1]
         assert "a new data directory" in run("member", "replace", "2")[1]
-        out, talk = run("member", "remove", "3")
-        assert "Its data was left" in talk
+        out, stderr = run("member", "remove", "3")
+        assert "Its data was left" in stderr
         assert [row["id"] for row in json.loads(out)] == [0, 1, 2]
         assert "no member 3" in run("member", "replace", "3", code=1)[1]
 

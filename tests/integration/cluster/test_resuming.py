@@ -46,20 +46,22 @@ def test_a_store_resumes_after_its_volume_was_made_group_writable(
 
     root = Path(data_dir) / group_name
     subprocess.run(["chmod", "-R", "g+rwX", str(root)], check=True)
-    told: list[str] = []
+    progress: list[str] = []
     with kv.start(
         group_name,
         data_dir=data_dir,
         config=CONFIG,
         must_exist=True,
         start_timeout_s=TOO_LONG_S,
-        on_progress=told.append,
+        on_progress=progress.append,
     ) as store:
         assert (store.began, store.get("k")) == ("resumed", "v")
     eventually(lambda: all_running(group_name))
     files = [path for member in root.iterdir() for path in member.iterdir()]
     assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
-    assert list(dict.fromkeys(map(phase_of, told))) == [STARTING_KEEPER, STARTING_MEMBERS, AWAITING_LEADER], told
+    assert list(dict.fromkeys(map(phase_of, progress))) == [STARTING_KEEPER, STARTING_MEMBERS, AWAITING_LEADER], (
+        progress
+    )
     kv.shutdown(group_name)
 
     for member in "01":

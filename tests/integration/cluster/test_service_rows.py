@@ -18,7 +18,7 @@ from raft_actors import faults, kv
 from raft_actors.storage.directory import SNAPSHOT_SUFFIX
 from tests.campaigns.catalogue.lab import COMMIT_S
 from tests.campaigns.catalogue.row import config_of
-from tests.campaigns.catalogue.service import GET_ON_S, OPERATION_S, Service, ServiceClient, ServiceRow
+from tests.campaigns.catalogue.service import OPERATION_S, PROGRESS_S, Service, ServiceClient, ServiceRow
 from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
 from tests.integration.cluster.judging import checking_linearizability
 from tests.support.cluster.world import Load, eventually, leader_of, row_of
@@ -196,14 +196,14 @@ def test_pauses_longer_than_an_election(begin: Begin) -> None:
         labels = [f"c{number}" for number in range(5)]
         clients = [stack.enter_context(kv.connect(store.group, label=label, timeout_s=OPERATION_S)) for label in labels]
         asking = [ServiceClient(client, number, 5) for number, client in enumerate(clients)]
-        load = stack.enter_context(Load(*(client.go_on for client in asking)))
+        load = stack.enter_context(Load(*(client.step for client in asking)))
         for _ in range(3):
             leads = leader_of(store.group)
             injector.pause(leads)
             eventually(lambda paused=leads: kv.status(store.group).leader not in (None, paused))
-            load.wait_for_more_of_each(3, GET_ON_S)
+            load.wait_for_more_of_each(3, PROGRESS_S)
             injector.resume(leads)
-            load.wait_for_more_of_each(3, GET_ON_S)
+            load.wait_for_more_of_each(3, PROGRESS_S)
     injector.check()
 
 

@@ -141,8 +141,8 @@ def test_a_member_that_lags_behind_the_compacted_log_gets_a_snapshot(store: kv.C
         load.wait_for_more()
     assert store.get_many(list(written)) == written
     eventually(lambda: len({member.last_applied for member in members()}) == 1)
-    told = ray.get(peer_of(NAME, laggard.id).events.remote(0, 0))
-    kinds = [(event["kind"], event["details"].get("how")) for event in told]
+    events = ray.get(peer_of(NAME, laggard.id).events.remote(0, 0))
+    kinds = [(event["kind"], event["details"].get("how")) for event in events]
     assert ("snapshot", "fetched") in kinds
 
 
@@ -164,9 +164,9 @@ def test_a_member_with_a_damaged_snapshot_falls_back_to_the_previous_one(
         assert store.get("last") == "after the snapshots"
         assert len(store.scan("k")) == 200
         events = ray.get(peer_of(group_name, 0).events.remote(0, 0))
-        told = [event["details"]["why"] for event in events if event["kind"] == DAMAGED]
-        assert len(told) == 1
-        assert newest.name.split("-")[1] in told[0]
+        reasons = [event["details"]["why"] for event in events if event["kind"] == DAMAGED]
+        assert len(reasons) == 1
+        assert newest.name.split("-")[1] in reasons[0]
         assert (row_of(group_name, 0).snapshot_index or 0) < index
 
 

@@ -154,8 +154,8 @@ class TestInvalidArguments:
             "    except raft_actors.UnsupportedEnvironment as rejection:\n"
             "        print(rejection)\n"
         )
-        said = run_script(tmp_path / "no_ray.py", environment={"PYTHONPATH": str(REPOSITORY)})
-        assert said.count("call ray.init()") == 5, said
+        output = run_script(tmp_path / "no_ray.py", environment={"PYTHONPATH": str(REPOSITORY)})
+        assert output.count("call ray.init()") == 5, output
 
 
 WITH_OWN_MODULES = """
@@ -377,21 +377,21 @@ class TestDirectoriesThatCannotBeUsed:
         with pytest.raises((StartTimeout, StartFailed)):
             kv.start(group_name, members=5, data_dir=data_dir, config=CONFIG, start_timeout_s=1)
         members = eventually(lambda: all_failed(group_name, 5))
-        said = {member.id: str(member.error) for member in members}
-        assert "belongs to member 0 of group 'another'" in said[0]
-        assert "give each member its own data_dir" in said[0]
-        assert f"has format {records.FORMAT_VERSION + 1}" in said[1]
-        assert "upgrade raft-actors" in said[1]
-        assert "is not a directory; move it away" in said[2]
-        assert f"{segment} is damaged at byte" in said[3]
-        assert "replace this member" in said[3]
-        assert "was written by an earlier version of raft-actors" in said[4]
-        assert "`raft-kv dump --backup BACKUP FILE`" in said[4]
+        errors = {member.id: str(member.error) for member in members}
+        assert "belongs to member 0 of group 'another'" in errors[0]
+        assert "give each member its own data_dir" in errors[0]
+        assert f"has format {records.FORMAT_VERSION + 1}" in errors[1]
+        assert "upgrade raft-actors" in errors[1]
+        assert "is not a directory; move it away" in errors[2]
+        assert f"{segment} is damaged at byte" in errors[3]
+        assert "replace this member" in errors[3]
+        assert "was written by an earlier version of raft-actors" in errors[4]
+        assert "`raft-kv dump --backup BACKUP FILE`" in errors[4]
 
         def named() -> bool:
             with pytest.raises((StartTimeout, StartFailed)) as rejection:
                 kv.start(group_name, start_timeout_s=1)
-            return all(error in str(rejection.value) for error in said.values())
+            return all(error in str(rejection.value) for error in errors.values())
 
         eventually(named)
         kv_shutdown_with_failures(group_name)

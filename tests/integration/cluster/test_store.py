@@ -103,8 +103,8 @@ class TestBasicCalls:
         )
         address, environment = ray.get_runtime_context().gcs_address, {"PYTHONPATH": str(REPOSITORY)}
         for run in ("first", "second"):
-            said = run_script(tmp_path / "script.py", address, NAME, run, environment=environment)
-            assert "the same: True True" in said, run
+            output = run_script(tmp_path / "script.py", address, NAME, run, environment=environment)
+            assert "the same: True True" in output, run
 
     def test_if_version_rejects_a_write_with_another_version(self, store: kv.Client) -> None:
         version = store.put("c", 1, if_version=0)
@@ -392,8 +392,8 @@ class TestFailures:
 def equal_hashes() -> tuple[MemberStatus, ...]:
     """The members, when all have applied the same and say the same state hash."""
     members = all_running(NAME)
-    said = {(member.last_applied, member.state_hash) for member in members}
-    if len(said) != 1:
+    states = {(member.last_applied, member.state_hash) for member in members}
+    if len(states) != 1:
         raise ValueError(f"members differ: {[member.row() for member in kv.status(NAME).members]}")
     return members
 
@@ -519,6 +519,6 @@ class TestWatching:
                 kill_process(member.server_pid)
                 for value in range(3):
                     store.put("watched/x", value, timeout_s=SLOW_S)
-                told = [next(changes) for _ in range(3)]
-                assert [(change.value, change.after_gap) for change in told] == [(0, False), (1, False), (2, False)]
+                received = [next(changes) for _ in range(3)]
+                assert [(change.value, change.after_gap) for change in received] == [(0, False), (1, False), (2, False)]
                 eventually(lambda: all_running(NAME))

@@ -169,7 +169,7 @@ class Peer(Member):
     actor: MemberActor
 
     def __init__(self, member_id: MemberId, group: Members) -> None:
-        super().__init__(member_id, group.network, group.tell, group.checks)
+        super().__init__(member_id, group.network, group.log_event, group.checks)
         self.group = group
         self.flushes = Flushes()
         self._woken = asyncio.Event()

@@ -101,8 +101,8 @@ class Application:
             assert self.host.stopped is not None
             answer = self.host.stopped
         self.take_answers()
-        told = APPLY_ANSWER.decode(APPLY_ANSWER.encode(answer))
-        return lambda engine: engine.applied(call.call_id, told)
+        decoded = APPLY_ANSWER.decode(APPLY_ANSWER.encode(answer))
+        return lambda engine: engine.applied(call.call_id, decoded)
 
     def _give(self, asked: AskSlice, now_ms: int) -> Callable[[PeerEngine], None]:
         given = self.slices.give(self.host, asked)

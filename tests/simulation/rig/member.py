@@ -165,13 +165,13 @@ class Member:
         assert self.storage is not None
         count = len(self.waiting.writes) if count is None else count
         done, self.waiting.writes = self.waiting.writes[:count], self.waiting.writes[count:]
-        told: list[Callable[[PeerEngine], None]] = []
+        notifications: list[Callable[[PeerEngine], None]] = []
         for is_group, works in groupby(done, key=lambda work: isinstance(work, Persist)):
             if is_group:
-                told.append(self._write_group([work for work in works if isinstance(work, Persist)]))
+                notifications.append(self._write_group([work for work in works if isinstance(work, Persist)]))
             else:
-                told += [self._compact(work.to) for work in works if isinstance(work, Compact)]
-        return told
+                notifications += [self._compact(work.to) for work in works if isinstance(work, Compact)]
+        return notifications
 
     def _write_group(self, group: list[Persist]) -> Callable[[PeerEngine], None]:
         assert self.storage is not None

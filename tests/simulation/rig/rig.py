@@ -225,7 +225,7 @@ class Group(SteppedGroup):
         assert member.empty is None, f"member {number} waits already"
         member.disk_held = member.application_held = False
         member.wait(self.disks.open(MemberId(number)))
-        self.tell(f"{number} is empty")
+        self.log_event(f"{number} is empty")
 
     def put_on_disk(self, number: int, *entries: Entry, term: int | None = None) -> None:
         """Appends entries and a term to the disk of a member that is down, to set up a history without running it."""

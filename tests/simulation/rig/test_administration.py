@@ -68,8 +68,8 @@ def added() -> Group:
     group.deliver_all()
     four = group.members[MemberId(4)].directory_id
     assert four is not None
-    line = Member(member_id=MemberId(4), directory_id=four, voter=False)
-    assert isinstance(group.change(1, AddMember(member=line)), ChangeStarted)
+    member = Member(member_id=MemberId(4), directory_id=four, voter=False)
+    assert isinstance(group.change(1, AddMember(member=member)), ChangeStarted)
     return group
 
 

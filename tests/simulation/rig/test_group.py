@@ -136,7 +136,7 @@ class TestFollowers:
         group.run_until(lambda: group.log(1) == group.log(2) and group.applied(1) == [b"committed"])
 
     def test_a_duplicate_append_is_not_answered_before_the_original_is_durable(self) -> None:
-        """It causes no write of its own, and still must wait for the write of the first copy."""
+        """The duplicate causes no write, but must still wait for the write of the original."""
         group = Group(3)
         group.elect(1)
         group.crash(3)

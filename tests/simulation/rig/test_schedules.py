@@ -29,11 +29,11 @@ SECTOR_BYTES = 512
 
 def configuration_entry(index: int, *members: tuple[int, int], term: int = 1) -> Entry:
     """Builds a configuration entry. Each voter is given as (member id, number of wipes)."""
-    lines = tuple(
+    slots = tuple(
         Member(member_id=MemberId(number), directory_id=directory_id(number, wipes), voter=True)
         for number, wipes in members
     )
-    return Entry(id=EntryId(Term(term), LogIndex(index)), payload=Configuration(members=lines), stamp_ms=0)
+    return Entry(id=EntryId(Term(term), LogIndex(index)), payload=Configuration(members=slots), stamp_ms=0)
 
 
 class TestUnknownLeader:

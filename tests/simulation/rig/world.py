@@ -64,18 +64,18 @@ class SteppedGroup:
         self.clock = ManualClock()
         self.network = Network()
         self.checks = Checks()
-        self.story: list[str] = [f"seed {seed}"]
+        self.event_log: list[str] = [f"seed {seed}"]
         self._told: dict[MemberId, tuple[int, int]] = {}
         self._read_count = self._save_count = 0
         self._transfer_count = 0
         places = map(MemberId, range(1, size + spare + 1))
-        self.members = {number: Member(number, self.network, self.tell, self.checks) for number in places}
+        self.members = {number: Member(number, self.network, self.log_event, self.checks) for number in places}
         self._bootstrap({MemberId(number): number not in set(learners) for number in range(1, size + 1)}, sessions)
 
     def _bootstrap(self, listed: dict[MemberId, bool], sessions: SessionLimits | None) -> None:
         """Starts these members, each a voter or not, on empty disks."""
         storages = {number: self.disks.open(number) for number in listed}
-        lines = tuple(
+        members = tuple(
             ConfiguredMember(
                 member_id=number, directory_id=storages[number].recovered.incarnation.directory_id, voter=voter
             )
@@ -83,9 +83,9 @@ class SteppedGroup:
         )
         settings = encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b""))
         self.genesis = Genesis(
-            cluster_id=cluster_id_of(GROUP, lines, settings),
+            cluster_id=cluster_id_of(GROUP, members, settings),
             group=GROUP,
-            configuration=Configuration(members=lines),
+            configuration=Configuration(members=members),
             settings=settings,
         )
         for number, storage in storages.items():
@@ -93,9 +93,9 @@ class SteppedGroup:
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def tell(self, line: str) -> None:
+    def log_event(self, line: str) -> None:
         """Adds a line to the trace."""
-        self.story.append(line)
+        self.event_log.append(line)
 
     def _member(self, number: int) -> Member:
         return self.members[MemberId(number)]
@@ -121,9 +121,9 @@ class SteppedGroup:
             while member.engine is not None and member.waiting.files and not member.disk_held:
                 self._event(member, member.do_filing())
             while member.engine is not None and member.waiting.application_calls and not member.application_held:
-                told = member.application_work()
-                if told is not None:
-                    self._event(member, told)
+                notify = member.application_work()
+                if notify is not None:
+                    self._event(member, notify)
             if member.engine is not None and member.reattaches and not member.application_held:
                 self.start_application(member.member_id)
 
@@ -133,13 +133,13 @@ class SteppedGroup:
                 now = (member.engine.state.commit_index, member.applied_index())
                 commit, applied = self._told.get(number, (0, 0))
                 if now[0] > commit:
-                    self.tell(f"{number} commits {now[0]}")
+                    self.log_event(f"{number} commits {now[0]}")
                 if now[1] > applied:
-                    self.tell(f"{number} has applied {now[1]}")
+                    self.log_event(f"{number} has applied {now[1]}")
                 self._told[number] = now
 
     def _failure(self, what: str) -> str:
-        return what + "\n\nlast events:\n" + "\n".join(self.story[-40:])
+        return what + "\n\nlast events:\n" + "\n".join(self.event_log[-40:])
 
     def state(self, number: int) -> State:
         """The core state of a member that runs."""
@@ -154,7 +154,9 @@ class SteppedGroup:
     def _begin(self, member: Member, storage: Storage) -> None:
         member.begin(storage, self.genesis, self.config, self.clock, self.rng)
         engine = member.running()
-        self.tell(f"{member.member_id} starts, term={engine.state.current_term} last={place(engine.state.log.last)}")
+        self.log_event(
+            f"{member.member_id} starts, term={engine.state.current_term} last={place(engine.state.log.last)}"
+        )
         self.start_application(member.member_id)
         hello = Hello(cluster_id=self.genesis.cluster_id, sender=member.member_id, incarnation=engine.state.incarnation)
         if engine.state.incarnation.start_count > 1:
@@ -172,7 +174,7 @@ class SteppedGroup:
 
     def _end(self, number: int, how: str) -> None:
         member = self._member(number)
-        self.tell(f"{number} {how}")
+        self.log_event(f"{number} {how}")
         for request in member.end():
             self.network.send(reply_to(request, None))
         self._told[member.member_id] = (0, member.applied_index())
@@ -230,7 +232,7 @@ class SteppedGroup:
     def trace_flight(self, flight: Flight, what: str = "") -> None:
         """Traces a delivered or lost message. An invitation is traced only if its target waits for one."""
         if flight.method != "join" or (flight.part is Part.REQUEST and self._member(flight.dst).empty is not None):
-            self.tell(f"{what}{flight}")
+            self.log_event(f"{what}{flight}")
 
     def _arrive(self, flight: Flight) -> None:
         self.network.take(flight)
@@ -292,14 +294,14 @@ class SteppedGroup:
 
     def _sync(self, member: Member, count: int | None = None) -> None:
         try:
-            told = member.sync(count)
+            notify = member.sync(count)
         except MachineStopped:
             self.crash(member.member_id)
         except StorageFailed as failure:
-            self.tell(f"{member.member_id} stops itself: {failure.message}")
+            self.log_event(f"{member.member_id} stops itself: {failure.message}")
             self.crash(member.member_id)
         else:
-            for tell in told:
+            for tell in notify:
                 if member.engine is not None:
                     self._event(member, tell)
 

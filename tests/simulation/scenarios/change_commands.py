@@ -40,12 +40,12 @@ def _listed(group: Group, number: int) -> str:
 def describe(configuration: Configuration) -> str:
     """`1,2,(3'),4?`: a learner in brackets, an empty slot with a question mark."""
     return ",".join(
-        f"{line.member_id}?"
-        if line.is_empty
-        else named(line.directory_id)
-        if line.voter
-        else f"({named(line.directory_id)})"
-        for line in configuration.members
+        f"{member.member_id}?"
+        if member.is_empty
+        else named(member.directory_id)
+        if member.voter
+        else f"({named(member.directory_id)})"
+        for member in configuration.members
     )
 
 

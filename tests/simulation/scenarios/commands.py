@@ -145,22 +145,22 @@ def _heal(scene: Scene, words: list[str]) -> None:
 def _lead(scene: Scene, words: list[str]) -> None:
     """`lead 1`: like `elect`, but prints only the term."""
     group = scene.group
-    told = len(group.story)
+    length_before = len(group.event_log)
     group.elect(int(words[0]))
-    group.story[told:] = [f"{words[0]} leads in term {group.state(int(words[0])).current_term}"]
+    group.event_log[length_before:] = [f"{words[0]} leads in term {group.state(int(words[0])).current_term}"]
 
 
 def _quietly(scene: Scene, words: list[str]) -> None:
     """`quietly`, `quietly 700`, `quietly COMMAND`: `deliver`, `pass 700` or COMMAND, without printing messages."""
     group = scene.group
-    told = len(group.story)
+    length_before = len(group.event_log)
     if words and not words[0].isdigit():
-        group.story += COMMANDS[words[0]](scene, words[1:]) or []
+        group.event_log += COMMANDS[words[0]](scene, words[1:]) or []
     else:
         if words:
             group.pass_time(int(words[0]))
         group.deliver_all()
-    group.story[told:] = [line for line in group.story[told:] if " -> " not in line]
+    group.event_log[length_before:] = [line for line in group.event_log[length_before:] if " -> " not in line]
 
 
 def _pass(scene: Scene, words: list[str]) -> None:
@@ -179,7 +179,7 @@ def _look(scene: Scene, words: list[str]) -> None:
         member = scene.member(word)
         deadline = member.running().election_timer.deadline
         if deadline is None or deadline.at_ms > scene.group.clock.time_ms:
-            scene.group.tell(f"{word} has time")
+            scene.group.log_event(f"{word} has time")
         else:
             scene.group.timeout(int(word))
 
@@ -254,12 +254,12 @@ def _restart(scene: Scene, words: list[str]) -> None:
         try:
             scene.group.restart(int(word))
         except StorageError as rejection:
-            scene.group.tell(f"{word} does not start, {type(rejection).__name__}: {rejection}")
+            scene.group.log_event(f"{word} does not start, {type(rejection).__name__}: {rejection}")
             continue
         storage = scene.member(word).storage
         assert storage is not None
         if storage.recovered.torn_bytes:
-            scene.group.tell(f"{word} dropped a torn tail of {storage.recovered.torn_bytes} bytes")
+            scene.group.log_event(f"{word} dropped a torn tail of {storage.recovered.torn_bytes} bytes")
 
 
 class _Wrong(Journal):

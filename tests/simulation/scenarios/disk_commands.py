@@ -33,12 +33,12 @@ def _entry(index: int, word: str) -> Entry:
     term, _, listed = word.partition(":")
     if not listed:
         return Entry(id=EntryId(Term(int(term)), LogIndex(index)), payload=Command(data=term.encode()), stamp_ms=0)
-    lines = []
+    members = []
     for name in listed.split(","):
         number = int(name.strip("()'"))
         directory = directory_id(number, name.count("'"))
-        lines.append(Member(member_id=MemberId(number), directory_id=directory, voter="(" not in name))
-    payload = Configuration(members=tuple(lines))
+        members.append(Member(member_id=MemberId(number), directory_id=directory, voter="(" not in name))
+    payload = Configuration(members=tuple(members))
     return Entry(id=EntryId(Term(int(term)), LogIndex(index)), payload=payload, stamp_ms=0)
 
 

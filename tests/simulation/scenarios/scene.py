@@ -125,19 +125,19 @@ class Scene:
         """Somebody asks a member to hand leadership over."""
         self.transfers.append((self.group.members[MemberId(number)], self.group.transfer(number, to)))
 
-    def tell_ended(self) -> None:
+    def log_ended(self) -> None:
         """Adds a trace line for each request that has ended."""
         for member, transfer in list(self.transfers):
             if transfer in member.transfer_answers:
                 self.transfers.remove((member, transfer))
-                self.group.tell(f"transfer at {member.member_id}: {member.transfer_answers[transfer].why.value}")
+                self.group.log_event(f"transfer at {member.member_id}: {member.transfer_answers[transfer].why.value}")
         waiting, self.asked = self.asked, []
         for asked in waiting:
             news = self._ended(asked)
             if news is None:
                 self.asked.append(asked)
             else:
-                self.group.tell(f"{asked.label} at {asked.member.member_id}: {news}")
+                self.group.log_event(f"{asked.label} at {asked.member.member_id}: {news}")
 
     def _ended(self, asked: Asked) -> str | None:
         application = asked.member.application

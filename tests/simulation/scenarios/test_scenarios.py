@@ -57,10 +57,10 @@ def run(scene: Scene, command: str) -> tuple[str, ...]:
     if name == "group":
         scene.begin(words)
         return ()
-    told = len(scene.group.story)
-    scene.group.story += COMMANDS[name](scene, words) or []
-    scene.tell_ended()
-    return tuple(scene.group.story[told:])
+    length_before = len(scene.group.event_log)
+    scene.group.event_log += COMMANDS[name](scene, words) or []
+    scene.log_ended()
+    return tuple(scene.group.event_log[length_before:])
 
 
 @pytest.mark.parametrize("path", sorted(HERE.glob("*.txt")), ids=lambda path: path.stem)

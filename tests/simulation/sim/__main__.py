@@ -80,10 +80,10 @@ def _run(parsed: argparse.Namespace) -> int:
 
 def _run_until_found(first: int, seeds: int | None, events: int) -> int:
     """Runs seeds until the first finding. Prints the progress as JSON, also on SIGTERM."""
-    said: dict[str, object] = {"seeds_run": 0}
+    summary: dict[str, object] = {"seeds_run": 0}
 
     def leave(_number: int, _frame: FrameType | None) -> None:
-        print(json.dumps(said), flush=True)
+        print(json.dumps(summary), flush=True)
         os._exit(0)
 
     signal.signal(signal.SIGTERM, leave)
@@ -94,8 +94,8 @@ def _run_until_found(first: int, seeds: int | None, events: int) -> int:
         except WorldFailed as failed:
             print(json.dumps({"rule": failed.rule, "text": str(failed), "seed": world.seed, "seeds_run": run}))
             return 1
-        said["seeds_run"] = run
-    print(json.dumps(said))
+        summary["seeds_run"] = run
+    print(json.dumps(summary))
     return 0
 
 
@@ -104,12 +104,12 @@ def _replay(parsed: argparse.Namespace) -> int:
     try:
         world.run(parsed.events)
     except WorldFailed as failed:
-        print(failed if parsed.all else "\n".join(str(failed).splitlines()[: -len(world.story.lines())]))
+        print(failed if parsed.all else "\n".join(str(failed).splitlines()[: -len(world.event_log.lines())]))
         if not parsed.all:
-            print("\n".join(world.story.lines()[-parsed.lines :]))
+            print("\n".join(world.event_log.lines()[-parsed.lines :]))
         return 1
     if parsed.all:
-        print("\n".join(world.story.lines()))
+        print("\n".join(world.event_log.lines()))
     print(f"seed {parsed.seed}: {world.event_count} events, nothing found")
     return 0
 

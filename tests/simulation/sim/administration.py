@@ -56,7 +56,7 @@ class Administration:
             raise Violation(RULE, f"change {answer.question_id} was not asked for, or is answered again: {answer}")
         (_, made_for, found, change), self._change = self._change, None
         world, state = self.member.world, self.engine.state
-        world.tell(self.member.name, f"{change} made for {made_for}: {answer}")
+        world.log_event(self.member.name, f"{change} made for {made_for}: {answer}")
         if isinstance(answer, ChangeRejected):
             world.administrator.rejected(answer.reason)
             return
@@ -82,5 +82,5 @@ class Administration:
         if answer.question_id not in self.transfers_open:
             raise Violation(RULE, f"transfer {answer.question_id} was not asked for, or ends again: {answer}")
         self.transfers_open.remove(answer.question_id)
-        self.member.world.tell(self.member.name, f"transfer {answer.why.value}")
+        self.member.world.log_event(self.member.name, f"transfer {answer.why.value}")
         self.member.world.administrator.transferred(answer)

@@ -76,7 +76,7 @@ class Administrator:
             self._ask(member, self.next_keeper_change(member))
         elif draw < KEEPER + TRANSFER:
             state = member.engine.state
-            to = self._rng.choice([None, *(line.directory_id for line in state.configurations.in_force.served())])
+            to = self._rng.choice([None, *(slot.directory_id for slot in state.configurations.in_force.served())])
             self._call(member, self._transfer, to)
         else:
             self._ask(member, self._any_change(member.engine.state.configurations.in_force))
@@ -102,7 +102,9 @@ class Administrator:
             return None
         view = self._liveness.across_leaders(view, self._world.timeline.now_us // 1000)
         steps = next_steps(view, seen, promotion_lag_max=self._options.promotion_lag_max, lost_before=self._lost_before)
-        silent = [line.directory_id for line in lost_voters(view, REPLACE_AFTER_S) if line.directory_id is not None]
+        silent = [
+            member.directory_id for member in lost_voters(view, REPLACE_AFTER_S) if member.directory_id is not None
+        ]
         if view.committed and all(isinstance(step, End | Fill) for step in steps):  # every machine is free here
             steps += [RemoveMember(directory_id=each, keep_slot=True) for each in silent if each in self._lost_before][
                 :1
@@ -113,7 +115,7 @@ class Administrator:
                 self._end(step.member_id, seen[step.member_id])
         changes: list[Change] = [step for step in steps if not isinstance(step, End | Fill)]
         if not steps and not self._world.resting:
-            listed = {line.member_id for line in view.lines}
+            listed = {member.member_id for member in view.lines}
             changes = [_add_slot(number) for number in self._world.members if number not in listed]  # more members
         return self._rng.choice(changes) if changes else None
 
@@ -177,8 +179,8 @@ class Administrator:
 
     def _wanted(self, configuration: Configuration) -> list[Change]:
         wanted: list[Change] = [
-            RemoveMember(directory_id=line.directory_id, keep_slot=keep)
-            for line in configuration.served()
+            RemoveMember(directory_id=slot.directory_id, keep_slot=keep)
+            for slot in configuration.served()
             for keep in (False, True)
         ]
         for member in self._world.everybody():
@@ -231,8 +233,8 @@ class Administrator:
         """A leader has appended this."""
         count = self._world.watch.count
         match change:
-            case AddMember(member=line):
-                count("place added" if line.is_empty else "directory seated")
+            case AddMember(member=added):
+                count("place added" if added.is_empty else "directory seated")
             case Promote():
                 count("member promoted")
             case RemoveMember(directory_id=directory_id, keep_slot=keep_slot):

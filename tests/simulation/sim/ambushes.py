@@ -46,7 +46,7 @@ class Ambushes:
             return
         if self._strike is not None and self._strike[0] is step:
             (_, strike), self._strike = self._strike, None
-            self._world.tell("", f"-- strikes {member.member_id}: {step.value}")
+            self._world.log_event("", f"-- strikes {member.member_id}: {step.value}")
             self._world.watch.count(f"struck when {step.value}")
             self._at_once(Trigger(strike, (member,)))
         if step is Step.COMPACTED and self._outrun:

@@ -74,7 +74,7 @@ class Seen:
 
     condition: tuple[ConditionKind, str, Any]
     versions: Mapping[str, int]
-    """The same by key; 0: it was missing."""
+    """The seen version of each key, or 0 if the key was missing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class Wanted:
     depends_on: Seen | None = None
     """The condition of a commit."""
     also: str | None = None
-    """Of a commit: another key that gets this value."""
+    """A second key to which a commit writes the value."""
 
 
 class ClientProcess(Process):
@@ -99,7 +99,7 @@ class ClientProcess(Process):
         self.world = world
         self.clock = SkewedClock(world.timeline, start_ms=5_000, rate=1000)
         self.engine = ClientEngine(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
-        self._known = tuple(line.member_id for line in world.genesis.configuration.members)
+        self._known = tuple(member.member_id for member in world.genesis.configuration.members)
         self.engine.know(self._known)
         self.handles: dict[MemberId, Member] = {}
         """Stale handles of replaced machines, by slot."""
@@ -131,10 +131,10 @@ class ClientProcess(Process):
 
     def _refresh_members(self) -> None:
         """Refreshes the list of members from a random running member."""
-        said = [member.engine.state for member in self.world.members.values() if member.engine is not None]
-        if said:
-            configuration = self.world.rng.choice(said).configurations.in_force
-            known = tuple(line.member_id for line in configuration.served())
+        states = [member.engine.state for member in self.world.members.values() if member.engine is not None]
+        if states:
+            configuration = self.world.rng.choice(states).configurations.in_force
+            known = tuple(slot.member_id for slot in configuration.served())
             if known != self._known:
                 self._known = known
                 self.world.watch.count("clients learned other members")
@@ -202,7 +202,7 @@ class ClientProcess(Process):
         self.engine.begin([operation])
         self._pump()
 
-    def _tell_ended(self) -> None:
+    def _report_ended(self) -> None:
         for ended in self.engine.take_ended():
             for operation, answer in ended.results.items():
                 if callable(operation.waiter):
@@ -241,7 +241,7 @@ class ClientProcess(Process):
         engine.tick(now_ms)
         for call in engine.next_calls(now_ms):
             self._call(call, now_ms)
-        self._tell_ended()
+        self._report_ended()
         tick_ms = engine.next_tick_ms(now_ms)
         if tick_ms is not None:
             delay_us = max(1000, self.clock.until_us(tick_ms))

@@ -106,7 +106,7 @@ class Member:
         self.directory_id = found.incarnation.directory_id
         if found.genesis is None and not self._begins:
             self.empty = storage
-            world.tell(self.name, "is empty, and waits to be invited")
+            world.log_event(self.name, "is empty, and waits to be invited")
             held, self._held = self._held, []
             for caller, call_id, content in held:
                 self._empty_is_called(caller, call_id, content)
@@ -129,7 +129,7 @@ class Member:
         if found.damaged_snapshots:
             world.watch.count("damaged snapshot passed over")
         self.damaged = False  # what was damaged was of no use any more, or is as good as before
-        world.tell(
+        world.log_event(
             self.name,
             f"starts, {len(found.entries)} entries behind {found.base.index}, term {found.hard_state.term}",
         )
@@ -149,12 +149,12 @@ class Member:
             world.watch.count("successor met the lock of an old process")
         except MachineStopped:
             self.disk.end((), power_cut=world.rng.random() < 0.5)
-            world.tell(self.name, "ends while it starts")
+            world.log_event(self.name, "ends while it starts")
         except StorageFailed:
             self.disk.end((), power_cut=False)
-            world.tell(self.name, "cannot open its log")
+            world.log_event(self.name, "cannot open its log")
         except LogDamaged as damage:
-            world.tell(self.name, f"fails: {damage}")
+            world.log_event(self.name, f"fails: {damage}")
             world.watch.count("damaged log met")
             self.disk.end((), power_cut=False)
             self.failed = self.damaged = True
@@ -170,7 +170,7 @@ class Member:
                 self.empty = None
                 self.disk.end((), power_cut=power_cut)
             return
-        self.world.tell(peer.name, how)
+        self.world.log_event(peer.name, how)
         peer.alive = False
         naming = peer.naming
         self.disk.end(peer.works(), power_cut=power_cut)
@@ -239,7 +239,7 @@ class Member:
         server, self.server = self.server, None
         if server is None:
             return
-        self.world.tell(server.name, how)
+        self.world.log_event(server.name, how)
         server.alive = False
         server.end()
 

@@ -218,7 +218,7 @@ class Nemesis(Moments):
         leader = self._leader()
         if leader is not None and leader.peer is not None and leader.server is not None:
             self._note("said to have ended", str(leader.member_id))
-            leader.server.tell_end(leader.peer.engine.state)
+            leader.server.report_end(leader.peer.engine.state)
 
     def kill_server(self) -> None:
         """SIGKILL of an application."""
@@ -373,4 +373,4 @@ class Nemesis(Moments):
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _note(self, what: str, details: str = "") -> None:
-        self._world.tell("", f"-- {what} {details}".rstrip())
+        self._world.log_event("", f"-- {what} {details}".rstrip())

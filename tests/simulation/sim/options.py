@@ -142,7 +142,7 @@ class Options:
     profiles: tuple[str, ...]
     """Network profiles of MIT's labrpc, such as "unreliable"."""
     fault_every_us: int
-    """Between two faults, in the mean."""
+    """The mean time between two faults."""
     fault_every_events: int
     """The same, in events; what comes first counts."""
     faults: tuple[str, ...]

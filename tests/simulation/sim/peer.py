@@ -315,8 +315,8 @@ class PeerProcess(Administration, Process):
     def say_hello(self) -> None:
         """Tell all others that this member has (re)started."""
         state = self.engine.state
-        for line in state.configurations.others(state.member_id):
-            self._tell(line.member_id, "hello", lambda peer: peer.hear_hello(state))
+        for member in state.configurations.others(state.member_id):
+            self._tell(member.member_id, "hello", lambda peer: peer.hear_hello(state))
 
     def hear_hello(self, state: State) -> None:
         """Another peer has (re)started."""
@@ -443,7 +443,7 @@ class PeerProcess(Administration, Process):
             self.member.world.watch.count("snapshot asked for by hand")
 
     def save_snapshot(self) -> None:
-        """Somebody asks for a snapshot."""
+        """Requests a snapshot."""
         self._numbers += 1
         self.saves.add(self._numbers)
         self.engine.save_snapshot(self._numbers)
@@ -474,7 +474,7 @@ class PeerProcess(Administration, Process):
         world = self.member.world
         if kind == "role":
             world.watch.role_changed(self.member, details)
-            world.tell(self.name, f"{details['role']} term={details['term']} ({details['why']})")
+            world.log_event(self.name, f"{details['role']} term={details['term']} ({details['why']})")
             if details["role"] == "leader":
                 if self.engine.state.read_leases_end_ms > self.member.clock.now_ms():
                     world.watch.count("new leader outwaited a read lease")
@@ -483,7 +483,7 @@ class PeerProcess(Administration, Process):
             world.administrator.configured(self, details)
         elif kind in ("snapshot", "snapshot_failed", "state_replaced"):
             world.watch.snapshot(kind, details)
-            world.tell(self.name, f"{kind} {details}")
+            world.log_event(self.name, f"{kind} {details}")
 
     def failed(self, why: str) -> None:
         raise Violation("no member fails", f"member {self.name}: {why}")

@@ -25,7 +25,7 @@ PROGRESS_US: Final = 300 * SECOND_US
 """The time limit of each step. It is generous: elections take seconds."""
 QUIET_TIMEOUTS: Final = 4
 ASK_US: Final = 50_000
-"""Between two changes that are asked for."""
+"""The pause between two requested changes."""
 POLL_US: Final = 10_000
 """How often a condition is polled."""
 STILL_HAPPENINGS: Final = 200_000
@@ -98,7 +98,7 @@ class Rest:
                 raise Violation("progress", f"{what}, and time stands still")
 
     def _lacking_leader(self) -> str | None:
-        """Who still waits, is down, or does not follow the one leader."""
+        """Reports a client that still waits, or a member that is down or does not follow the one leader."""
         for client in self._world.clients:
             if client.under_way:
                 return f"{client.name} waits for operations {list(client.under_way)}"
@@ -213,7 +213,7 @@ class Rest:
         )
 
     def _lacking_members(self) -> str | None:
-        """Every place of the group is served by a voter, once somebody does what a keeper does."""
+        """Takes the keeper's steps until every slot has a voter."""
         lack = self._lacking_voter()
         if lack is not None and self._world.timeline.now_us >= self._asked_us + ASK_US:
             self._asked_us = self._world.timeline.now_us
@@ -228,14 +228,14 @@ class Rest:
     def _lacking_voter(self) -> str | None:
         if (lacking := self._lacking_leader()) is not None:
             return lacking
-        for line in self._world.checks.newest_configuration.members:
-            here = self._world.members[line.member_id]
-            if line.is_empty:
-                return f"place {line.member_id} is empty"
-            if here.directory_id != line.directory_id or here.damaged:
-                return f"the directory of member {line.member_id} is gone"
-            if not line.voter:
-                return f"member {line.member_id} is no voter"
+        for member in self._world.checks.newest_configuration.members:
+            here = self._world.members[member.member_id]
+            if member.is_empty:
+                return f"place {member.member_id} is empty"
+            if here.directory_id != member.directory_id or here.damaged:
+                return f"the directory of member {member.member_id} is gone"
+            if not member.voter:
+                return f"member {member.member_id} is no voter"
         state = self._leads().engine
         assert state is not None, "it has just been seen"
         if state.state.configurations.in_force != self._world.checks.newest_configuration:

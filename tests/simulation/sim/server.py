@@ -137,12 +137,12 @@ class ServerProcess(Process):
         """A process of the peer beside us is gone: the other peers are told (application/peer_link.py)."""
         if peer is self._watched:
             self._watched = None
-            self._timeline.after(self._world.socket_us(), self, self.tell_end, peer.engine.state)
+            self._timeline.after(self._world.socket_us(), self, self.report_end, peer.engine.state)
 
-    def tell_end(self, state: State) -> None:
+    def report_end(self, state: State) -> None:
         """Say that this start of our peer has ended, be it true or not."""
-        for line in state.configurations.others(state.member_id):
-            callee = self._world.members[line.member_id]
+        for member in state.configurations.others(state.member_id):
+            callee = self._world.members[member.member_id]
             message = Message(self.name, callee.member_id, "peer_ended", Part.REQUEST)
             self._world.network.send(message, None, callee.notify, lambda peer: peer.hear_end(state), None)
 

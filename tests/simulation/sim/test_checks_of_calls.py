@@ -174,11 +174,11 @@ class TestPromises:
         second_entry(group)
         group.transfer(1, 2)
         state = group.state(1)
-        told = TimeoutNow(term=Term(1), last_entry=END)
-        group.checks.called(member(group, 1), NUMBER, envelope_from(group, 1, told, to=2))
+        message = TimeoutNow(term=Term(1), last_entry=END)
+        group.checks.called(member(group, 1), NUMBER, envelope_from(group, 1, message, to=2))
         with breaks("who is told to lead holds the log"):
-            told = TimeoutNow(term=Term(1), last_entry=state.log.last)
-            group.checks.called(member(group, 1), RpcId(NUMBER + 1), envelope_from(group, 1, told, to=2))
+            message = TimeoutNow(term=Term(1), last_entry=state.log.last)
+            group.checks.called(member(group, 1), RpcId(NUMBER + 1), envelope_from(group, 1, message, to=2))
 
     @pytest.mark.parametrize(("term", "last"), [(1, END), (2, EntryId(Term(1), LogIndex(2)))])
     def test_detects_timeout_now_obeyed_with_another_log_or_term(self, term: int, last: EntryId) -> None:

@@ -20,23 +20,23 @@ from tests.support.simulation.broken_worlds import D2, D4, breaks, group_at_rest
 
 
 class TestConfigurations:
-    def lines(self, group: Group) -> tuple[Member, ...]:
+    def members(self, group: Group) -> tuple[Member, ...]:
         return group.genesis.configuration.members
 
     @pytest.mark.parametrize("replaced", [1, 2])
     def test_detects_a_change_of_two_members_at_once(self, replaced: int) -> None:
         """Two voters are removed, or one is swapped for another."""
         group = group_at_rest()
-        one, two, three = self.lines(group)
+        one, two, three = self.members(group)
         group.propose(1, b"y")
-        lines = (one, two, replace(three, directory_id=D4)) if replaced == 1 else (one,)
-        payload = Configuration(members=lines)
+        members = (one, two, replace(three, directory_id=D4)) if replaced == 1 else (one,)
+        payload = Configuration(members=members)
         with breaks("one member at a time"):
             configured(group, payload)
 
     def test_an_empty_slot_and_a_learner_are_one_change_each(self) -> None:
         group = group_at_rest()
-        one, two, three = self.lines(group)
+        one, two, three = self.members(group)
         empty = Member(member_id=MemberId(3), directory_id=EMPTY_SLOT, voter=False)
         configured(group, Configuration(members=(one, two, empty)))
         configured(group, Configuration(members=(one, two, replace(three, directory_id=D4, voter=False))))
@@ -46,7 +46,7 @@ class TestConfigurations:
 
     def test_an_uncommitted_configuration_is_possible_until_it_is_overwritten(self) -> None:
         group = group_at_rest()
-        one, two, _ = self.lines(group)
+        one, two, _ = self.members(group)
         smaller = Configuration(members=(one, two))
         group.isolate(1)
         append_configuration(group, 1, smaller)

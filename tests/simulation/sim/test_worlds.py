@@ -144,8 +144,10 @@ def test_every_required_coverage_counter_is_incremented_somewhere() -> None:
     here = Path(__file__).parent
     sources = "".join((here / f"{name}.py").read_text() for name in SOURCES)
     named = {name for name in MUST_BE_SEEN if not name.startswith(("change rejected: ", "transfer "))}
-    said = {text for quoted in re.findall(r"count\(([^()]*)\)", sources) for text in re.findall(r'"([^"]+)"', quoted)}
-    assert named - set(CASES) <= said, "test_model.py shows that the model counts its cases"
+    counted = {
+        text for quoted in re.findall(r"count\(([^()]*)\)", sources) for text in re.findall(r'"([^"]+)"', quoted)
+    }
+    assert named - set(CASES) <= counted, "test_model.py shows that the model counts its cases"
 
 
 @pytest.mark.long

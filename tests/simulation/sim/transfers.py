@@ -148,7 +148,7 @@ class Transfers:
         try:
             return self._reader.read(request, request.bytes_max)
         except (SnapshotDamaged, OSError) as damage:
-            self._world.tell(self._process.name, str(damage))
+            self._world.log_event(self._process.name, str(damage))
             self._world.timeline.after(0, self._process, self._member.disk_failed)
             return None
 

@@ -110,9 +110,9 @@ MUST_BE_SEEN: Final = (
 """The situations that a large campaign must reach."""
 
 _CHECK_QUORUM: Final = "voters answered lately"
-"""In the reason that a leader gives when it steps down (core/election.py)."""
+"""A part of the reason that a leader without a quorum gives for stepping down (core/election.py)."""
 _APPLICATION: Final = "its application is away"
-"""The same (raft_actors/peer/engine.py)."""
+"""A part of the reason that a leader without an application gives (raft_actors/peer/engine.py)."""
 
 Observed: TypeAlias = tuple[Term, LogIndex | None]
 """The term, and the leader's next index for the sender, before a reply is handled."""

@@ -79,7 +79,7 @@ class WorldFailed(AssertionError):
                     *world.options.lines(),
                     "",
                     "last events:",
-                    *world.story.lines(),
+                    *world.event_log.lines(),
                 )
             )
         )
@@ -102,7 +102,7 @@ class Simulation:
         self.rng = random.Random(seed)
         self.options = options or draw(self.rng)
         self.timeline = Timeline()
-        self.story = Trace(kept)
+        self.event_log = Trace(kept)
         self.watch = Watch()
         self.checks = Checks()
         self.commands: RandomCommands | None = None
@@ -130,7 +130,7 @@ class Simulation:
         numbers = [MemberId(number) for number in range(1, self.options.members + 1)]
         places = {number: Disk(self._disks, number, self.rng) for number in numbers}
         storages = {number: place.open() for number, place in places.items()}
-        lines = tuple(
+        members = tuple(
             ConfiguredMember(
                 member_id=number,
                 directory_id=storages[number].recovered.incarnation.directory_id,
@@ -140,9 +140,9 @@ class Simulation:
         )
         settings = Config(limits=LIMITS, sessions=self.options.sessions).settings()
         self.genesis = Genesis(
-            cluster_id=cluster_id_of(GROUP, lines, settings),
+            cluster_id=cluster_id_of(GROUP, members, settings),
             group=GROUP,
-            configuration=Configuration(members=lines),
+            configuration=Configuration(members=members),
             settings=settings,
         )
         self.members = {number: Member(self, number, places[number], begins=True) for number in numbers}
@@ -202,7 +202,7 @@ class Simulation:
     def trace(self) -> str:
         """Returns a digest of the whole run. Needs `kept=None`."""
         digest = blake2b(digest_size=16)
-        for line in self.story.lines():
+        for line in self.event_log.lines():
             digest.update(line.encode())
         digest.update(repr(sorted(self.watch.counts.items())).encode())
         digest.update(repr(self.plan.counts()).encode())
@@ -220,7 +220,7 @@ class Simulation:
 
     def _heal(self) -> None:
         """Heals all links, and resumes or restarts all processes."""
-        self.tell("", "-- everything is healed")
+        self.log_event("", "-- everything is healed")
         self.resting = True
         self.plan.heal()
         self.network.let_go()
@@ -242,16 +242,16 @@ class Simulation:
 
     # -- what its parts tell ------------------------------------------------------------------------------------------
 
-    def tell(self, who: str, what: str) -> None:
+    def log_event(self, who: str, what: str) -> None:
         """Adds a line to the trace."""
-        self.story.add((self.timeline.now_us, who, what))
+        self.event_log.add((self.timeline.now_us, who, what))
 
     def after_event(self, process: PeerProcess, event: Event) -> None:
         """A peer has handled an event, and all that followed from it inside."""
         self.event_count += 1
         if self.event_count == self._halt_at:
             self.timeline.halt()
-        self.story.add((self.timeline.now_us, process.name, event))
+        self.event_log.add((self.timeline.now_us, process.name, event))
         self.checks.after_peer_event(process.member.member_id)
         state = process.engine.state
         if state.commit_index > process.commit_index:
@@ -295,7 +295,7 @@ class Simulation:
 
     def whole_members(self) -> list[Member]:
         """Members of the newest committed configuration that have their disks."""
-        listed = {line.directory_id for line in self.checks.newest_configuration.served()}
+        listed = {slot.directory_id for slot in self.checks.newest_configuration.served()}
         return [member for member in self.members.values() if member.directory_id in listed and not member.damaged]
 
     def has_disks(self, configuration: Configuration, *, without: DirectoryId | None = None) -> bool:
@@ -316,7 +316,7 @@ class Simulation:
         The old one is not told, and some callers keep its handle.
         """
         number = old.number
-        self.tell(old.name, "has a successor")
+        self.log_event(old.name, "has a successor")
         generation = sum(zombie.number == number for zombie in self.zombies) + 1
         member_id = MemberId(GENERATION * generation + number)
         disk = Disk(self._disks, member_id, self.rng)
@@ -334,7 +334,7 @@ class Simulation:
 
     def bury_zombies(self) -> None:
         """Stops the replaced machines that are still in the configuration. Removed ones may keep running."""
-        listed = {line.directory_id for line in self.checks.newest_configuration.served()}
+        listed = {member.directory_id for member in self.checks.newest_configuration.served()}
         for zombie in self.zombies:
             if zombie.directory_id in listed:
                 zombie.bury()
@@ -361,7 +361,7 @@ class Simulation:
 
     def operation_invoked(self, client: ClientProcess, number: int, wanted: Wanted) -> None:
         """Records the start of an operation."""
-        self.tell(client.name, f"{wanted.op} {wanted.key} {wanted.value or ''}begins ({number})")
+        self.log_event(client.name, f"{wanted.op} {wanted.key} {wanted.value or ''}begins ({number})")
         self.keys.asked(wanted.key, is_delete=wanted.op == "delete")
         if wanted.also is not None:
             self.keys.asked(wanted.also, is_delete=False)
@@ -389,7 +389,7 @@ class Simulation:
         raw: bytes | None = None,
     ) -> None:
         """Records the outcome of an operation."""
-        self.tell(client.name, f"{wanted.op} {wanted.key} ends ({number}): {outcome.value} {result!r:.80}")
+        self.log_event(client.name, f"{wanted.op} {wanted.key} ends ({number}): {outcome.value} {result!r:.80}")
         self.outcomes[number] = outcome
         self.watch.count(f"operations {outcome.value}")
         if isinstance(result, Mismatch):

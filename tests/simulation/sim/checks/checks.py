@@ -240,7 +240,7 @@ class Checks:
 
     @property
     def newest_led(self) -> int:
-        """The highest term that anybody led."""
+        """The highest term that had a leader."""
         return self._commits.newest_led
 
     def undisturbed(self, term: int) -> None:

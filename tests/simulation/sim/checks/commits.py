@@ -163,7 +163,7 @@ class Commits:
         before, after = self._tree.configuration_of(node.prev), self._tree.configuration_of(node)
         voters = {voter.directory_id for voter in before.voters()} ^ {voter.directory_id for voter in after.voters()}
         places = set(before.members) ^ set(after.members)
-        if len(voters) > 1 or len({line.member_id for line in places}) > 1:
+        if len(voters) > 1 or len({member.member_id for member in places}) > 1:
             raise Violation("one member at a time", f"{node} makes {after} of {before}")
 
     def _require_votes(self, last: Node, term: int, directory_id: DirectoryId, member: str) -> None:
@@ -189,7 +189,7 @@ class Commits:
             )
 
     def _present_in_leaders(self, node: Node, term: int, directory_id: DirectoryId) -> None:
-        """The same for what becomes committed after a leader of a higher term was elected."""
+        """Checks leader completeness for an entry that is committed after a later leader was elected."""
         if self.newest_led < term or (self.newest_led == term and self.leaders[term].directory_id == directory_id):
             return
         for led_term, leader in self.leaders.items():

@@ -130,7 +130,7 @@ class Disks:
         self.of(directory_id).maybe_named.append(node)
 
     def snapshot_damaged(self, directory_id: DirectoryId) -> None:
-        """Somebody damaged the newest snapshot: the next start may go by an older one."""
+        """Records that the newest snapshot was corrupted, so the next start may use an older one."""
         self.of(directory_id).damaged = True
 
     def compacted(self, directory_id: DirectoryId, to: int) -> None:
@@ -164,16 +164,16 @@ class Disks:
         maybe, disk.maybe = disk.maybe, ()
         if self._comes_back(disk, image):
             return _first_lost(before, disk.nodes)
-        told = f"{_place(disk)}, term {disk.term}, vote {name_of(disk.voted_for)}"
+        known = f"{_place(disk)}, term {disk.term}, vote {name_of(disk.voted_for)}"
         if maybe:
             self.wrote(directory_id, maybe)
             if self._comes_back(disk, image):
                 return _first_lost(before, disk.nodes)
-            told += f" (or {_place(disk)}, term {disk.term}, vote {name_of(disk.voted_for)})"
+            known += f" (or {_place(disk)}, term {disk.term}, vote {name_of(disk.voted_for)})"
         last, hard_state = image.entries[-1].id if image.entries else image.base, image.hard_state
         raise Violation(
             "recovery",
-            f"directory {name_of(directory_id)} was durable up to {told}, snapshot of {disk.snapshot}, and came back "
+            f"directory {name_of(directory_id)} was durable up to {known}, snapshot of {disk.snapshot}, and came back "
             f"with {image.base.term}/{image.base.index} to {last.term}/{last.index}, term {hard_state.term}, "
             f"vote {name_of(hard_state.voted_for)}",
         )

@@ -33,10 +33,10 @@ class Snapshots:
         node = self._commits.find(meta.last, f"a snapshot of {whose}")
         assert node.entry is not None, "a snapshot covers at least one entry"
         at = node.configured_by
-        said = (meta.stamp_ms, meta.configuration_id, meta.configuration)
+        claimed = (meta.stamp_ms, meta.configuration_id, meta.configuration)
         true = (node.entry.stamp_ms, _id_of(at), self._tree.configuration_of(node))
-        if said != true:
-            raise Violation("a snapshot says what it is", f"that of {whose} at {node}: {said}, and it is {true}")
+        if claimed != true:
+            raise Violation("a snapshot says what it is", f"that of {whose} at {node}: {claimed}, and it is {true}")
         return node
 
     def check_term(self, node: Node, term: int, whose: str) -> None:
