@@ -138,12 +138,12 @@ def test_leader_partition_4a(counter: Counter, injector: faults.Faults) -> None:
         injector.heal()
         late = wait(stuck, HEALED_S).not_done
         assert not late, f"{len(late)} of 100 are under way still"
-    well = [each.result() for each in stuck if each.exception() is None]
-    assert len(set(well)) == len(well)
+    succeeded = [each.result() for each in stuck if each.exception() is None]
+    assert len(set(succeeded)) == len(succeeded)
     unknown = [each for each in stuck if isinstance(each.exception(), OperationError)]
-    assert len(well) + len(unknown) == 100
+    assert len(succeeded) + len(unknown) == 100
     total = counter.add()
-    assert before + 2 + len(well) <= total <= before + 2 + 100
+    assert before + 2 + len(succeeded) <= total <= before + 2 + 100
     counter.all_have(total)
     assert counter.counts("dec") == [0, 0, 0]
 
@@ -176,8 +176,8 @@ def test_restart_submit_4a(counter: Counter, injector: faults.Faults) -> None:
         injector.restart(*ALL)
         late = wait(began, 11.0).not_done
         assert not late, f"{len(late)} of 100 are under way still"
-    well = [each.result() for each in began if each.exception() is None]
-    assert len(set(well)) == len(well)
+    succeeded = [each.result() for each in began if each.exception() is None]
+    assert len(set(succeeded)) == len(succeeded)
     total = counter.add()
-    assert 100 + len(well) < total <= 201
+    assert 100 + len(succeeded) < total <= 201
     counter.all_have(total, STARTED_S)
