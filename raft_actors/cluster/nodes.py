@@ -28,7 +28,7 @@ from raft_actors.storage.files import Files
 from raft_actors.storage.inspection import (
     HOME_VARIABLE,
     Holds,
-    goes_with,
+    ephemeral_scope,
     holds_anything,
     inode_of,
     inspect_directory,
@@ -145,7 +145,7 @@ class NodeReport:
     """Whether the probe raised an exception. Unlike a slow or draining node, such a node does not recover by itself."""
     group_path: str | None = None
     """Parent path of the group's directories on this node, whether or not they exist."""
-    goes_with: str | None = None
+    ephemeral_scope: str | None = None
     """Either "container" or "pod" if the data is lost when the container or pod stops; otherwise None."""
     cut_off: tuple[MemberId, ...] = ()
     """Members whose recovery on this node was interrupted before its last step (`is_recovery_interrupted`). If there
@@ -284,7 +284,9 @@ def _probe_all(nodes: Sequence[RayNode], data_dir: str | None, group: str, timeo
 def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
     """Runs on the node and lists the group's directories there. Changes nothing."""
     group_path = _group_path(data_dir, group)
-    seen = NodeReport(node=node, found=(), problem=None, group_path=group_path, goes_with=goes_with(group_path))
+    seen = NodeReport(
+        node=node, found=(), problem=None, group_path=group_path, ephemeral_scope=ephemeral_scope(group_path)
+    )
     paths = {member_id: member_path(data_dir, group, member_id) for member_id in member_directories(data_dir, group)}
     if cut_off := tuple(member_id for member_id, path in paths.items() if is_recovery_interrupted(path)):
         first = (

@@ -259,7 +259,9 @@ def _in_few_zones(placed: Placed, reports: Sequence[NodeReport]) -> Iterator[str
 
 
 def _without_a_volume(placed: Placed) -> Iterator[str]:
-    for end, members in _grouped({member_id: each.goes_with for member_id, each in placed.items() if each.goes_with}):
+    for end, members in _grouped(
+        {member_id: each.ephemeral_scope for member_id, each in placed.items() if each.ephemeral_scope}
+    ):
         paths = ", ".join(
             sorted({f"{placed[member_id].node.address}:{placed[member_id].group_path}" for member_id in members})
         )

@@ -1,8 +1,9 @@
 """Raft itself: one event in, a list of effects out (Ongaro and Ousterhout, "In Search of an Understandable Consensus
 Algorithm", cited as Raft §; Ongaro, "Consensus: Bridging Theory and Practice", cited as dissertation §).
 
-Here:   the rules, their state, and the invariants they rest on. The standard library alone.
-Never:  a clock, random numbers, a thread, a file, a socket, Ray. Time arrives in events; jitter is drawn by the shell.
+The core is a pure state machine, like etcd's Raft library: it uses no clock, random numbers, thread, file, socket or
+Ray. The *shell* is the code that drives it (raft_actors/peer/): the shell feeds in events, which carry the time, and
+performs the effects. A *peer* is one Raft node. Its *directory id* identifies its disk, and votes are counted by it.
 
 The contract. `step.step(state, event)` is the entry point; no other code writes to a `State`. It never blocks, and
 raises only AssertionError for a broken invariant, after which the state must not be used. Read in this order:

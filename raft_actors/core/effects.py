@@ -1,7 +1,6 @@
-"""Everything a peer can ask of the world, and the promise about their order.
+"""The outputs of the Raft core: one frozen class per action, such as "write to disk" or "send this message".
 
-Here:   one frozen class per effect, and their union `Effect`; the records of `Persist`; reasons for a drop.
-See also: how they are performed (raft_actors/peer/effect_runner.py).
+`step` returns a list of these *effects*, and the *shell* (raft_actors/peer/effect_runner.py) performs them.
 
 The ordering promise. Effects begin in list order. `Persist` is asynchronous: the disk works on writes in the order of
 their `seq` and reports `Durable(seq)`. An effect with a field `after` must not leave before write `after` is durable;
@@ -136,7 +135,7 @@ class DropReason(Enum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reject:
-    """A received request is dropped: the caller gets no Raft answer, only the news that there will be none."""
+    """Drop a received request, and tell its sender that no Raft reply will follow."""
 
     request_id: RequestId
     reason: DropReason
@@ -144,7 +143,7 @@ class Reject:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Dropped:
-    """A reply or hello was dropped, or an answer counted for nothing."""
+    """A reply or a restart announcement (hello) was ignored. The shell only counts this."""
 
     sender: MemberId
     reason: DropReason

@@ -1,8 +1,8 @@
 """Leader election: when a peer campaigns, when it grants a vote, and when an election ends.
 
-Here:   Raft §5.2 and §5.4.1, pre-vote (dissertation §9.6) with stickiness (§4.2.3), check quorum (§6.2).
-Never:  clocks and random numbers: the shell draws timeouts and supplies the time; reports of processes that end or
-        restart (incarnations.py).
+Implements Raft §5.2 and §5.4.1 with three extensions from the dissertation. *Pre-vote* (§9.6): poll the voters before
+raising the term. *Stickiness* (§4.2.3): reject pre-votes while a leader is heard. *Check quorum* (§6.2): a leader that
+no majority answers steps down. step.py calls these functions; each changes `state` and appends its effects to `out`.
 
 Why pre-vote, stickiness and check quorum come together. Pre-vote keeps a peer that was away from raising the term.
 Stickiness keeps a peer with a hiccup from deposing a healthy leader. Stickiness alone would protect a leader that can

@@ -1,7 +1,8 @@
-"""What a log holds: entries and their payloads, the genesis before the first of them, and what a snapshot stands for.
+"""The data types of the Raft log: `Entry`, its three payloads, `Genesis` and `SnapshotMeta`.
 
-Here:   `Entry`, the three payloads, the configuration as data, `Genesis`, `SnapshotMeta`.
-See also: which configuration is in force (configuration.py), bytes on a disk (raft_actors/protocol/entries.py).
+A payload is a client's `Command`, a `Noop`, or a `Configuration` (the list of members). The *genesis* is the record at
+index 0 of every log. A member has a *slot*, its number in the group, and a *directory id*, which identifies its disk: a
+slot keeps its number when its disk is replaced. raft_actors/protocol/entries.py encodes these types.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class Noop:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Member:
-    """One line of a configuration: a slot, the directory that serves it, and whether it votes.
+    """One member of a configuration: its slot, the id of its data directory, and whether it votes.
 
     A slot may be empty: it belongs to the group and waits for a directory, and is neither asked nor counted.
     """
@@ -71,7 +72,7 @@ class Configuration:
     moves: tuple[Move, ...] = ()
     """The moves in progress, sorted. They change no majority (docs/internals/adr/0050)."""
     annotations: bytes = b""
-    """What the keeper must remember about the group; the core never looks inside."""
+    """Settings that the keeper (the actor that manages the members) stores in the log; opaque to the core."""
     _served: tuple[Member, ...] = field(init=False, repr=False, compare=False)
     _voters: tuple[Member, ...] = field(init=False, repr=False, compare=False)
     _voting: frozenset[DirectoryId] = field(init=False, repr=False, compare=False)
@@ -105,11 +106,11 @@ class Configuration:
         return directory_id in self._voting
 
     def find(self, member_id: MemberId) -> Member | None:
-        """The line of this member, or None when it is not listed."""
+        """Returns the member in this slot, or None."""
         return next((member for member in self.members if member.member_id == member_id), None)
 
     def find_directory(self, directory_id: DirectoryId) -> Member | None:
-        """The line of this directory, or None when it is not listed."""
+        """Returns the member with this data directory, or None."""
         return next((member for member in self.served() if member.directory_id == directory_id), None)
 
     def served(self) -> tuple[Member, ...]:
@@ -204,7 +205,7 @@ class SnapshotMeta:
     configuration: Configuration
     """That entry's configuration, which is in force at `last`."""
     read_lease_ms: int = 0
-    """That of the entry `last`."""
+    """The `Entry.read_lease_ms` of the entry `last`."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.configuration_id.index <= self.last.index or self.last.index == 0:

@@ -1,7 +1,7 @@
-"""Everything that can happen to a peer. Time is in the event; the core has no clock.
+"""The inputs of the Raft core: one frozen class per event, such as a received message, a timeout or a finished write.
 
-Here:   one frozen class per kind of event, and their union `Event`.
-See also: what happens next (step.py and the rule files).
+The *shell* (raft_actors/peer/) creates events and passes them to `step`, which answers with effects (effects.py). A
+member's *server*, or application, is the separate process that holds its state machine.
 
 `now_ms` is the peer's own monotonic clock, in milliseconds; only differences of it mean anything.
 """
@@ -276,7 +276,7 @@ class TransferRequested:
 
 
 Question: TypeAlias = ChangeRequested | TransferRequested
-"""What other processes ask of the leader. The answer has the same `question_id` (effects.Answer)."""
+"""The requests that other processes send to the leader. The `effects.Answer` has the same `question_id`."""
 
 Event: TypeAlias = (
     PeerStarted

@@ -1,7 +1,7 @@
 """The follower's side of replication: accept, reject with a hint, learn what is committed (Raft §5.3).
 
-Here:   the receiver rules of AppendEntries (Raft Fig. 2).
-See also: what a leader does with the answer (replication.py).
+Implements the receiver rules of AppendEntries (Raft Fig. 2); step.py calls it for each request. The log's *base* is the
+last compacted entry. replication.py is the leader's side.
 """
 
 from __future__ import annotations
@@ -74,39 +74,39 @@ def _rejection(state: State, envelope: Envelope, request: AppendEntries) -> Drop
         return DropReason.MALFORMED
     if request.log_time_ms > COUNT_MAX:
         return DropReason.MALFORMED
-    line = [prev, *(entry.id for entry in request.entries)]
-    if request.entries and not _follows(request.entries, line, request.term):
+    entry_ids = [prev, *(entry.id for entry in request.entries)]
+    if request.entries and not _follows(request.entries, entry_ids, request.term):
         return DropReason.MALFORMED
     if request.term < state.current_term:
         return None
     if is_second_leader(state, envelope):
         return DropReason.SECOND_LEADER
-    return _conflict_with_committed(state, request, line)
+    return _conflict_with_committed(state, request, entry_ids)
 
 
-def _follows(entries: Sequence[Entry], line: Sequence[EntryId], term: Term) -> bool:
-    """Whether a log of this term can hold these entries. `line`: the previous entry's id, then their ids."""
-    for before, after in pairwise(line):
+def _follows(entries: Sequence[Entry], entry_ids: Sequence[EntryId], term: Term) -> bool:
+    """Whether a log of this term can hold these entries. `entry_ids`: the previous entry's id, then their ids."""
+    for before, after in pairwise(entry_ids):
         if after.index != before.index + 1 or not before.term <= after.term <= term:
             return False
     if any(later.stamp_ms < earlier.stamp_ms for earlier, later in pairwise(entries)):
         return False
-    if max(entries[-1].stamp_ms, line[-1].index) > COUNT_MAX:
+    if max(entries[-1].stamp_ms, entry_ids[-1].index) > COUNT_MAX:
         return False
     # A configuration without voters could never form a majority.
     return all(not isinstance(entry.payload, Configuration) or entry.payload.voters() for entry in entries)
 
 
-def _conflict_with_committed(state: State, request: AppendEntries, line: list[EntryId]) -> DropReason | None:
+def _conflict_with_committed(state: State, request: AppendEntries, entry_ids: list[EntryId]) -> DropReason | None:
     """A leader of our term or later holds everything committed (Leader Completeness, Raft §5.4)."""
-    for entry_id in line:
+    for entry_id in entry_ids:
         if entry_id.index > state.commit_index:
             break
         if entry_id.index >= state.log.base.index and not state.log.matches(entry_id):
             return DropReason.CONFLICTS_WITH_COMMITTED
     known = state.log.first_conflict(request.entries)  # log time must not fall from our entries to the new ones
-    if state.log.covers(line[0]) and known < len(request.entries):
-        before = line[known].index
+    if state.log.covers(entry_ids[0]) and known < len(request.entries):
+        before = entry_ids[known].index
         if request.entries[known].stamp_ms < state.log.stamp_at(before):
             return DropReason.MALFORMED
     return None

@@ -1,9 +1,9 @@
-"""Which members have free space for an entry (docs/internals/adr/0030).
+"""Flow control for full disks: checks whether members have the space to store an entry (docs/internals/adr/0030).
 
-Free space decides only whether a leader appends a proposal, and whether a follower takes new entries. Raft lets both
-reject at any time, so a wrong report costs a rejection or a delay, never an entry. The shell measures this member's
-free space (raft_actors/peer/capacity.py); followers report theirs in their replies. None stands for more than could be
-in flight.
+replication.py asks before a leader appends a proposal, and following.py before a follower accepts entries. Raft lets
+both reject at any time, so a wrong report costs a rejection or a delay, never an entry. Each member measures its own
+free space (raft_actors/peer/capacity.py), and followers report theirs in their replies; None means plenty. The limit
+depends on the entry's `WriteClass`: deletes and lease renewals may fill a disk further than ordinary writes.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def shortage(state: State, leading: Leading, write_class: WriteClass, size_bytes
 
 
 def is_stopped(state: State, leading: Leading, now_ms: int) -> bool:
-    """Whether no majority has free space for a delete. Renewals may be rejected at any moment then."""
+    """Whether no majority has free space even for a delete. Lease renewals may then be rejected at any moment."""
     return bool(shortage(state, leading, WriteClass.EXEMPT, 1, now_ms))
 
 

@@ -1,8 +1,8 @@
-"""Process exits and restarts: what the other peers conclude when they learn of them.
+"""Reacts to the news that another peer's process has exited or restarted.
 
-Here:   start counters, the end of the leader's process, the order in which members then campaign.
-Never:  votes (election.py): news of an end only lets an election begin sooner than silence would
-        (docs/internals/adr/0020).
+An *incarnation* is one run of a peer's process: the id of its data directory plus a start counter. Every message
+carries it, and step.py passes it here. If the leader's incarnation is gone, the voters campaign without waiting for the
+election timeout (docs/internals/adr/0020). The rules of the election itself do not change.
 """
 
 from __future__ import annotations

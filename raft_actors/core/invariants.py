@@ -1,10 +1,10 @@
-"""Every property that the rest relies on, of a state and of a step.
+"""Assertions that catch bugs in the Raft core before they damage data.
 
-Here:   `check_step`, constant time, runs after every step, in actors too; `check_state`, linear in the log, runs in
-        tests and in the simulator; elsewhere once a second, over the newest entries.
-Never:  anything about messages from outside (those are validated, dropped and counted).
+`check_step` takes constant time and runs after every event, in production too. `check_state` is linear in the log:
+tests and the simulator run it in full, and a real peer once a second over the newest entries. A malformed message never
+fails an assertion, because the rules drop it first.
 
-The order of indexes, drawn (docs/internals/invariants.md):
+The indexes are always in this order (docs/internals/invariants.md); `base` is the last compacted entry:
 
     base <= snapshot <= commit_index <= last          0 <= durable_index <= last
     leader, per member:  match_index < next_index <= last + 1

@@ -1,4 +1,7 @@
-"""How long a member takes to store the entries that a leader hands to it (standby.py)."""
+"""Estimates how long a member takes to make a new log entry durable.
+
+The leader keeps one moving average per member, and standby.py uses them to send new entries to fast members first.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ SMOOTHING: Final = 8
 
 @dataclass(slots=True)
 class Latency:
-    """Times one entry at a time."""
+    """A moving average of the time from sending an entry until it is stored. Samples one entry at a time."""
 
     mean_ms: float = 0.0
     timed_index: LogIndex | None = None

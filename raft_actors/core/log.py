@@ -1,10 +1,9 @@
-"""The log above its base: lookup, append, conflict, truncation (Raft §5.3), compaction (§7).
+"""The Raft log in memory: lookup, append, conflict search, truncation (Raft §5.3) and compaction (§7).
 
-Here:   the entries in memory, and the two searches of the conflict hint.
-See also: the disk (effects ask for it), commit and apply (replication.py), which configuration is in force.
+This class does no I/O. persistence.py pairs each append and truncation with a write to the disk.
 
 Removing entries is fast, however many there are: they are moved to a discard list and freed in small portions
-(`let_go`), because the process stalls while Python frees half a million objects.
+(`free_discarded`), because the process stalls while Python frees half a million objects.
 
 The base is the entry before the first: the genesis (0, 0), or an entry that a snapshot covers. All entries up to the
 base are committed, so two logs of a group never differ there (State Machine Safety, Raft Fig. 3).
@@ -161,7 +160,7 @@ class Log:
         self._forgotten += self._entries
         self._entries, self._ends, self._term_starts = [], [], []
 
-    def let_go(self, count: int) -> bool:
+    def free_discarded(self, count: int) -> bool:
         """Free up to `count` removed entries. Call periodically, and again soon if it returns True (more remain)."""
         if self._forgotten:
             del self._forgotten[-count:]

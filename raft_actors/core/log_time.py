@@ -1,11 +1,12 @@
-"""Log time: milliseconds that pass for the whole group, whichever member leads it (hazards.md#session-eviction,
-hazards.md#idle-log-time, hazards.md#stalled-group, hazards.md#stalled-servers).
+"""Log time: the replicated clock by which leases, TTLs and client sessions expire.
 
-This file says how a leader counts it and what others keep of it, and has the argument for both. AppendEntries and
-InstallSnapshot carry it, and the state machine decides what is due at which time.
+The leader stamps each entry with log time, in milliseconds, and the state machine reads no other clock, so all members
+expire the same things at the same entry. If the group is down for a minute, log time almost stands still: clients could
+not renew their leases in that minute, and must not lose them.
 
-Entries are stamped with log time, and expiry goes by those stamps. So a stall must not count as time in which clients
-could have renewed their leases.
+This file has the rules by which a leader advances the clock and followers remember it. The *server* is the process that
+holds a member's state machine and receives the clients' calls. The failures that the rules prevent are
+hazards.md#session-eviction, hazards.md#idle-log-time, hazards.md#stalled-group and hazards.md#stalled-servers.
 
 - *Only the leader's clock advances log time.* The leader reads it at each heartbeat and each new entry. A follower
   counts nothing, so the time between its leader's last message and its own election is not counted.

@@ -1,7 +1,8 @@
 """Membership of the group, changed one member at a time (dissertation §4.1 to §4.3; Raft §6 in its simpler form).
 
-Here:   what a change makes of a configuration; when the leader may append one; when a removed leader leaves.
-See also: which configuration is in force (configuration.py), who asked for a change, what a new member's disk needs.
+step.py calls this file to compute the next configuration, to decide whether the leader may append it, and to make a
+removed leader step down. A member's *slot* is its number in the group; its *directory* is the id of its disk. Labels
+such as "D4" name known Raft bugs, listed in docs/internals/hazards.md.
 
 The argument. A configuration entry is in force in each log that holds it, from its append on, until it is truncated
 (configuration.py). So members may disagree about it, and two leaders could be elected, or one elected that lacks what
@@ -38,7 +39,7 @@ D'" could otherwise undo later changes. The index also rejects a change made for
 replacement has the same index. Then the directories decide, since a change names directories, never slots alone.
 
 A member that returns with another disk is another voter: the smaller group first removes the old directory, then adds
-the new directory. Both at once would change two voters. In between the slot is empty: a line without a directory,
+the new directory. Both at once would change two voters. In between the slot is empty: a member without a directory,
 vote or address. An empty slot changes no majority. It records in the log that the slot needs a directory, even if the
 process that requested the replacement has since ended (docs/internals/adr/0013). A move in progress and the keeper's
 annotations are recorded in the same way, and change no majority either (docs/internals/adr/0050).
@@ -85,7 +86,7 @@ from raft_actors.core.events import (
     RemoveSlot,
 )
 from raft_actors.core.progress import Progress
-from raft_actors.core.replication import append_as_leader, broadcast, feed_all
+from raft_actors.core.replication import append_as_leader, broadcast, send_appends_to_all
 from raft_actors.core.roles import become_follower
 from raft_actors.core.state import Leading, State
 from raft_actors.core.types import EMPTY_SLOT, MemberId
@@ -94,42 +95,42 @@ from raft_actors.core.types import EMPTY_SLOT, MemberId
 
 
 def after_change(configuration: Configuration, change: Change) -> Configuration | ChangeRejection:
-    """Returns the next configuration, which differs by at most one line, or the reason to reject the change."""
+    """Returns the next configuration, which differs by at most one member, or the reason to reject the change."""
     match change:
         case AddMember(member=member):  # a slot is taken by one directory at a time
-            line = configuration.find(member.member_id)
+            listed = configuration.find(member.member_id)
             if configuration.find_directory(member.directory_id) is not None:
                 return ChangeRejection.ALREADY_MEMBER
-            if line is not None and (not line.is_empty or member.is_empty):
+            if listed is not None and (not listed.is_empty or member.is_empty):
                 return ChangeRejection.ALREADY_MEMBER
-            return _with(configuration, member, instead_of=line)
+            return _with_member(configuration, member, instead_of=listed)
         case Promote(directory_id=directory_id):
-            line = configuration.find_directory(directory_id)
-            if line is None:
+            listed = configuration.find_directory(directory_id)
+            if listed is None:
                 return ChangeRejection.NOT_MEMBER
-            if line.voter:
+            if listed.voter:
                 return ChangeRejection.ALREADY_VOTER
-            return _with(configuration, replace(line, voter=True), instead_of=line)
+            return _with_member(configuration, replace(listed, voter=True), instead_of=listed)
         case RemoveMember(directory_id=directory_id, keep_slot=keep_slot):
-            line = configuration.find_directory(directory_id)
-            if line is None:
+            listed = configuration.find_directory(directory_id)
+            if listed is None:
                 return ChangeRejection.NOT_MEMBER
-            if configuration.voters() == (line,):  # without a voter, nothing could be committed again (bug D12)
+            if configuration.voters() == (listed,):  # without a voter, nothing could be committed again (bug D12)
                 return ChangeRejection.LAST_VOTER
-            return _with(configuration, _empty_slot(line.member_id) if keep_slot else None, instead_of=line)
+            return _with_member(configuration, _empty_slot(listed.member_id) if keep_slot else None, instead_of=listed)
         case RemoveSlot(member_id=member_id):
-            line = configuration.find(member_id)
-            if line is None:
+            listed = configuration.find(member_id)
+            if listed is None:
                 return ChangeRejection.NOT_MEMBER
-            if not line.is_empty:  # the slot was filled meanwhile: the caller must remove its directory
+            if not listed.is_empty:  # the slot was filled meanwhile: the caller must remove its directory
                 return ChangeRejection.ALREADY_MEMBER
-            return _with(configuration, None, instead_of=line)
+            return _with_member(configuration, None, instead_of=listed)
         case BeginMove(source=source, target=target):
             if configuration.find(source) is None:
                 return ChangeRejection.NOT_MEMBER
             if configuration.find(target) is not None or any(source in move for move in configuration.moves):
                 return ChangeRejection.ALREADY_MEMBER
-            larger = _with(configuration, _empty_slot(target), instead_of=None)
+            larger = _with_member(configuration, _empty_slot(target), instead_of=None)
             return replace(larger, moves=tuple(sorted((*configuration.moves, Move(source, target)))))
         case Annotate(annotations=annotations):
             return replace(configuration, annotations=annotations)
@@ -137,14 +138,14 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
             assert_never(change)
 
 
-def _with(configuration: Configuration, new: Member | None, *, instead_of: Member | None) -> Configuration:
-    """Add, remove or replace a single line; no change does more (rule 1)."""
-    lines = [line for line in configuration.members if line != instead_of]
+def _with_member(configuration: Configuration, new: Member | None, *, instead_of: Member | None) -> Configuration:
+    """Add, remove or replace a single member; no change does more (rule 1)."""
+    members = [member for member in configuration.members if member != instead_of]
     if new is not None:
-        lines.append(new)
-    ids = {line.member_id for line in lines}
+        members.append(new)
+    ids = {member.member_id for member in members}
     return Configuration(
-        members=tuple(sorted(lines, key=lambda line: line.member_id)),
+        members=tuple(sorted(members, key=lambda member: member.member_id)),
         moves=tuple(move for move in configuration.moves if ids.issuperset(move)),
         annotations=configuration.annotations,
     )
@@ -163,20 +164,20 @@ def change_membership(state: State, request: ChangeRequested, out: list[Effect])
     if leading is None:
         out.append(ChangeRejected(question_id=question_id, reason=ChangeRejection.NOT_LEADER, leader=state.leader_hint))
         return
-    following = _judge(state, leading, request)
+    following = _validate_change(state, leading, request)
     if isinstance(following, ChangeRejection):
         if following is ChangeRejection.TERM_NOT_COMMITTED and state.log.last.term != state.current_term:
             append_as_leader(state, leading, Noop(), request.now_ms, out)  # the entry that rule 3 waits for
-            feed_all(state, leading, out)
+            send_appends_to_all(state, leading, out)
         out.append(ChangeRejected(question_id=question_id, reason=following, leader=state.leader_hint))
         return
     entry_id = append_as_leader(state, leading, following, request.now_ms, out)
     _keep_progress(state, leading, request.now_ms)
-    feed_all(state, leading, out)
+    send_appends_to_all(state, leading, out)
     out.append(ChangeStarted(question_id=question_id, index=entry_id.index, term=entry_id.term))
 
 
-def _judge(state: State, leading: Leading, request: ChangeRequested) -> Configuration | ChangeRejection:
+def _validate_change(state: State, leading: Leading, request: ChangeRequested) -> Configuration | ChangeRejection:
     """Check the rules in the module docstring, in the order in which a caller can act on them."""
     if leading.transfer is not None:
         return ChangeRejection.TRANSFERRING

@@ -1,9 +1,7 @@
 """The requests and replies that peers exchange: one frozen class each, fields named as in the paper's figures.
 
-Here:   Raft Fig. 2 (RequestVote, AppendEntries) and Fig. 13 (InstallSnapshot), dissertation §9.6 (PreVote) and §3.10
-        (TimeoutNow), and the envelope around them.
-See also: what to do with them (election.py, replication.py, transfer.py), their bytes
-          (raft_actors/protocol/peer_messages.py).
+RequestVote and AppendEntries are from Raft Fig. 2, InstallSnapshot from Fig. 13, PreVote and TimeoutNow from the
+dissertation (§9.6, §3.10). An `Envelope` adds sender and addressee. raft_actors/protocol/peer_messages.py encodes them.
 
 "Servers retry RPCs if they do not receive a response in a timely manner" (Raft §5.1). A failed request is retried with
 the next heartbeat, if the sender still needs it. A call in flight is not retried: Ray may hold it and run it later, and

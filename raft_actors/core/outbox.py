@@ -1,7 +1,7 @@
-"""What may leave when: the queue that keeps the durability promise of effects.py.
+"""Holds back a peer's outgoing messages until the disk writes that they depend on are durable.
 
-Here:   sends and replies held until the write they wait for is durable.
-Never:  the sending itself, the disk.
+For example, a vote must be on disk before the reply that grants it is sent. The peer pushes every outgoing message
+here, reports each finished write, and sends the messages that these two calls return.
 
 The argument. A peer's promises, votes and acknowledgements, are made by messages. The core
 gives each message the number of the newest write that it may depend on, and the disk completes writes in order. If a
@@ -45,7 +45,7 @@ class Outbox:
         return free
 
     def forget(self, request_id: RequestId) -> None:
-        """The caller no longer waits for the reply to this request. A reply may always be lost."""
+        """Drop the held reply to a request whose sender no longer waits. Raft tolerates lost replies."""
         if any(isinstance(message, SendReply) and message.request_id == request_id for message in self._held):
             self._held = deque(
                 message

@@ -1,7 +1,8 @@
-"""What is written, and what waits for it (Raft Fig. 2: "updated on stable storage before responding to RPCs").
+"""Helpers with which the Raft rules change persistent state (term, vote, log) and send messages.
 
-Here:   the changes of term, vote and log, each with its write; what is durable; messages with the write they wait for.
-See also: when a vote is given or an entry taken (the rule files); the disk and the network (effects ask for both).
+Raft requires that this state is "updated on stable storage before responding to RPCs" (Fig. 2). Each helper changes the
+state in memory at once and emits a numbered `Persist` effect; the disk completes the write later. Each message names
+the write that it must wait for (`after`), and outbox.py holds it until then.
 """
 
 from __future__ import annotations

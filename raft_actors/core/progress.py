@@ -1,7 +1,7 @@
 """A leader's view of one other member, and the appends in flight to it (Raft Fig. 2, nextIndex and matchIndex).
 
-Here:   `Progress`, and how replies, lost requests and restarts change it.
-See also: what is sent (replication.py), the log.
+The leader keeps one `Progress` per other member, as etcd does. replication.py reads it to decide what to send, and
+updates it on each reply. A *round* (`beat`) is the number of a heartbeat broadcast, which replies echo (reads.py).
 """
 
 from __future__ import annotations

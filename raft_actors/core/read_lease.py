@@ -1,8 +1,8 @@
-"""Read leases: half a second in which a leader's server may answer reads alone (docs/internals/adr/0034). They have
-nothing to do with the store's leases, and they are the only rules whose safety rests on clocks.
+"""Read leases: for half a second the leader may answer reads without asking a majority (docs/internals/adr/0034).
 
-Here:   how long the read leases in a log may run, and what waits for their end.
-See also: the request and its grant (reads.py), the holder's side (raft_actors/application/reads.py).
+The lease's *holder* is the leader's *server*, the process with the state machine (raft_actors/application/reads.py);
+its *peer* is the process that runs Raft. reads.py grants leases. This file tracks when they end, and which commits must
+wait until then. These are the only rules whose safety rests on clocks. The store's key leases are unrelated.
 
 The argument. A server reads its clock and asks its peer. The leader appends an empty entry E, and grants the lease once
 it has committed E. For `READ_LEASE_MS` from that clock reading, the server answers from a state that has applied E. It
@@ -44,19 +44,22 @@ def note_read_leases(state: State, left_ms: int, now_ms: int) -> None:
 
 
 def note_restored_read_leases(state: State, now_ms: int) -> None:
-    """Count the last entry's figure from this start: no record says when that entry arrived."""
+    """After a restart, time the last entry's lease from now: the disk does not record when that entry arrived."""
     note_read_leases(state, read_lease_ms_at(state, state.log.last.index), now_ms)
 
 
 def read_lease_ms_at(state: State, index: LogIndex) -> int:
-    """Returns the figure of an entry of the log. At its base, the newest snapshot's covers all leases up to there."""
+    """Returns the remaining lease time stored in an entry; for the log's base, the one in the newest snapshot."""
     if index > state.log.base.index:
         return state.log.entry_at(index).read_lease_ms
     return 0 if state.snapshot is None else state.snapshot.read_lease_ms
 
 
 def read_leases_left_ms(state: State, now_ms: int) -> int:
-    """Returns the figure for a new entry. It is time on the holder's clock, so margins do not add up along the log."""
+    """Returns the remaining lease time to store in a new entry.
+
+    It is time on the holder's clock, so the margins for clock drift do not add up along the log.
+    """
     wait_ms = state.read_leases_end_ms - now_ms
     return min(_divide_up(wait_ms * 100, RATE_PERCENT_MAX), READ_LEASE_MS) if wait_ms > 0 else 0
 
@@ -69,7 +72,7 @@ def _divide_up(dividend: int, divisor: int) -> int:
 
 
 def begin_wait(state: State, leading: Leading, now_ms: int) -> None:
-    """Make a new leader wait for the leases of earlier terms, its own too. Those that it grants delay nothing."""
+    """Make a new leader wait, before it commits, until the read leases of all earlier terms have ended."""
     if now_ms < state.read_leases_end_ms:
         leading.waits_until_ms = state.read_leases_end_ms
 
@@ -102,7 +105,7 @@ def holder_applied(state: State, index: LogIndex) -> None:
 
 
 def is_held(state: State, now_ms: int) -> bool:
-    """Whether a server may still hold a lease from this peer, whatever has become of its attachment or our term."""
+    """Whether our server may still hold a lease, even if it has disconnected or our term has changed."""
     return state.holder is not None and now_ms < state.holder.until_ms
 
 

@@ -1,7 +1,7 @@
-"""Verify authority: linearizable reads without a log entry (read index, dissertation §6.4; Ruaft's verify_authority).
+"""Linearizable reads without a log entry: the read index of dissertation §6.4 (Ruaft's verify_authority).
 
-Here:   reads that wait, the rounds that confirm them; requests for a read lease, whose argument is in read_lease.py.
-Never:  the state machine (the shell applies up to the read index, then asks it).
+The leader queues a read, confirms with a *round* of heartbeats that it still leads, and emits `ReadConfirmed`. The
+state machine answers once it has applied the log up to that index. Read leases (read_lease.py) are granted here too.
 
 The argument. A read that arrives at leader L of term T must see every write acknowledged before it arrived.
 1. L's commit index covers them once it covers the log's end at L's election: all entries committed in earlier terms
@@ -23,7 +23,7 @@ from raft_actors.core.effects import Effect, ReadConfirmed, ReadRejected
 from raft_actors.core.entries import ENTRY_OVERHEAD_BYTES, Noop
 from raft_actors.core.free_space import has_space, shortage
 from raft_actors.core.read_lease import begin_read_lease
-from raft_actors.core.replication import append_as_leader, broadcast, feed_all
+from raft_actors.core.replication import append_as_leader, broadcast, send_appends_to_all
 from raft_actors.core.state import Leading, State, WaitingRead, WaitingReadLease, per_voter
 from raft_actors.core.types import WriteClass
 
@@ -77,11 +77,11 @@ def request_read_lease(state: State, read_id: int, now_ms: int, out: list[Effect
     begin_read_lease(state, now_ms)
     entry_id = append_as_leader(state, leading, Noop(), now_ms, out)
     leading.read_lease = WaitingReadLease(read_id=read_id, index=entry_id.index)
-    feed_all(state, leading, out)
+    send_appends_to_all(state, leading, out)
 
 
 def _may_grant(state: State, leading: Leading, now_ms: int) -> bool:
-    """A transfer waits for the last lease to end. And reads must not use up the capacity that is kept for deletes."""
+    """Whether to grant a lease: not during a leadership transfer, nor from the space reserved for deletes."""
     return (
         leading.read_lease is None
         and leading.transfer is None

@@ -1,7 +1,7 @@
 """The leader's side of replication: what to send to whom, what an answer means, what is committed (Raft §5.3, §5.4.2).
 
-Here:   proposals, AppendEntries, heartbeats, back-up by conflict hint, the commit rule; offers of a snapshot.
-See also: the follower's side (following.py), who became leader and why (election.py), reads (reads.py).
+step.py calls these functions for proposals, heartbeats and followers' replies. Each changes `state` and appends its
+effects to `out`. The log's *base* is the last compacted entry. following.py is the follower's side.
 
 Pacing. The leader probes a member until a guess is confirmed (one append in flight), then pipelines (a few in flight,
 `next_index` running ahead). After a lost append it probes from the known match with the next heartbeat, so an
@@ -46,7 +46,7 @@ def propose(state: State, proposed: Proposed, out: list[Effect]) -> None:
         out.append(ProposalRejected(proposal_id=proposal_id, reason=reason, leader=state.leader_hint))
         return
     entry_id = append_as_leader(state, leading, Command(data=proposed.data), proposed.now_ms, out)
-    feed_all(state, leading, out)
+    send_appends_to_all(state, leading, out)
     out.append(ProposalStarted(proposal_id=proposal_id, index=entry_id.index, term=entry_id.term))
 
 
@@ -66,7 +66,7 @@ def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, no
         return
     if state.log_time_ms >= min(entry_due_ms, state.log.last_stamp_ms + KEPT_MS):
         append_as_leader(state, leading, Noop(), now_ms, out)
-        feed_all(state, leading, out)
+        send_appends_to_all(state, leading, out)
 
 
 def unsettled_bytes(state: State) -> int:
@@ -111,13 +111,13 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
 # -- sending ---------------------------------------------------------------------------------------------------------
 
 
-def feed_all(state: State, leading: Leading, out: list[Effect]) -> None:
+def send_appends_to_all(state: State, leading: Leading, out: list[Effect]) -> None:
     """Send newly appended entries to every member that is not on standby (standby.py)."""
     for progress in leading.progress.values():
-        feed(state, leading, progress, out)
+        send_appends(state, leading, progress, out)
 
 
-def feed(state: State, leading: Leading, progress: Progress, out: list[Effect]) -> None:
+def send_appends(state: State, leading: Leading, progress: Progress, out: list[Effect]) -> None:
     """Send the entries that the member lacks, as far as its mode allows. Only heartbeats offer snapshots."""
     if progress.probing:
         if not progress.appends and state.log.base.index < progress.next_index <= state.log.last.index:
@@ -258,7 +258,7 @@ def handle_follower_reply(
                 progress.declined_index = LogIndex(progress.match_index + 1)
                 progress.probe(progress.declined_index)
                 return None  # the next heartbeat asks again
-    feed(state, leading, progress, out)
+    send_appends(state, leading, progress, out)
     return None
 
 

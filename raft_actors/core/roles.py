@@ -1,7 +1,7 @@
 """Terms and roles: the legal role changes, and the ways back to follower (Raft §5.1, Fig. 4).
 
-Here:   role changes against their table, the election timer, higher terms, following a leader, stepping down.
-See also: how an election is won (election.py).
+The other rules of the core call these functions to change role, adopt a higher term or restart the election timer, so
+every role change is checked against one table.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Snapshots: offers, installation, and log compaction (Raft §7, Fig. 13; dissertation §5).
 
-Here:   the receiver rules of InstallSnapshot; what a snapshot that became durable means.
-See also: the leader's offer (replication.py); a snapshot's data, when it is taken, how it is fetched and written
-          (raft_actors/peer/snapshots.py).
+step.py calls this file when InstallSnapshot arrives, and when a snapshot has become durable. The core sees only a
+snapshot's metadata; the *shell* (raft_actors/peer/) takes, fetches and writes the data.
 
 The argument. A snapshot holds committed entries only. So a peer that holds the snapshot's last entry, or knows that it
 is committed, has everything in the snapshot (Log Matching, Raft §5.3), and says so without fetching. Any other peer
@@ -156,7 +155,7 @@ def compact_to_newest(state: State, out: list[Effect]) -> None:
 def releasable_bytes(state: State) -> int:
     """Returns the size of the entries in memory that the newest snapshot covers; 0 while a member may need them.
 
-    A leader knows who does. A member without a leader may be the next one.
+    A leader knows which members need them. A member that knows no leader keeps them, as it may be elected.
     """
     if state.snapshot is None or state.leader is None:
         return 0
@@ -167,7 +166,10 @@ def releasable_bytes(state: State) -> int:
 
 
 def release_covered(state: State) -> None:
-    """Forget those entries in memory only. The disk keeps them, in case the newest snapshot rots."""
+    """Drop the entries that the newest snapshot covers from memory.
+
+    The disk keeps them, in case the snapshot is damaged.
+    """
     if state.snapshot is not None and releasable_bytes(state):
         state.log.compact(state.snapshot.last.index)
         state.configurations.compacted(state.snapshot.last.index)

@@ -1,10 +1,11 @@
-"""Thrifty replication: new entries go at once to just a majority (docs/internals/adr/0032).
+"""Saves messages by sending new entries at once to a majority only, and to the other voters in delayed batches.
 
-Here:   which voters are on standby, and for how long.
-Never:  what is sent (replication.py). Only the moment of sending is decided here, so no safety argument depends on it.
+With three voters, the leader and one follower commit each write, and the second follower catches up a moment later.
+This is known as thrifty replication (docs/internals/adr/0032). replication.py asks this file which members to skip.
+Only the moment of sending changes, so safety does not depend on it.
 
 A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks the *active* voters,
-which form a majority with it. The other voters that are in step are on *standby*: they get the entries of the whole
+which form a majority with it. The other voters that are caught up are on *standby*: they get the entries of the whole
 delay in one append at its end. The next entry picks again, so a stalled member holds up about one delay's writes.
 """
 
@@ -19,7 +20,7 @@ from raft_actors.core.state import Leading, Standbys, State
 
 SLOWER_FACTOR_MAX: Final = 1.5
 SLOWER_MS_MAX: Final = 2
-"""A member is quick if it takes at most this factor, plus this time, of what the quickest majority takes."""
+"""A member counts as fast if its latency is at most the fastest majority's times this factor, plus this margin."""
 
 
 def observe_latencies(state: State, leading: Leading, now_ms: int) -> None:
@@ -37,7 +38,7 @@ def begin_delay(state: State, leading: Leading, now_ms: int) -> None:
         delay_ms
         and leading.standbys is None
         and _is_steady(state, leading)
-        and (spare := _spare(state, leading, now_ms))
+        and (spare := _choose_standbys(state, leading, now_ms))
     ):
         leading.standbys = Standbys(frozenset(each.directory_id for each in spare), until_ms=now_ms + delay_ms)
 
@@ -67,18 +68,19 @@ def _is_steady(state: State, leading: Leading) -> bool:
     )
 
 
-def _spare(state: State, leading: Leading, now_ms: int) -> list[Progress]:
-    """Returns the voters in step that are not active.
+def _choose_standbys(state: State, leading: Leading, now_ms: int) -> list[Progress]:
+    """Returns the caught-up voters that the majority does not need.
 
-    The active ones are the quick ones that campaign first when our process ends: a standby would lose that election.
-    None is spare if our own disk is slow, or if a round outlasts the delay: the delay would then add to the round.
+    Of the fast voters, those stay active that would campaign first if the leader died: a standby would lose that
+    election. Returns none if our own disk is slow, or if replication takes longer than the delay, which would then add
+    to it.
     """
     configuration = state.configurations.in_force
     needed = majority(len(configuration.voters())) - 1
     in_step = [
         each
         for each in leading.progress.values()
-        if configuration.is_voter(each.directory_id) and _is_in_step(state, each)
+        if configuration.is_voter(each.directory_id) and _is_caught_up(state, each)
     ]
     if len(in_step) <= needed or not configuration.is_voter(state.directory_id):
         return []
@@ -95,6 +97,6 @@ def _spare(state: State, leading: Leading, now_ms: int) -> list[Progress]:
     return in_step[needed:]
 
 
-def _is_in_step(state: State, progress: Progress) -> bool:
+def _is_caught_up(state: State, progress: Progress) -> bool:
     """Whether the member has ample free space, and was sent all entries but the one just appended."""
     return not progress.probing and progress.free_space is None and progress.next_index == state.log.last.index

@@ -1,7 +1,8 @@
-"""What a peer knows (Raft Fig. 2, "State").
+"""The data classes that hold one peer's Raft state (Raft Fig. 2, "State").
 
-Here:   `State`, `Leading` and their parts; restoring a state from disk; collecting one number per voter.
-Never:  state changes: roles.py changes term and role, persistence.py makes the changes that need the disk.
+Every peer has a `State`; a leader also has a `Leading`. Only `step` and the rules that it calls change them. A
+*directory id* identifies a member's disk, and so the voter. The *server* is the process with this member's state
+machine. *Log time* is the replicated clock (log_time.py). A *round* (`beat`) numbers a heartbeat broadcast (reads.py).
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class ReadLeaseHolder:
     """Our server, while it may hold a read lease (read_lease.py)."""
 
     applied_index: LogIndex
-    """It answers from no older state."""
+    """The server has applied at least this index."""
     until_ms: int
 
 
@@ -86,7 +87,7 @@ class Standbys:
 
 @dataclass(slots=True, kw_only=True)
 class Leading:
-    """What only a leader has."""
+    """The state that only a leader has."""
 
     progress: dict[DirectoryId, Progress]
     term_start_index: LogIndex
@@ -183,7 +184,7 @@ class State:
     last_heard_ms: int | None = None
     """When a leader of the present term was last heard; None when none was, or when it is known to be gone."""
     ended_starts: dict[DirectoryId, int] = field(default_factory=dict)
-    """Highest start counter of each listed directory that was said to have ended while it led us."""
+    """Per directory, the highest start counter of a leader's process that was reported to have exited."""
     start_counts: dict[DirectoryId, int] = field(default_factory=dict)
     """Highest start counter seen of each listed directory; older incarnations are not listened to."""
     campaign: int = 0

@@ -1,7 +1,7 @@
 """The core's only entry point: dispatch an event to its rule, and check the step.
 
-Here:   the checks that every message passes first (addressee, sender, term), the dispatch, the invariant check.
-Never:  rules. Each call names the module that holds the rule.
+The peer (raft_actors/peer/engine.py) calls `step` with each event, and performs the effects that it returns. A message
+is first checked for its cluster, addressee, sender and term. The Raft rules are in the modules that this file calls.
 """
 
 from __future__ import annotations
@@ -75,12 +75,12 @@ def step(state: State, event: Event) -> list[Effect]:
     before = Footprint.of(state)
     out: list[Effect] = []
     _dispatch(state, event, out)
-    _settle(state, event.now_ms, out)
+    _run_enabled_actions(state, event.now_ms, out)
     check_step(before, Footprint.of(state))
     return out
 
 
-def _settle(state: State, now_ms: int, out: list[Effect]) -> None:
+def _run_enabled_actions(state: State, now_ms: int, out: list[Effect]) -> None:
     """Run the actions that any event may have enabled."""
     if not read_lease.is_held(state, now_ms):
         state.holder = None
@@ -88,7 +88,7 @@ def _settle(state: State, now_ms: int, out: list[Effect]) -> None:
         if read_lease.end_wait(state.leading, now_ms):
             replication.advance_commit_index(state, state.leading, out)
         if standby.end_delay(state, state.leading, now_ms):
-            replication.feed_all(state, state.leading, out)
+            replication.send_appends_to_all(state, state.leading, out)
         standby.observe_latencies(state, state.leading, now_ms)
         reads.grant_read_lease(state, state.leading, out)
         reads.confirm_reads(state, state.leading, now_ms, out)
@@ -108,7 +108,7 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
         case ElectionTimedOut(timer_id=timer_id, now_ms=now_ms):
             election.election_timed_out(state, timer_id, now_ms, out)
         case HeartbeatDue(now_ms=now_ms, entry_due_ms=entry_due_ms, served_ms=served_ms):
-            _beat(state, now_ms, entry_due_ms, served_ms, out)
+            _on_heartbeat(state, now_ms, entry_due_ms, served_ms, out)
         case Durable(seq=seq, now_ms=now_ms):
             persistence.write_done(state, seq)
             election.own_vote_durable(state, now_ms, out)
@@ -152,12 +152,14 @@ def _dispatch(state: State, event: Event, out: list[Effect]) -> None:
         case PeerStarted(now_ms=now_ms):
             read_lease.note_restored_read_leases(state, now_ms)
         case StandbysDue():
-            pass  # `_settle` ends the delay
+            pass  # `_run_enabled_actions` ends the delay
         case _:
             assert_never(event)
 
 
-def _beat(state: State, now_ms: int, entry_due_ms: int | None, served_ms: int | None, out: list[Effect]) -> None:
+def _on_heartbeat(
+    state: State, now_ms: int, entry_due_ms: int | None, served_ms: int | None, out: list[Effect]
+) -> None:
     """Handle a heartbeat interval: a candidate retries lost requests; a leader checks its quorum, then broadcasts."""
     election.ask_again(state, out)
     if state.leading is not None:
@@ -169,19 +171,19 @@ def _beat(state: State, now_ms: int, entry_due_ms: int | None, served_ms: int | 
         transfer.hand_over(state, state.leading, now_ms, out, again=True)
 
 
-def _why_ignored(state: State, said: Envelope | HelloReceived, out: list[Effect]) -> DropReason | None:
+def _why_ignored(state: State, message: Envelope | HelloReceived, out: list[Effect]) -> DropReason | None:
     """Returns why a message is ignored, or None. Also records the sender's incarnation.
 
     The sender need not be listed: a follower that lags does not know its leader's configuration yet (dissertation
     §4.1). Whether its answers *count* is decided where something is counted.
     """
-    if said.cluster_id != state.cluster_id:
+    if message.cluster_id != state.cluster_id:
         return DropReason.FOREIGN_CLUSTER
-    if isinstance(said, Envelope) and said.to != state.member_id:
+    if isinstance(message, Envelope) and message.to != state.member_id:
         return DropReason.WRONG_ADDRESSEE
-    if said.sender == state.member_id or said.incarnation.directory_id == state.directory_id:
+    if message.sender == state.member_id or message.incarnation.directory_id == state.directory_id:
         return DropReason.FROM_SELF
-    if not incarnations.note_incarnation(state, said.incarnation, out):
+    if not incarnations.note_incarnation(state, message.incarnation, out):
         return DropReason.OLD_INCARNATION
     return None
 

@@ -1,7 +1,7 @@
 """Handing leadership over to a member that is told to campaign at once (dissertation §3.10).
 
-Here:   the leader's side (the target, when to tell it, when to give up) and the target's side of TimeoutNow.
-See also: votes and terms (election.py): a transfer is an election like any other, only begun at a good moment.
+The leader picks a target, brings the target's log up to date, and sends it TimeoutNow; the target then starts an
+ordinary election. This file has both sides, and step.py calls them.
 
 Why it is safe: it adds no way to become leader. The target asks for votes in a new term and needs a majority that
 holds no newer log than its own, as always (Raft §5.4.1). All that TimeoutNow takes away is the waiting: the silence of
@@ -20,7 +20,7 @@ from raft_actors.core.election import become_candidate
 from raft_actors.core.entries import COUNT_MAX
 from raft_actors.core.messages import Envelope, TimeoutNow, TimeoutNowReply
 from raft_actors.core.persistence import send_request
-from raft_actors.core.replication import feed
+from raft_actors.core.replication import send_appends
 from raft_actors.core.roles import follow, is_second_leader
 from raft_actors.core.state import Leading, State, Transfer
 from raft_actors.core.types import DirectoryId, RpcId
@@ -39,7 +39,7 @@ def transfer_leadership(state: State, question_id: int, to: DirectoryId | None, 
         out.append(TransferEnded(question_id=question_id, done=False, why=target))
         return
     leading.transfer = Transfer(question_id=question_id, to=target, term=state.current_term)
-    feed(state, leading, leading.progress[target], out)
+    send_appends(state, leading, leading.progress[target], out)
 
 
 def _target(state: State, leading: Leading, to: DirectoryId | None) -> DirectoryId | TransferEnd:

@@ -1,4 +1,7 @@
-"""The core's basic types: identities, terms and log positions, and the few settings that its rules need."""
+"""The core's basic types: identities, terms and log positions, and the few settings that its rules need.
+
+A *group* is one Raft cluster. The *shell* is the code that drives the core and does its I/O (raft_actors/peer/).
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,10 @@ from enum import Enum
 from typing import Final, NewType
 
 MemberId = NewType("MemberId", int)
-"""A slot in the group, 0, 1, 2 ...; it outlives the disk that serves it. Used for addresses, never for counting."""
+"""A member's number (its *slot*): 0, 1, 2 ... It survives a disk's replacement, so votes are never counted by it."""
 
 DirectoryId = NewType("DirectoryId", bytes)
-"""16 random bytes, drawn when a data directory is first opened. Identifies the promising disk in every count."""
+"""16 random bytes, drawn when a data directory is first opened. Votes and replicas are counted by this id."""
 
 Term = NewType("Term", int)
 """Raft's logical clock (Raft §5.1). 0 is before the first election."""

@@ -52,7 +52,7 @@ from raft_actors.storage.directory import (
     write_stopped,
     write_superseded,
 )
-from raft_actors.storage.inspection import goes_with, member_path, peek_identity
+from raft_actors.storage.inspection import ephemeral_scope, member_path, peek_identity
 from raft_actors.storage.interface import Storage
 from raft_actors.storage.starts import record_start
 from raft_actors.system import require_calls
@@ -265,7 +265,7 @@ def _where(options: PeerOptions) -> ProcessRow:
     return {
         "node_id": context.get_node_id(),
         "node": ray.util.get_node_ip_address(),
-        "goes_with": _goes_with(options.data_dir, options.group, options.member_id),
+        "goes_with": _ephemeral_scope(options.data_dir, options.group, options.member_id),
         "pid": os.getpid(),
         "rss_bytes": process.memory_info().rss,
         "cpu_s": cpu.user + cpu.system,
@@ -275,8 +275,8 @@ def _where(options: PeerOptions) -> ProcessRow:
 
 
 @cache
-def _goes_with(data_dir: str | None, group: str, member_id: MemberId) -> str | None:
-    return goes_with(member_path(data_dir, group, member_id))
+def _ephemeral_scope(data_dir: str | None, group: str, member_id: MemberId) -> str | None:
+    return ephemeral_scope(member_path(data_dir, group, member_id))
 
 
 class _Node:

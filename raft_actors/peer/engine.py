@@ -281,7 +281,7 @@ class PeerEngine:
             self.state_hashes.report()
         self.invitations.poll(now_ms)
         self._pump_application()
-        if self.state.log.let_go(FORGOTTEN_AT_ONCE):
+        if self.state.log.free_discarded(FORGOTTEN_AT_ONCE):
             self._ports.tick_soon()
         self._update_free_space()
         for write_class in (WriteClass.ORDINARY, WriteClass.URGENT):  # also without proposals: leases must expire

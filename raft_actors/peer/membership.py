@@ -62,7 +62,7 @@ class Membership:
 
     def line(self, member_id: int) -> MemberLine | None:
         """The line of this slot, or None."""
-        return next((line for line in self.lines if line.member_id == member_id), None)
+        return next((member for member in self.lines if member.member_id == member_id), None)
 
 
 def membership_of(state: State, now_ms: int) -> Membership | None:
@@ -71,17 +71,17 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
     if leading is None:
         return None
 
-    def line(directory_id: DirectoryId) -> tuple[int, int, bool]:
+    def progress_of(directory_id: DirectoryId) -> tuple[int, int, bool]:
         progress = leading.progress.get(directory_id)
         if progress is None:  # ourselves
             return max(0, state.commit_index - state.durable_index), 0, True
         lag = max(0, state.commit_index - progress.match_index)
         return lag, now_ms - progress.last_answer_ms, progress.has_answered
 
-    lines = []
+    members = []
     for member in configurations.in_force.members:
-        lag, silent_ms, has_answered = (None, None, False) if member.is_empty else line(member.directory_id)
-        lines.append(
+        lag, silent_ms, has_answered = (None, None, False) if member.is_empty else progress_of(member.directory_id)
+        members.append(
             MemberLine(
                 member_id=member.member_id,
                 directory_id=None if member.is_empty else member.directory_id,
@@ -97,7 +97,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
         index=configurations.in_force_index,
         committed=configurations.in_force_index <= state.commit_index,
         commit_index=state.commit_index,
-        lines=tuple(lines),
+        lines=tuple(members),
         moves=configurations.in_force.moves,
         annotations=configurations.in_force.annotations,
     )
@@ -105,8 +105,8 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
 
 def standing_in(configuration: Configuration, directory_id: DirectoryId) -> str:
     """Returns the directory's status in the configuration: "voter", "learner" or "not listed"."""
-    line = configuration.find_directory(directory_id)
-    return "not listed" if line is None else "voter" if line.voter else "learner"
+    member = configuration.find_directory(directory_id)
+    return "not listed" if member is None else "voter" if member.voter else "learner"
 
 
 MEMBER_ID_MAX = 9999

@@ -258,10 +258,10 @@ class PeerStatus:
             return f"{member} belongs to another cluster already"
         if self.state is not PeerState.UNINITIALISED or self.incarnation is None:
             return f"{member} is {self.state.value}"
-        line = genesis.configuration.find(self.options.member_id)
-        if genesis.group != self.options.group or line is None:
+        listed = genesis.configuration.find(self.options.member_id)
+        if genesis.group != self.options.group or listed is None:
             return f"the record is of group {genesis.group!r} and does not name {member}"
-        if line.directory_id != self.incarnation.directory_id:
+        if listed.directory_id != self.incarnation.directory_id:
             return f"the record names another data directory for {member}"
         return None
 

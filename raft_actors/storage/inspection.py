@@ -117,7 +117,7 @@ def member_directories(data_dir: str | None, group: str) -> list[MemberId]:
     return sorted({MemberId(int(match[1])) for match in found if match})
 
 
-def goes_with(path: str, mounts: str | None = None) -> str | None:
+def ephemeral_scope(path: str, mounts: str | None = None) -> str | None:
     """Returns "container" or "pod" if the data at `path` is lost when that ends; None if nothing indicates so.
 
     `mounts`: text in the format of `MOUNTS`, which is read by default.

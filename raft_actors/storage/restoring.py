@@ -226,7 +226,7 @@ def remove_unfinished(target: RestoreTarget) -> None:
 
 
 def is_ready_to_rename(target: RestoreTarget) -> bool:
-    """Whether nothing is at the path and the directory beside it is fully restored, so that only `settle` remains.
+    """Whether the path is free and the staged directory is complete, so that only the rename remains.
 
     Raises the errors of `FileStorage.open` if that directory exists but is unusable.
     """
@@ -236,7 +236,7 @@ def is_ready_to_rename(target: RestoreTarget) -> bool:
         return is_restored(storage.recovered)
 
 
-def settle(target: RestoreTarget) -> None:
+def rename_into_place(target: RestoreTarget) -> None:
     """Rename a restored directory to its final path, durably. Raises FileExistsError if something is there; OSError."""
     files = Files()
     with closed_after(files, files.open_directory(os.path.dirname(target.path))) as parent:

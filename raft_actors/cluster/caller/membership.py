@@ -85,8 +85,8 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
 }
 
 NOT_PERSISTENT: Final = (
-    "{0.node.address}:{0.group_path} is lost when its {0.goes_with} stops, unlike the members' present disks; mount a "
-    "volume there, or start the group with a storage_path"
+    "{0.node.address}:{0.group_path} is lost when its {0.ephemeral_scope} stops, unlike the members' present disks; "
+    "mount a volume there, or start the group with a storage_path"
 )
 
 TIMEOUT_S: Final = 10.0
@@ -164,7 +164,7 @@ class Members:
             MembershipError: No leader answered in time.
         """
         view = self._view(time.monotonic() + limit_s(timeout_s))
-        return [_row(view, line) for line in view.lines]
+        return [_row(view, member) for member in view.lines]
 
     @_within_timeout
     def add(
@@ -195,7 +195,7 @@ class Members:
         wanted: list[int] = []
 
         def change(view: Membership, may_be_done: bool) -> Change | None:
-            taken = {int(line.member_id): line for line in view.lines}
+            taken = {int(member.member_id): member for member in view.lines}
             if may_be_done and wanted and wanted[0] in taken:
                 return None
             new = member_id if member_id is not None else min(set(range(MEMBERS_MAX + 1)) - taken.keys())
@@ -234,7 +234,9 @@ class Members:
         while True:
             view = self._view(deadline_s)
             moving = {member_id for move in view.moves for member_id in move}
-            unfilled = [line.member_id for line in view.lines if not line.voter and line.member_id not in moving]
+            unfilled = [
+                member.member_id for member in view.lines if not member.voter and member.member_id not in moving
+            ]
             if not unfilled:
                 return
             self._fill(unfilled[0], None, deadline_s, on_progress)
@@ -271,7 +273,7 @@ class Members:
                 view = self._view(deadline_s)
             if not view.moves and len({peer["node"] for peer in self._voting_peers(view)}) >= spread:
                 return spread
-            joining = next((line for line in view.lines if not line.voter), None)
+            joining = next((member for member in view.lines if not member.voter), None)
             keeper = find_actor(keeper_name(self._group))
             sentence = "waiting for the keeper" if joining is None else self._how_far(joining, keeper, None)
             if sentence != reported and on_progress is not None:
@@ -299,11 +301,11 @@ class Members:
                 to form a majority.
         """
         deadline_s = time.monotonic() + limit_s(timeout_s)
-        line = self._line(member_id, deadline_s)
-        self._stop_leading(line.member_id, deadline_s)
-        self._change(lambda view, _: self._removal(view, line, keep_slot=False), deadline_s)
+        member = self._find_member(member_id, deadline_s)
+        self._stop_leading(member.member_id, deadline_s)
+        self._change(lambda view, _: self._removal(view, member, keep_slot=False), deadline_s)
         ask(keeper_name(self._group), "wake", timeout_s=ASK_TIMEOUT_S)
-        while line.member_id in members_with_actors(self._group) and time.monotonic() < deadline_s:
+        while member.member_id in members_with_actors(self._group) and time.monotonic() < deadline_s:
             time.sleep(POLL_S)
 
     @_within_timeout
@@ -318,15 +320,15 @@ class Members:
             MembershipError: The member does not exist, is already a voter or has not caught up, or its slot is empty.
         """
         deadline_s = time.monotonic() + limit_s(timeout_s)
-        line = self._line(member_id, deadline_s)
-        if line.directory_id is None:
+        member = self._find_member(member_id, deadline_s)
+        if member.directory_id is None:
             raise MembershipError(
                 f"cannot promote member {member_id}, because its slot is empty: wait until the group has started the "
                 "member on a node (see `raft-kv member list`)"
             )
-        if line.voter:
+        if member.voter:
             raise MembershipError(f"member {member_id} votes already, so it does not need to be promoted")
-        directory_id = line.directory_id
+        directory_id = member.directory_id
 
         def change(view: Membership, _: bool) -> Change | None:
             now = view.line(member_id)
@@ -364,19 +366,19 @@ class Members:
         """
         deadline_s, change_s = self._deadlines(limit_s(timeout_s))
         self._require_node(node)
-        line = self._line(member_id, change_s)
-        if line.voter:
-            _require_others(self._view(change_s), line)  # check before leadership is moved
-            self._stop_leading(line.member_id, change_s)
+        member = self._find_member(member_id, change_s)
+        if member.voter:
+            _require_others(self._view(change_s), member)  # check before leadership is moved
+            self._stop_leading(member.member_id, change_s)
 
             def change(view: Membership, _: bool) -> Change | None:
-                wanted = self._removal(view, line, keep_slot=True)
+                wanted = self._removal(view, member, keep_slot=True)
                 if wanted is not None:
-                    _require_others(view, line)  # another replacement may have begun since
+                    _require_others(view, member)  # another replacement may have begun since
                 return wanted
 
             self._change(change, change_s)
-        self._fill(line.member_id, node, deadline_s, on_progress)
+        self._fill(member.member_id, node, deadline_s, on_progress)
 
     @_within_timeout
     def move_leader(self, to: int | None = None, *, timeout_s: float | None = TIMEOUT_S) -> int:
@@ -400,10 +402,10 @@ class Members:
                 return to
             directory_id = None
             if to is not None:
-                line = self._line(to, deadline_s)
-                if not line.voter:
+                member = self._find_member(to, deadline_s)
+                if not member.voter:
                     raise TransferFailed(f"member {to} does not vote, so it cannot become the leader: promote it first")
-                directory_id = line.directory_id
+                directory_id = member.directory_id
             ended = self._ask_leader(view, partial(TransferRequested, to=directory_id))
             if isinstance(ended, NotLeader):  # the leader has just stopped
                 ended = TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
@@ -459,7 +461,7 @@ class Members:
         needs_disk = options["storage_path"] is None and any(peer["goes_with"] is None for peer in peers)
         unfit: dict[str, str] = {}
         for report in survey(free if len(taken) < len(peers) else [], options["data_dir"], self._group):
-            if report.problem is not None or (needs_disk and report.goes_with is not None):
+            if report.problem is not None or (needs_disk and report.ephemeral_scope is not None):
                 unfit[report.node.address] = report.problem or NOT_PERSISTENT.format(report)
         usable = {node.address for node in free} - unfit.keys()
         if unfit and not usable:
@@ -470,7 +472,7 @@ class Members:
 
     def _voting_peers(self, view: Membership) -> Sequence[PeerRow]:
         """Returns the status of each voter that answers."""
-        rows = ask_members(self._group, [line.member_id for line in view.lines if line.voter], ASK_TIMEOUT_S)
+        rows = ask_members(self._group, [member.member_id for member in view.lines if member.voter], ASK_TIMEOUT_S)
         return [row.peer for row in rows if row.peer is not None]
 
     def _annotate(self, update: Callable[[Annotations], Annotations], deadline_s: float) -> None:
@@ -498,13 +500,13 @@ class Members:
                 )
             time.sleep(POLL_S)
 
-    def _line(self, member_id: int, deadline_s: float) -> MemberLine:
-        line = self._view(deadline_s).line(member_id)
-        if line is None:
+    def _find_member(self, member_id: int, deadline_s: float) -> MemberLine:
+        member = self._view(deadline_s).line(member_id)
+        if member is None:
             raise MembershipError(
                 f"group {self._group!r} has no member {member_id}: see `raft-kv member list` for the valid ids"
             )
-        return line
+        return member
 
     def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> Answer | NotLeader | None:
         """Returns the leader's answer, or None if the outcome is unknown."""
@@ -603,15 +605,15 @@ class Members:
         reported = ""
         while True:
             with _unknown_if(True):
-                line = self._line(member_id, deadline_s)
-            if line.voter:
+                member = self._find_member(member_id, deadline_s)
+            if member.voter:
                 return
             keeper = find_actor(keeper_name(self._group))
             problem = None
-            if keeper is not None and line.directory_id is None:
+            if keeper is not None and member.directory_id is None:
                 note_change()
                 problem = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
-            sentence = self._how_far(line, keeper, problem)
+            sentence = self._how_far(member, keeper, problem)
             if sentence != reported and on_progress is not None:
                 on_progress(sentence)
             reported = sentence
@@ -624,15 +626,15 @@ class Members:
                     retryable=True,
                 )
 
-    def _how_far(self, line: MemberLine, keeper: Any, problem: str | None) -> str:
-        if line.directory_id is None:
+    def _how_far(self, member: MemberLine, keeper: Any, problem: str | None) -> str:
+        if member.directory_id is None:
             if keeper is None:
                 problem = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
-            return f"starting member {line.member_id}: {problem or 'creating an empty data directory'}"
-        status = ask(peer_name(self._group, line.member_id), "status", timeout_s=ASK_TIMEOUT_S)
+            return f"starting member {member.member_id}: {problem or 'creating an empty data directory'}"
+        status = ask(peer_name(self._group, member.member_id), "status", timeout_s=ASK_TIMEOUT_S)
         snapshot = (status or {}).get("snapshot")
-        lag = f"{line.lag} entries behind" if line.lag is not None else "no reply to the leader yet"
-        return f"replicating to member {line.member_id}: {lag}" + (f", {snapshot}" if snapshot else "")
+        lag = f"{member.lag} entries behind" if member.lag is not None else "no reply to the leader yet"
+        return f"replicating to member {member.member_id}: {lag}" + (f", {snapshot}" if snapshot else "")
 
 
 def change_settings(group: str, settings: Mapping[str, float], deadline_s: float) -> None:
@@ -649,21 +651,21 @@ def change_settings(group: str, settings: Mapping[str, float], deadline_s: float
     ask(keeper_name(group), "wake", timeout_s=ASK_TIMEOUT_S)
 
 
-def _row(view: Membership, line: MemberLine) -> MemberRow:
+def _row(view: Membership, member: MemberLine) -> MemberRow:
     return MemberRow(
-        id=int(line.member_id),
-        is_="empty" if line.directory_id is None else "voter" if line.voter else "learner",
-        directory_id=None if line.directory_id is None else line.directory_id.hex(),
-        leads=line.member_id == view.leader,
-        lag=line.lag,
-        silent_ms=line.silent_ms,
+        id=int(member.member_id),
+        is_="empty" if member.directory_id is None else "voter" if member.voter else "learner",
+        directory_id=None if member.directory_id is None else member.directory_id.hex(),
+        leads=member.member_id == view.leader,
+        lag=member.lag,
+        silent_ms=member.silent_ms,
     )
 
 
 def _require_others(view: Membership, replaced: MemberLine) -> None:
     """Rejects overlapping replacements that would leave acknowledged writes on fewer than a majority of the disks."""
-    on_their_way = [int(line.member_id) for line in view.lines if not line.voter]
-    left = sum(line.voter for line in view.lines if line.member_id != replaced.member_id)
+    on_their_way = [int(member.member_id) for member in view.lines if not member.voter]
+    left = sum(member.voter for member in view.lines if member.member_id != replaced.member_id)
     if on_their_way and left < majority(len(view.lines)):
         raise MembershipError(
             f"cannot replace member {replaced.member_id} now, because member {on_their_way[0]} does not vote yet and "

@@ -151,7 +151,7 @@ class ReviewFindings(NamedTuple):
     """Preliminary, until `acquire` replaces it."""
 
 
-class Excuses:
+class DeadlineExtension:
     """Adds up *excused* time: time in which a slow step, such as a download, keeps making progress.
 
     Excused time does not count towards the start's timeout.
@@ -210,7 +210,7 @@ class ArchiveStart:
         """What the previous attempt waited for. The next attempt keeps showing it, so that progress does not
         flicker."""
         self._minority_until_s: float | None = None
-        self.excuses: Final = Excuses()
+        self.excuses: Final = DeadlineExtension()
         self.progress: str | None = None
         """What the start is waiting for; None if the start is not waiting on the archive."""
         self._findings: ReviewFindings | None = None

@@ -339,7 +339,9 @@ class _Planner:
 
     def _suitable(self, member_id: MemberId) -> list[NodeReport]:
         """Returns the nodes whose disks are good enough for this member's data."""
-        return [each for each in self._situation.reports if each.goes_with is None or not self._needs_disk(member_id)]
+        return [
+            each for each in self._situation.reports if each.ephemeral_scope is None or not self._needs_disk(member_id)
+        ]
 
     def _needs_disk(self, member_id: MemberId) -> bool:
         """Whether the member's data must stay on a persistent disk.

@@ -92,7 +92,7 @@ class RestoredDirectory:
             with suppress(FileNotFoundError):
                 if not holds_anything(target.path):
                     delete_directory(target.path, group=target.group, member_id=target.member_id)
-            restoring.settle(target)
+            restoring.rename_into_place(target)
         return quarantined
 
     def read_genesis(self) -> Genesis:

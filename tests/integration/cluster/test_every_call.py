@@ -255,7 +255,7 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         await members.wait_for_all()
         assert await members.rebalance() == 1, "this cluster has one machine"
         await members.remove(1)
-        assert [line.id for line in await members.list()] == [0, 2]
+        assert [member.id for member in await members.list()] == [0, 2]
         assert (await admin.status(group_name)).has_quorum
         await store.put("expiring", 1, ttl_s=3600)
         await store.set_quota(1)

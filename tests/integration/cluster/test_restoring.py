@@ -76,7 +76,7 @@ def test_a_store_outlives_its_disks(
         store, *others = starters.map(lambda _: kv.start(group_name, **options), range(STARTERS))
     assert {each.began for each in (store, *others)} == {"restored"}
     assert any("belongs to owner 2" in each for each in sentences), sentences
-    assert [line.row()["is"] for line in kv.membership(group_name).list()] == ["voter", "voter"]
+    assert [member.row()["is"] for member in kv.membership(group_name).list()] == ["voter", "voter"]
     assert store.get_versioned("k") == kv.Versioned("only the shutdown uploads this", version)
     assert store.put("k", "flushed") > version + 2**32
     assert (store.quota().state_bytes_max, store.get("leased"), store.queue("jobs").qsize()) == (QUOTA_BYTES, None, 1)

@@ -85,7 +85,7 @@ def _time_and_chance(world: World) -> dict[str, object]:
         ),
         "threading": processes,
         "Random": lambda: world.rng,
-        "Excuses": partial(archive_start.Excuses, clock),
+        "DeadlineExtension": partial(archive_start.DeadlineExtension, clock),
         "Failures": partial(Failures, clock_s=clock),
     }
 
@@ -115,7 +115,7 @@ def _ray_calls() -> dict[str, object]:
         "peers_were_made_with": lambda group, timeout_s: next(iter(_ray().actors.values()), None),
         "preflight": lambda *_, **__: {},
         "MetricsExport": lambda *_: SimpleNamespace(is_read=bool, stop=_ignore),
-        **dict.fromkeys(("goes_with", "kill_if_node_is_gone", "log_to_stderr", "end_forgotten"), _ignore),
+        **dict.fromkeys(("ephemeral_scope", "kill_if_node_is_gone", "log_to_stderr", "end_forgotten"), _ignore),
     }
 
 

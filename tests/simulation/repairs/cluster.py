@@ -220,7 +220,7 @@ class Cluster:
             for member_id, each in machine.disk.items()
         )
         return NodeReport(
-            node=node, found=found, problem=None, goes_with=None if machine.is_persistent else "container"
+            node=node, found=found, problem=None, ephemeral_scope=None if machine.is_persistent else "container"
         )
 
     # -- actors -------------------------------------------------------------------------------------------------------

@@ -12,7 +12,7 @@ import pytest
 from raft_actors.core.effects import Effect
 from raft_actors.core.entries import Configuration, Member, Noop
 from raft_actors.core.membership import _keep_progress
-from raft_actors.core.replication import append_as_leader, feed
+from raft_actors.core.replication import append_as_leader, send_appends
 from raft_actors.core.types import EMPTY_SLOT, MemberId, Role
 from raft_actors.peer.engine import PeerEngine
 from tests.simulation.rig.rig import Group
@@ -100,7 +100,7 @@ def append_configuration(group: Group, number: int, payload: Configuration) -> N
         append_as_leader(engine.state, leading, payload, group.clock.time_ms, out)
         _keep_progress(engine.state, leading, group.clock.time_ms)
         for progress in leading.progress.values():
-            feed(engine.state, leading, progress, out)
+            send_appends(engine.state, leading, progress, out)
         for effect in out:
             engine._perform(effect)
 

@@ -16,7 +16,7 @@ from raft_actors.cluster import nodes
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import lifecycle, shutdown
 from raft_actors.cluster.keeper import archive_start
-from raft_actors.cluster.keeper.archive_start import STALLED_S, Excuses, local_state, why_pending
+from raft_actors.cluster.keeper.archive_start import STALLED_S, DeadlineExtension, local_state, why_pending
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory
 from raft_actors.cluster.options import NEWEST
@@ -540,7 +540,7 @@ def test_members_are_pending_unless_their_start_knows_better(site: Site, monkeyp
 
 def test_only_a_step_that_advances_is_excused() -> None:
     now_s = 0.0
-    excuses = Excuses(lambda: now_s)
+    excuses = DeadlineExtension(lambda: now_s)
     for state in ("a", "b", "a", "b", "a"):
         now_s += 0.6 * STALLED_S
         excuses.note(state)

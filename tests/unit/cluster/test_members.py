@@ -367,7 +367,7 @@ class Crowded(Leader):
         super().__init__(configuration(range(3)))
         nodes = [RayNode(node_id=f"w{at}", address=f"w{at}", labels={}) for at in range(len(workers))]
         reports = [
-            NodeReport(node=node, found=(), problem=None, group_path="/data", goes_with=disk)
+            NodeReport(node=node, found=(), problem=None, group_path="/data", ephemeral_scope=disk)
             for node, disk in zip(nodes, workers, strict=True)
         ]
         running = {"placement": None, "storage_path": None, "data_dir": None, **options}

@@ -9,10 +9,12 @@ from raft_actors.core.types import MemberId
 ZONE = "ray.io/availability-zone"
 
 
-def node(name: str, *, zone: str | None = None, goes_with: str | None = None, address: str | None = None) -> NodeReport:
+def node(
+    name: str, *, zone: str | None = None, ephemeral_scope: str | None = None, address: str | None = None
+) -> NodeReport:
     labels = {} if zone is None else {ZONE: zone}
     at = RayNode(node_id=name, address=address or f"address-{name}", labels=labels)
-    return NodeReport(node=at, found=(), problem=None, group_path="/data/g", goes_with=goes_with)
+    return NodeReport(node=at, found=(), problem=None, group_path="/data/g", ephemeral_scope=ephemeral_scope)
 
 
 def told(reports: list[NodeReport], members_on: str) -> list[str]:
@@ -48,7 +50,12 @@ def test_members_in_a_zone_that_nobody_knows_or_all_in_one() -> None:
 
 def test_data_without_a_volume() -> None:
     lines = told(
-        [node("a", goes_with="container"), node("b", goes_with="pod"), node("c", goes_with="container")], "abc"
+        [
+            node("a", ephemeral_scope="container"),
+            node("b", ephemeral_scope="pod"),
+            node("c", ephemeral_scope="container"),
+        ],
+        "abc",
     )
     assert [line.partition(": ")[0] for line in lines] == [
         "the data of members 0 and 2 is lost when its container stops (address-a:/data/g, address-c:/data/g)",
@@ -57,7 +64,7 @@ def test_data_without_a_volume() -> None:
 
 
 def test_a_group_with_an_archive_needs_no_volume() -> None:
-    assert placement_risks({MemberId(0): {"node_id": "a"}}, [node("a", goes_with="pod")], has_archive=True) == []
+    assert placement_risks({MemberId(0): {"node_id": "a"}}, [node("a", ephemeral_scope="pod")], has_archive=True) == []
 
 
 def test_who_does_not_say_where_it_is_is_left_out() -> None:

@@ -159,7 +159,9 @@ def situation(nodes: str, members: str, others: dict[str, Any] | None = None) ->
         lost_before=[line.directory_id for line in lines if line.directory_id],
     )
     reports = [
-        NodeReport(node=node, found=(), problem=None, goes_with="container" if "container" in machines[each] else None)
+        NodeReport(
+            node=node, found=(), problem=None, ephemeral_scope="container" if "container" in machines[each] else None
+        )
         for each, node in live.items()
         if not node.draining
     ]

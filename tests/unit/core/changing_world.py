@@ -144,8 +144,8 @@ class ChangingWorld(CoreWorld):
     def changes(self, configuration: Configuration) -> list[Change]:
         """What an administrator may want: nothing that leaves too few disks. Some of it is rejected."""
         wanted: list[Change] = [
-            RemoveMember(directory_id=line.directory_id, keep_slot=keep)
-            for line in configuration.served()
+            RemoveMember(directory_id=listed.directory_id, keep_slot=keep)
+            for listed in configuration.served()
             for keep in (False, True)
         ]
         for member in self.members:
@@ -255,7 +255,7 @@ class ChangingWorld(CoreWorld):
         return super().holds(voter, entry) if lost is None else entry.index <= lost.base.index or lost.holds(entry.id)
 
     def must_follow(self, leader: Member) -> list[Member]:
-        listed = {line.directory_id for line in self.in_log(leader).members}
+        listed = {listed_member.directory_id for listed_member in self.in_log(leader).members}
         return [member for member in self.members if member.state.directory_id in listed]
 
     def heal_and_demand_progress(self) -> None:

@@ -213,7 +213,7 @@ class TestLettingGo:
         log.reset(entry(2, 20).id, 0)
         assert sum(sys.getrefcount(ours[at]) > alone for at in range(10)) == 10
         for left in (7, 4, 1, 0, 0):
-            log.let_go(3)
+            log.free_discarded(3)
             assert sum(sys.getrefcount(ours[at]) > alone for at in range(10)) == left
 
     def test_sizes_are_those_of_what_is_held(self) -> None:

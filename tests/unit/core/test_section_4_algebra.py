@@ -80,7 +80,7 @@ class TestTheAlgebra:
             Configuration(members=(Member(member_id=1, directory_id=EMPTY_SLOT, voter=True),))
         two = after_change(self.EMPTY_SLOT_1, add_empty_slot(5))
         assert isinstance(two, Configuration)
-        assert [line.member_id for line in two.members if line.is_empty] == [1, 5]
+        assert [member.member_id for member in two.members if member.is_empty] == [1, 5]
         assert two.find_directory(EMPTY_SLOT) is None
 
     def test_the_lines_stay_sorted_by_member(self) -> None:
@@ -103,7 +103,10 @@ class TestTheAlgebra:
             assert isinstance(then, Configuration)
             assert len(set(then.members) ^ set(self.THREE.members)) <= 2
             assert (
-                len({line.directory_id for line in then.members} ^ {line.directory_id for line in self.THREE.members})
+                len(
+                    {member.directory_id for member in then.members}
+                    ^ {member.directory_id for member in self.THREE.members}
+                )
                 <= 1
             )
 
@@ -174,10 +177,10 @@ class TestMovesAndAnnotations:
 
 def changes(members: Configuration, strangers: range) -> Iterator[Change]:
     """Every change that a configuration may meet, sensible or not."""
-    for line in members.members:
-        yield Promote(directory_id=line.directory_id)
-        yield RemoveMember(directory_id=line.directory_id)
-        yield RemoveMember(directory_id=line.directory_id, keep_slot=True)
+    for listed in members.members:
+        yield Promote(directory_id=listed.directory_id)
+        yield RemoveMember(directory_id=listed.directory_id)
+        yield RemoveMember(directory_id=listed.directory_id, keep_slot=True)
     for member in strangers:
         yield add(member)
         yield add_empty_slot(member)

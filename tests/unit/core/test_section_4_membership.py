@@ -46,7 +46,7 @@ def ready(size: int = 3, learners: tuple[int, ...] = ()) -> Peer:
     members = configuration(range(size), learners)
     peer = elected(restored(members=members, log=log_of(1)))
     peer.sync()
-    others = [line.member_id for line in members.members if line.member_id]
+    others = [listed.member_id for listed in members.members if listed.member_id]
     for _ in range(2):
         for member in others:
             peer.accepted(member)

@@ -39,7 +39,7 @@ FOUR = configuration(range(4), (4, 5))
 def led_by_0(members: Configuration, *, spare: Iterable[int] = ()) -> Several:
     """0 leads term 2, all hold its whole log |1|2|, all of it is committed, and everybody knows."""
     group = Several(members, log_of(1), spare=spare)
-    others = [line.member_id for line in members.members if line.member_id]
+    others = [listed.member_id for listed in members.members if listed.member_id]
     assert group.campaign(0, *others)
     group.beat(0, *others)
     assert all(group.commit(member) == 2 for member in (0, *others))

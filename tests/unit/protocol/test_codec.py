@@ -69,9 +69,15 @@ members = st.lists(
     st.tuples(u32, ids, st.booleans()), max_size=5, unique_by=(lambda each: each[0], lambda each: each[1])
 )
 configurations = st.builds(
-    lambda lines, moves, annotations: Configuration(
-        members=tuple(Member(member_id=a, directory_id=b, voter=c) for a, b, c in sorted(lines, key=lambda x: x[0])),
-        moves=tuple(sorted(Move(a[0], b[0]) for a, b in zip(lines[: 2 * moves : 2], lines[1::2], strict=False))),
+    lambda listed_members, moves, annotations: Configuration(
+        members=tuple(
+            Member(member_id=a, directory_id=b, voter=c) for a, b, c in sorted(listed_members, key=lambda x: x[0])
+        ),
+        moves=tuple(
+            sorted(
+                Move(a[0], b[0]) for a, b in zip(listed_members[: 2 * moves : 2], listed_members[1::2], strict=False)
+            )
+        ),
         annotations=annotations,
     ),
     members,
@@ -293,9 +299,9 @@ class TestGoldenBytes:
         assert decode_join(bytes.fromhex(golden)) == join
 
     def test_cluster_id(self):
-        lines = [Member(member_id=number, directory_id=bytes([number]) * 16, voter=True) for number in (1, 2, 3)]
-        assert cluster_id_of("prod", lines, b"limits").hex() == "fce53131c46420f0d3fd2b0956345fde"
-        assert successor_cluster_id(b"A" * 16, "prod", lines, b"limits").hex() == "90ca13812cd918b41fb482fcb7454090"
+        members = [Member(member_id=number, directory_id=bytes([number]) * 16, voter=True) for number in (1, 2, 3)]
+        assert cluster_id_of("prod", members, b"limits").hex() == "fce53131c46420f0d3fd2b0956345fde"
+        assert successor_cluster_id(b"A" * 16, "prod", members, b"limits").hex() == "90ca13812cd918b41fb482fcb7454090"
 
 
 class TestAConfigurationWithMovesAndAnnotations:
@@ -304,11 +310,11 @@ class TestAConfigurationWithMovesAndAnnotations:
     NOTHING = "00000000"
 
     def test_golden_bytes(self):
-        lines = (
+        members = (
             Member(member_id=1, directory_id=b"D" * 16, voter=True),
             Member(member_id=3, directory_id=EMPTY_SLOT, voter=False),
         )
-        configuration = Configuration(members=lines, moves=(Move(1, 3),), annotations=b"{}")
+        configuration = Configuration(members=members, moves=(Move(1, 3),), annotations=b"{}")
         golden = self.MEMBERS + self.MOVE + "02000000" + b"{}".hex()
         assert encode_configuration(configuration).hex() == golden
         assert decode_configuration(bytes.fromhex(golden)) == configuration
@@ -473,8 +479,8 @@ class TestRejections:
             decode(data)
 
     def test_an_impossible_configuration_is_rejected(self):
-        line = struct.pack("<I16sB", 1, b"D" * 16, 1)
-        payload = struct.pack("<H", 2) + line + line
+        member = struct.pack("<I16sB", 1, b"D" * 16, 1)
+        payload = struct.pack("<H", 2) + member + member
         with pytest.raises(CodecError, match="impossible configuration"):
             decode_entry(struct.pack("<BBqIQQI", CODEC_VERSION, 3, 0, 0, 1, 1, len(payload)) + payload)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors.storage.inspection import goes_with
+from raft_actors.storage.inspection import ephemeral_scope
 
 POD = r"""
 1 0 0:41 / / rw,relatime - overlay overlay rw,lowerdir=l,upperdir=u,workdir=w
@@ -31,8 +31,8 @@ POD = r"""
     ],
 )
 def test_each_path_of_a_pod_has_the_expected_scope(path: str, end: str | None) -> None:
-    assert goes_with(path, POD) == end
+    assert ephemeral_scope(path, POD) == end
 
 
 def test_this_machines_own_table_is_read(tmp_path: Path) -> None:
-    assert goes_with(str(tmp_path / "not" / "there")) in (None, "container", "pod")
+    assert ephemeral_scope(str(tmp_path / "not" / "there")) in (None, "container", "pod")

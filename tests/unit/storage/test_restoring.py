@@ -36,7 +36,7 @@ from raft_actors.storage.restoring import (
     RestoreTarget,
     RestoreWriter,
     is_restored,
-    settle,
+    rename_into_place,
 )
 from raft_actors.storage.wal import FileStorage
 from tests.support.storage.faulty_files import (
@@ -199,7 +199,7 @@ class TestRestoredDirectory:
         place = place_at(tmp_path)
         restoring = write_restored(place)
         assert not os.path.lexists(place.path)
-        settle(place)
+        rename_into_place(place)
         storage = place.open(place.path)
         check_whole(storage)
         mine = storage.recovered.incarnation.directory_id
@@ -220,7 +220,7 @@ class TestRestoredDirectory:
         place = place_at(tmp_path)
         with RestoreWriter(place, GENESIS, PLACES[:1], None) as restoring:
             restoring.finish((), Term(0))
-        settle(place)
+        rename_into_place(place)
         storage = place.open(place.path)
         assert (storage.recovered.entries, storage.recovered.snapshot) == ((), None)
         assert storage.recovered.hard_state == vote(1)
@@ -242,7 +242,7 @@ class TestRestoredDirectory:
             for chunk in state_at(3) if snapshot else ():
                 restoring.write(chunk)
             restoring.finish(behind, Term(7), FIRST)
-        settle(place)
+        rename_into_place(place)
         storage = place.open(place.path)
         assert storage.recovered.entries[-1] == Entry(
             id=EntryId(Term(7), LogIndex(before.index + 1)), payload=FIRST, stamp_ms=stamp_ms
@@ -255,7 +255,7 @@ class TestRestoredDirectory:
         write_restored(place)
         os.mkdir(place.path)
         with pytest.raises(FileExistsError):
-            settle(place)
+            rename_into_place(place)
         assert os.listdir(place.path) == []
 
     def test_the_rename_is_synced(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -275,7 +275,7 @@ class TestRestoredDirectory:
 
         monkeypatch.setattr(Files, "rename", watched_rename)
         monkeypatch.setattr(Files, "sync", watched_sync)
-        settle(place)
+        rename_into_place(place)
         assert calls == ["0.founding to 0", f"sync {os.path.dirname(place.path)}"]
 
     def test_a_failed_restore_leaves_nothing(self, tmp_path: Path) -> None:
@@ -455,13 +455,13 @@ class TestKilledAtEachStep:
             with steps.watched(monkeypatch):
                 try:
                     write_restored(place)
-                    settle(place)
+                    rename_into_place(place)
                     break
                 except MachineStopped:
                     pass
             if not os.path.exists(place.path):
                 write_restored(place)
-                settle(place)
+                rename_into_place(place)
             storage = place.open(place.path)
             check_whole(storage)
             storage.close()
