@@ -76,9 +76,6 @@ LEAVE_S: Final = 5.0
 class RayPeer(Peer):
     """The actor's methods: those of `Peer`, some in the concurrency groups below, and those specific to Ray."""
 
-    request_vote = append_entries = install_snapshot = ray.method(concurrency_group="raft")(Peer.receive)
-    """RequestVote, PreVote and TimeoutNow (Raft Fig. 2, dissertation §9.6, §3.10); AppendEntries (Fig. 2); the offer of
-    a snapshot (Fig. 13), whose data is fetched separately."""
     peer_ended = ray.method(concurrency_group="raft")(Peer.peer_ended)
     snapshot_header = ray.method(concurrency_group="snapshots")(Peer.snapshot_header)
     save_snapshot = ray.method(concurrency_group="save")(Peer.save_snapshot)
@@ -104,6 +101,39 @@ class RayPeer(Peer):
 
     def __repr__(self) -> str:
         return f"RaftPeer({self._member})"
+
+    # -- Raft's three calls ----------------------------------------------------------------------------------------------
+    # Each takes an encoded request in fragments, and returns the encoded reply, or None if there is no reply. The
+    # request's type selects the rule in core/. Fault rules and recordings identify a call by the method's name.
+
+    @ray.method(concurrency_group="raft")
+    def request_vote(self, *request: bytes) -> bytes | None:
+        """RequestVote (Raft §5.2, Fig. 2): a candidate asks for this peer's vote. See core/election.py.
+
+        The peer grants at most one vote per term, and only if the candidate's log is at least as up to date as its own.
+        The vote is on disk before the reply leaves. This method also carries the other requests of an election: PreVote
+        (dissertation §9.6) and TimeoutNow (§3.10).
+        """
+        return self.receive(*request)
+
+    @ray.method(concurrency_group="raft")
+    def append_entries(self, *request: bytes) -> bytes | None:
+        """AppendEntries (Raft §5.3, Fig. 2): the leader sends entries, or none as a heartbeat. See core/following.py.
+
+        The peer accepts the entries only if its log has the entry that precedes them. The reply acknowledges only
+        entries that are on disk.
+        """
+        return self.receive(*request)
+
+    @ray.method(concurrency_group="raft")
+    def install_snapshot(self, *request: bytes) -> bytes | None:
+        """InstallSnapshot (Raft §7, Fig. 13): the leader has discarded entries that this peer lacks, and offers a
+        snapshot instead. See core/snapshotting.py.
+
+        Unlike in the paper, the request only describes the snapshot. This peer then fetches the data with the leader's
+        `read_snapshot`, which passes large slices through Ray's object store.
+        """
+        return self.receive(*request)
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
