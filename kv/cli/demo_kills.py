@@ -9,17 +9,16 @@ import os
 import re
 import signal
 from collections import deque
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from typing import Any, Final
 
 import ray
 import ray.util
-from ray._private import worker as ray_driver
 
 from raft_actors.cluster.nodes import pin_to_address
 from raft_actors.network.actors import IN_NO_GROUP, head_timeout
 from raft_actors.network.head import ask_head
+from raft_actors.network.ray_internals import reports_hidden
 
 KILL_TIMEOUT_S: Final = 30.0
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
@@ -47,20 +46,11 @@ def _kill_here(pid: int) -> None:
     os.kill(pid, signal.SIGKILL)
 
 
-@contextmanager
-def own_kills_unreported() -> Iterator[None]:
+def own_kills_unreported() -> AbstractContextManager[None]:
     """Within the block, Ray prints no report of a death that `kill_process` caused. It prints all others."""
-    # Ray has no option for this: a thread of the driver prints each report, whatever `log_to_driver` says.
-    print_report = ray_driver.print_to_stdstream
+    return reports_hidden(_is_expected)
 
-    def print_unless_expected(report: Mapping[str, Any], *args: Any, **options: Any) -> None:
-        text = " ".join(report["lines"])
-        death = DEATH_REPORT.search(text)
-        if (death is None or int(death[1]) not in _killed_pids) and not RETRY_REPORT.search(text):
-            print_report(report, *args, **options)
 
-    ray_driver.print_to_stdstream = print_unless_expected
-    try:
-        yield
-    finally:
-        ray_driver.print_to_stdstream = print_report
+def _is_expected(report: str) -> bool:
+    death = DEATH_REPORT.search(report)
+    return (death is not None and int(death[1]) in _killed_pids) or RETRY_REPORT.search(report) is not None

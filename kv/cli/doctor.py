@@ -42,6 +42,7 @@ from raft_actors.errors import UnknownGroup, UnsupportedEnvironment
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
+from raft_actors.network.ray_internals import ABILITIES
 from raft_actors.storage.inspection import member_path
 from raft_actors.system import require_calls
 
@@ -104,6 +105,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
         security=security_rows(os.environ, Path.home()),
         risks=security_risks(os.environ, Path.home()),
     )
+    _examine_ray(found)
     _examine_group(found, step_s)
     with_relay: list[str] = []
     if found.runs:
@@ -131,6 +133,13 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
 
 def _left_s(deadline_s: float) -> float:
     return max(0.0, deadline_s - time.monotonic())
+
+
+def _examine_ray(found: Findings) -> None:
+    """Reports the abilities that are lost with this release of Ray, which is the same on all nodes."""
+    for ability in ABILITIES:
+        if (problem := ability.problem()) is not None:
+            (found.problems if ability.is_essential else found.risks).append(problem)
 
 
 def _examine_group(found: Findings, timeout_s: float) -> None:

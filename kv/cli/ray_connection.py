@@ -20,16 +20,10 @@ from urllib.parse import urlsplit
 
 import click
 import ray
-from ray._private.authentication.authentication_token_setup import ensure_token_if_auth_enabled
-from ray._private.services import canonicalize_bootstrap_address
-from ray._raylet import (  # type: ignore[attr-defined] # these names exist, but Ray's stub omits them
-    AuthenticationMode,
-    GcsClient,
-    get_authentication_mode,
-)
 from ray.exceptions import AuthenticationError, RayError
 
 from raft_actors.errors import HeadUnreachable
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
 from raft_actors.network.head import SILENCE_S_MIN
 from raft_actors.network.names import NAMESPACE
@@ -66,13 +60,12 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
             f"{label} is not the address of a running cluster. Give --address HOST:PORT, as printed by `ray start "
             "--head`. Ray Client (ray://) is not supported."
         )
-    found = named
-    if named == "auto":
-        found = _on_this_machine(probe_s)
-        label = f"{found!r} (on this machine)"
-    _greet(found, label, probe_s)
-    _ask(found, label, probe_s, ray_sends=named == "auto")
-    logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)  # hides Ray's hint to disable tokens
+    if (found := _on_this_machine(probe_s) if named == "auto" else named) is not None:
+        if named == "auto":
+            label = f"{found!r} (on this machine)"
+        _greet(found, label, probe_s)
+        _ask(found, label, probe_s, ray_sends=named == "auto")
+    ray_internals.hide_token_hints()
     try:
         ray.init(address=named, namespace=NAMESPACE, log_to_driver=False, logging_level=logging.WARNING)
     except (OSError, RuntimeError, ValueError, RayError) as failure:
@@ -106,9 +99,11 @@ def create_token_quietly() -> None:
 
     Raises `NoRay` if the token cannot be saved.
     """
+    if ray_internals.TOKEN_SETUP.find() is None:  # its warning must not be silenced below
+        return
     try:
         with _ray_is_silent():
-            ensure_token_if_auth_enabled(create_token_if_missing=True)
+            ray_internals.create_token_if_needed()
     except (OSError, RuntimeError) as failure:
         raise NoRay(
             f"Ray cannot save its authentication token ({_cause(failure)}). Set $HOME to a writable directory."
@@ -129,16 +124,20 @@ def sends_token(environment: Mapping[str, str]) -> bool:
     """Whether Ray sends a token from here. Without $RAY_AUTH_MODE, Ray's version decides: yes since 2.61."""
     if mode := environment.get("RAY_AUTH_MODE"):
         return mode.lower() == "token"
-    return bool(get_authentication_mode() == AuthenticationMode.TOKEN)
+    return ray_internals.is_token_mode()
 
 
 # -- probes before ray.init ------------------------------------------------------------------------------------------
 
 
-def _on_this_machine(probe_s: float) -> str:
-    """Returns the local Ray's address. Raises `NoRay` if none runs, even if an earlier Ray left its address behind."""
+def _on_this_machine(probe_s: float) -> str | None:
+    """Returns the local Ray's address, or None if only `ray.init` can find it.
+
+    Raises `NoRay` if no Ray runs, even if an earlier Ray left its address behind.
+    """
     try:
-        found = str(canonicalize_bootstrap_address("auto"))
+        if (found := ray_internals.local_cluster_address()) is None:
+            return None
     except (OSError, ValueError) as failure:
         raise NoRay(f"No Ray cluster is running on this machine. {START_ONE}.") from failure
     try:
@@ -198,9 +197,11 @@ def _ask(address: str, label: str, probe_s: float, *, ray_sends: bool) -> None:
             "Ray's token authentication is enabled, but there is no token on this machine. Copy ~/.ray/auth_token "
             "from the cluster's head node, or run `export RAY_AUTH_MODE=disabled` if the cluster uses no token."
         )
+    if ray_internals.HEAD_PROBE.find() is None:
+        return
     try:
         with _ray_is_silent():
-            nodes = GcsClient(address=address).get_all_node_info(timeout=probe_s).values()
+            nodes = ray_internals.node_addresses(address, probe_s)
     except AuthenticationError as rejection:
         if ray_sends and not sends and source is not None and "RAY_AUTH_MODE" not in os.environ:
             return
@@ -221,7 +222,7 @@ def _ask(address: str, label: str, probe_s: float, *, ray_sends: bool) -> None:
         raise NoRay(
             f"The server at {label} is not the head of a Ray cluster. Give the address that `ray start --head` printed."
         ) from failure
-    if not any(_is_here(node.node_manager_address) for node in nodes):
+    if not any(map(_is_here, nodes)):
         click.echo(
             f"This machine does not appear to be a node of the Ray cluster at {label}, and raft-kv must run on a "
             f"node. Add this machine with `ray start --address={address}`. Ray will look for a local node for a "

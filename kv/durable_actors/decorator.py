@@ -16,6 +16,7 @@ from raft_actors.kv.durable_actors.calls.wrappers import MARKS, make_durable, ta
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
@@ -115,7 +116,7 @@ def durable(
 
         tickets = Tickets.options(name="tickets").remote()
     """
-    is_bare = isinstance(store, type) or hasattr(store, "__ray_metadata__")
+    is_bare = isinstance(store, type) or is_actor_factory(type(store))
     settings = DurableSettings(
         store="default" if is_bare else store,
         key=key,

@@ -106,6 +106,9 @@ class NodeAgent:
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
+    def ping(self) -> None:
+        """Returns once the agent has started."""
+
     def kill(self, *pids: int) -> bool:
         """Sends SIGKILL to all these processes at once. Returns whether all are gone."""
         return self._finish([_worker(pid) for pid in pids])

@@ -300,7 +300,7 @@ class ProcessFaults:
         self, kind: str, node: Node, processes: Mapping[Node, _Process], params: Mapping[str, Any]
     ) -> Fault:
         """Logs the fault's start once the machine's agent is ready; creating the agent may take a second."""
-        await self._ask(_machine(processes), "__ray_ready__")
+        await self._ask(_machine(processes), "ping")
         return self._fault_log.begin(kind, str(node), params, now_ns())
 
     async def _do(

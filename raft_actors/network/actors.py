@@ -20,13 +20,11 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
 
 import ray
 import ray.util
-from ray import WORKER_MODE
-from ray._private import worker
 from ray.exceptions import GetTimeoutError, RayError, RayTaskError
-from ray.util.client import ray as ray_client
 
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable, Outcome, UnsupportedEnvironment
+from raft_actors.network import ray_internals
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
 from raft_actors.system import require_linux
@@ -100,14 +98,14 @@ def connection() -> str | None:
         return None
     if _of_worker is not None:
         return _of_worker
-    if ray_client.is_connected():  # Ray would return a context of the client, which `runtime_context` must not keep
+    if ray_internals.is_ray_client():  # Ray would return the client's context, which `runtime_context` must not keep
         return None
     context = runtime_context()
     try:
         name = f"{context.get_session_name()} {context.get_worker_id()}"
     except AttributeError:  # Ray is shutting down, and its session is gone
         return None
-    if context.worker.mode == WORKER_MODE:
+    if ray_internals.is_worker_process():
         _of_worker = name
     return name
 
@@ -122,7 +120,7 @@ def require_ray() -> None:
     """Raises `UnsupportedEnvironment` unless this process is itself a connected driver or worker on Linux."""
     require_linux()
     reject_in_a_fork()
-    if ray_client.is_connected():
+    if ray_internals.is_ray_client():
         raise UnsupportedEnvironment(
             "this process is connected through Ray Client (ray://), which cannot reach a store: "
             "run it on a node of the cluster, with ray.init(address='auto')"
@@ -294,12 +292,8 @@ def result_of(ref: Any, timeout_s: float) -> Any:
     """Like `get`, for clients' calls, but without Ray's one-time warning about blocking an async actor's loop.
     Users that connect in `__init__`, as they should, would get a false warning and miss a later real one. A Ray future
     would not warn either, but never completes while Ray unpickles a client for a task."""
-    has_warned = getattr(worker, "blocking_get_inside_async_warned", True)  # private to Ray
-    worker.blocking_get_inside_async_warned = True
-    try:
+    with ray_internals.no_blocking_get_warning():
         return get(ref, timeout_s)
-    finally:
-        worker.blocking_get_inside_async_warned = has_warned
 
 
 def answer_of(ref: Any, timeout_s: float, otherwise: Any = None) -> Any:

@@ -439,11 +439,10 @@ HEAD_PROBE: Final = Ability(
 )
 
 
-def node_addresses(head_address: str, timeout_s: float) -> list[str] | None:
-    """Asks a head for its nodes without `ray.init`. Returns None if the ability is lost. Raises `RayError`."""
-    if (found := HEAD_PROBE.find()) is None:
-        return None
-    nodes = found[0](address=head_address).get_all_node_info(timeout=timeout_s)
+def node_addresses(head_address: str, timeout_s: float) -> list[str]:
+    """Asks a head for its nodes without `ray.init`. Raises `RayError`."""
+    client, *_ = HEAD_PROBE.require()
+    nodes = client(address=head_address).get_all_node_info(timeout=timeout_s)
     return [node.node_manager_address for node in nodes.values()]
 
 
@@ -468,8 +467,8 @@ TOKEN_SETUP: Final = Ability(
 
 
 def create_token_if_needed() -> None:
-    if (found := TOKEN_SETUP.find()) is not None:
-        found[0](create_token_if_missing=True)
+    (ensure_token,) = TOKEN_SETUP.require()
+    ensure_token(create_token_if_missing=True)
 
 
 def hide_token_hints() -> None:

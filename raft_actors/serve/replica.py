@@ -15,6 +15,7 @@ import threading
 from collections.abc import Awaitable, Iterable
 from typing import Any
 
+from raft_actors.network.ray_internals import is_task_consumer
 from raft_actors.serve.consumer import Consumer
 from raft_actors.serve.handlers import Handler
 
@@ -22,7 +23,7 @@ from raft_actors.serve.handlers import Handler
 def instance_of(handlers: Iterable[Handler]) -> Any:
     """Returns the instance of a `@task_consumer` class whose methods these are, or None."""
     instances = (getattr(handler, "__self__", None) for handler in handlers)
-    return next((instance for instance in instances if hasattr(instance, "initialize_callable")), None)
+    return next(filter(is_task_consumer, instances), None)
 
 
 def attach(instance: Any, consumer: Consumer, loop: asyncio.AbstractEventLoop | None = None) -> None:

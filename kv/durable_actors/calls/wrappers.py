@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaite
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.table import Table
+from raft_actors.network import ray_internals
 
 T = TypeVar("T")
 
@@ -59,7 +60,7 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 def choose_host(cls: type) -> Host:
     libraries.require_own_process(cls)
-    return ray_host.RayHost() if ray_host.is_actor_class(cls) else LocalHost(cls.__name__)
+    return ray_host.RayHost() if ray_internals.is_actor_class(cls) else LocalHost(cls.__name__)
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
@@ -89,15 +90,14 @@ def _extend_to_subclasses(cls: type[Any]) -> None:
 def _adapt_subclass(cls: Any) -> None:
     if ray_host.is_actor_factory(cls):
         return
-    if not ray_host.is_actor_class(cls):
+    if not ray_internals.is_actor_class(cls):
         _wrap_methods(cls)
         return
     if cls.__repr__ is not object.__repr__:
         cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
     if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
         cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
-    if "__ray_call__" in vars(cls):
-        cls.__ray_call__ = _committing(cls.__ray_call__, is_async=_is_async(cls))
+    ray_internals.wrap_function_calls(cls, lambda method: _committing(method, is_async=_is_async(cls)))
     if _is_async(cls):
         # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
         methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
@@ -183,7 +183,8 @@ def _as_function(descriptor: Any, shown: Callable[..., Any], name: str) -> Calla
 
     function = async_method if inspect.iscoroutinefunction(shown) else method
     function.__name__, function.__doc__ = name, shown.__doc__
-    vars(function).update({key: value for key, value in vars(shown).items() if key.startswith(("__ray", MARKS))})
+    vars(function).update({key: value for key, value in vars(shown).items() if key.startswith(MARKS)})
+    vars(function).update(ray_internals.method_options(shown))
     return function
 
 
@@ -262,7 +263,7 @@ async def _start(
     cls = type(facade)
     settings = getattr(cls, SETTINGS)
     construction = Construction(
-        cls=ray_host.users_class(cls),
+        cls=ray_internals.users_class(cls),
         is_async=_is_async(cls),
         init=init,
         args=args,

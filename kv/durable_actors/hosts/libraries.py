@@ -7,20 +7,20 @@ would start from an empty state without any error.
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 import ray
 
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import runtime_context
+from raft_actors.network.ray_internals import library_role
 
-SERVE_ACTORS: Final = {
-    "SERVE_REPLICA": "a replica of Ray Serve, because replicas run side by side and each update replaces them",
-    "SERVE_DEPLOYMENT_ACTOR": "a deployment actor of Ray Serve, because an update runs the old and the new one at once",
+PLACES: Final = {
+    "serve replica": "a replica of Ray Serve, because replicas run side by side and each update replaces them",
+    "serve deployment actor": "a deployment actor of Ray Serve, because an update runs the old and the new one at once",
+    "data worker": "a worker of Ray Data, because workers run side by side and may process a batch twice",
 }
-"""By the part of the actor's name before `::`."""
-DATA_WORKER: Final = "a worker of Ray Data, because workers run side by side and may process a batch twice"
+"""By the result of `library_role`."""
 
 
 def require_own_process(cls: type) -> None:
@@ -36,6 +36,5 @@ def require_own_process(cls: type) -> None:
 def _library_process() -> str | None:
     if not ray.is_initialized() or runtime_context().get_actor_id() is None:
         return None
-    if getattr(sys.modules.get("ray.data"), "_map_actor_context", None) is not None:  # Ray Data has no public test
-        return DATA_WORKER
-    return SERVE_ACTORS.get(runtime_context().get_actor_name().partition("::")[0])
+    role = library_role(runtime_context().get_actor_name())
+    return None if role is None else PLACES[role]

@@ -12,11 +12,11 @@ from typing import Any, Final
 
 import ray
 from ray.actor import ActorClass
-from ray.core.generated.gcs_pb2 import ActorTableData
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.layout import UNNAMED
+from raft_actors.network import ray_internals
 from raft_actors.network.actors import head_timeout, runtime_context, was_restarted
 from raft_actors.network.head import ask_head
 
@@ -32,16 +32,6 @@ def is_actor_factory(cls: type) -> bool:
     return issubclass(cls, ActorClass)
 
 
-def is_actor_class(cls: type) -> bool:
-    """Whether this is the subclass that Ray makes of the user's class, and instantiates in the actor's process."""
-    return hasattr(cls, "__ray_ready__")
-
-
-def users_class(cls: type) -> type:
-    """Returns the class that the user wrote, if `cls` is Ray's subclass of it."""
-    return vars(cls).get("__ray_actor_class__", cls)  # type: ignore[no-any-return]
-
-
 # -- references and handles -------------------------------------------------------------------------------------------
 
 
@@ -55,14 +45,14 @@ def reference_to(value: Any) -> Any:
 
 def name_of(handle: Any) -> tuple[str, str | None] | None:
     """Returns an actor's name, and its namespace unless that is the job's. None: the actor has no name."""
-    return _name_by_id(handle._actor_id.hex())
+    return _name_by_id(ray_internals.actor_id_of(handle))
 
 
 @lru_cache(10_000)
 def _name_by_id(actor_id: str) -> tuple[str, str | None] | None:
     if (row := _actor_row(actor_id)) is None or not row.name:
         return None
-    return row.name, None if row.ray_namespace == runtime_context().namespace else row.ray_namespace
+    return row.name, None if row.namespace == runtime_context().namespace else row.namespace
 
 
 def find_actor(name: str, namespace: str | None) -> object:
@@ -71,13 +61,10 @@ def find_actor(name: str, namespace: str | None) -> object:
         return ask_head(lambda: ray.get_actor(name, namespace))
 
 
-def _actor_row(actor_id: str) -> Any:
-    """Returns what Ray's head knows of an actor, or None. Ray's public state API needs the dashboard. Raises
-    `HeadUnreachable`."""
-    wanted = ray.ActorID.from_hex(actor_id)
+def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
+    """Raises `HeadUnreachable`."""
     with head_timeout():
-        data = ask_head(lambda: ray._private.state.state._connect_and_get_accessor().get_actor_info(wanted))
-    return None if data is None else ActorTableData.FromString(data)
+        return ray_internals.actor_row(actor_id)
 
 
 # -- the host ---------------------------------------------------------------------------------------------------------
@@ -129,13 +116,13 @@ class RayHost:
 
     def is_dead(self, actor_id: str) -> bool:
         with contextlib.suppress(HeadUnreachable):
-            return (row := _actor_row(actor_id)) is not None and row.state == ActorTableData.DEAD
+            return (row := _actor_row(actor_id)) is not None and row.state == "DEAD"
         return False
 
     def is_other_tenant(self, actor_id: str) -> bool:
         if self._omitted_namespace is None or (row := _actor_row(actor_id)) is None:
             return False
-        return bool(row.state != ActorTableData.DEAD and row.ray_namespace != self._omitted_namespace)
+        return bool(row.state != "DEAD" and row.namespace != self._omitted_namespace)
 
     def call_id(self, method: str) -> str | None:
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method

@@ -15,6 +15,7 @@ from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant, is_read_only
 from raft_actors.kv.errors import InvalidArgument
+from raft_actors.network.ray_internals import added_parameters
 
 Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -28,7 +29,8 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
     assert method.once_by is not None
     bound = inspect.signature(method.function).bind(None, *args, **kwargs)
     bound.apply_defaults()
-    bound.arguments.pop("_ray_trace_ctx", None)  # Ray adds this parameter to the signature of every method
+    for name in added_parameters():
+        bound.arguments.pop(name, None)
     match bound.arguments.pop(method.once_by):
         case str(text):
             call_id = method.name + "/" + (text if len(text) <= ID_LENGTH_MAX else fingerprint(text))

@@ -6,10 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from ray._raylet import AuthenticationMode  # type: ignore[attr-defined] # it is there; its stub leaves it out
 
 from raft_actors.cluster.nodes import RayNode
-from raft_actors.kv.cli import ray_connection
 from raft_actors.kv.cli.doctor import (
     FSYNC_COUNT,
     Findings,
@@ -20,6 +18,7 @@ from raft_actors.kv.cli.doctor import (
     security_risks,
     security_rows,
 )
+from raft_actors.network import ray_internals
 
 WELL: dict[str, Any] = {
     "member": 1,
@@ -108,7 +107,7 @@ class TestSecurity:
     def test_ray_2_61_sends_a_token_unless_it_is_told_not_to(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:
-        monkeypatch.setattr(ray_connection, "get_authentication_mode", lambda: AuthenticationMode.TOKEN)
+        monkeypatch.setattr(ray_internals, "is_token_mode", lambda: True)
         assert "not set: a token is sent" in repr(security_rows({}, tmp_path))
         assert security_risks({}, tmp_path) == []
         assert "can run code" in security_risks({"RAY_AUTH_MODE": "disabled"}, tmp_path)[0]
@@ -116,7 +115,7 @@ class TestSecurity:
     def test_without_token_and_tls_it_says_what_that_means(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:
-        monkeypatch.setattr(ray_connection, "get_authentication_mode", lambda: AuthenticationMode.DISABLED)
+        monkeypatch.setattr(ray_internals, "is_token_mode", lambda: False)
         said = repr(security_rows({}, tmp_path))
         assert "can run code" in security_risks({}, tmp_path)[0]
         unsent = {"RAY_AUTH_TOKEN": "sesame"}

@@ -8,15 +8,14 @@ import socket
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from ray._raylet import AuthenticationMode  # type: ignore[attr-defined] # it is there; its stub leaves it out
 from ray.exceptions import AuthenticationError, RaySystemError
 
 from raft_actors.kv.cli import ray_connection
 from raft_actors.kv.cli.ray_connection import FRAME_HEADER_BYTES, NoRay, connect_to_ray, token_source
+from raft_actors.network import ray_internals
 
 GREETING = bytes((0, 0, 0, 4, 0, 0, 0, 0, 0))
 NO_HTTP2 = b"SSH-2.0-OpenSSH_9.2\r\n"
@@ -30,7 +29,7 @@ def surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(ray_connection, "PROBE_S", 0.2)
-    monkeypatch.setattr(ray_connection, "get_authentication_mode", lambda: AuthenticationMode.DISABLED)
+    monkeypatch.setattr(ray_internals, "is_token_mode", lambda: False)
     monkeypatch.setattr(ray_connection.ray, "init", lambda **_: pytest.fail("Ray would try for a minute"))
 
 
@@ -68,13 +67,13 @@ def rejection(address: str) -> str:
 def head(monkeypatch: pytest.MonkeyPatch, answer: Any) -> None:
     """What a head says to whoever asks it."""
 
-    def client(**_: Any) -> Any:
+    def client(*_: Any) -> Any:
         os.write(2, b"pages of Ray's own\n")
         if isinstance(answer, Exception):
             raise answer
-        return SimpleNamespace(get_all_node_info=lambda **_: answer)
+        return answer
 
-    monkeypatch.setattr(ray_connection, "GcsClient", client)
+    monkeypatch.setattr(ray_internals, "node_addresses", client)
 
 
 class TestWhatListens:
@@ -102,7 +101,7 @@ class TestWhatListens:
         assert "`unset RAY_ADDRESS`" in rejection("auto")
 
     def test_an_address_that_the_last_ray_of_this_machine_left_is_no_ray(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(ray_connection, "canonicalize_bootstrap_address", lambda _: "127.0.0.1:1")
+        monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: "127.0.0.1:1")
         assert rejection("auto").startswith("No Ray cluster is running on this machine")
 
 
@@ -133,9 +132,9 @@ class TestTokens:
     def test_without_one_ray_is_not_asked_for_it_would_end_this_process(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(ray_connection, "GcsClient", lambda **_: pytest.fail("asked"))
+        monkeypatch.setattr(ray_internals, "node_addresses", lambda *_: pytest.fail("asked"))
         with monkeypatch.context() as newer:  # Ray 2.61 sends one unless it is told not to
-            newer.setattr(ray_connection, "get_authentication_mode", lambda: AuthenticationMode.TOKEN)
+            newer.setattr(ray_internals, "is_token_mode", lambda: True)
             assert "there is no token" in rejection(listener(GREETING))
         monkeypatch.setenv("RAY_AUTH_MODE", "token")
         assert "there is no token" in rejection(listener(GREETING))
@@ -143,8 +142,8 @@ class TestTokens:
     def test_a_token_that_was_sent_unasked_and_rejected_is_the_wrong_one_or_one_too_many(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(ray_connection, "get_authentication_mode", lambda: AuthenticationMode.TOKEN)
-        monkeypatch.setattr(ray_connection, "canonicalize_bootstrap_address", lambda _: listener(GREETING))
+        monkeypatch.setattr(ray_internals, "is_token_mode", lambda: True)
+        monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: listener(GREETING))
         monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
         for address in ("auto", listener(GREETING)):
@@ -157,7 +156,7 @@ class TestTokens:
     ) -> None:
         joined: list[str] = []
         monkeypatch.setattr(ray_connection.ray, "init", lambda address, **_: joined.append(address))
-        monkeypatch.setattr(ray_connection, "canonicalize_bootstrap_address", lambda _: listener(GREETING))
+        monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: listener(GREETING))
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
         assert "(on this machine) requires a token. Copy" in rejection("auto"), "another user's, for example"
         monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")
@@ -186,7 +185,7 @@ class TestJoining:
     ) -> None:
         monkeypatch.setattr(ray_connection.ray, "init", lambda **_: None)
         for host, told in (("127.0.0.1", False), ("192.0.2.77", True)):
-            head(monkeypatch, {"id": SimpleNamespace(node_manager_address=host)})
+            head(monkeypatch, [host])
             connect_to_ray(listener(GREETING))
             assert ("Ray will look for a local node" in capfd.readouterr().err) is told
 
@@ -200,5 +199,5 @@ class TestJoining:
                 raise ConnectionError("Failed to connect to Ray cluster") from cause
 
         monkeypatch.setattr(ray_connection.ray, "init", differs)
-        head(monkeypatch, {"id": SimpleNamespace(node_manager_address="127.0.0.1")})
+        head(monkeypatch, ["127.0.0.1"])
         assert rejection(listener(GREETING)).endswith("The cluster was started with: Ray: 2.56.0 Python: 3.12.1")

@@ -79,8 +79,7 @@ def test_a_child_keeps_no_connection_open_that_its_parent_has_ended() -> None:
 @pytest.fixture
 def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Makes this process appear connected to Ray."""
-    driver = SimpleNamespace(mode=None)
-    context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", worker=driver)
+    context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker")
     ray = SimpleNamespace(is_initialized=lambda: True)
     monkeypatch.setattr(raft_actors.network.actors, "runtime_context", lambda: context)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)

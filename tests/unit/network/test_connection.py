@@ -26,9 +26,7 @@ def test_calls_without_ray_init_or_through_ray_client_raise_a_clear_error(
 
 def test_a_process_that_leaves_ray_client_gets_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """Follows the error's advice. The runtime context that Ray returns under Ray Client must not be cached."""
-    own = SimpleNamespace(
-        get_session_name=lambda: "session", get_worker_id=lambda: "id", worker=SimpleNamespace(mode=0)
-    )
+    own = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "id")
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     with monkeypatch.context() as behind:
         behind.setattr(ray.util.client.ray, "is_connected", lambda: True)

@@ -60,7 +60,6 @@ class FakeRay:
             get_node_id=lambda: "node",
             get_worker_id=lambda: self.worker,
             get_session_name=lambda: "session",
-            worker=SimpleNamespace(mode=None),
         )
 
     def get_actor(self, name: str, *, namespace: str) -> SimpleNamespace:

@@ -1,0 +1,183 @@
+"""If Ray lacks one of its private names, the store works or says what is missing, and the doctor names the loss.
+
+A release of Ray that renames something still works by itself. So these tests hide a name only from ray_internals.py,
+the one file that may use such names (tests/repository/test_private_ray_names.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+from unittest import mock
+
+import pytest
+import ray
+
+from raft_actors import kv
+from raft_actors.cluster import memory, nodes, packages
+from raft_actors.core.types import MemberId
+from raft_actors.errors import StartFailed, UnsupportedEnvironment
+from raft_actors.kv.cli import demo_kills, doctor, ray_connection
+from raft_actors.network import ray_internals as internals
+from raft_actors.network.actors import connection, find_actor, result_of
+from raft_actors.network.names import keeper_name, peer_name
+from tests.support.cluster.shell import Shell
+from tests.support.cluster.world import PATIENCE_S, all_running, eventually, shutting_down
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+STORE = "private-names"
+OPTIONAL = [ability for ability in internals.ABILITIES if not ability.is_essential]
+
+
+class Without:
+    """A view of `target` that lacks the attribute at a dotted path."""
+
+    def __init__(self, target: object, path: str) -> None:
+        self._target, self._path = target, path
+
+    def __getattr__(self, name: str) -> Any:
+        if name == self._path:
+            raise AttributeError(name)
+        first, _, rest = self._path.partition(".")
+        value = getattr(self._target, name)
+        return Without(value, rest) if name == first else value
+
+
+@contextmanager
+def removed(*names: str) -> Iterator[None]:
+    """Within the block, Ray seems to lack these names."""
+    load = internals._load
+
+    def load_without_names(place: str) -> Any:
+        found = load(place)
+        for name in names:
+            if name.startswith(f"{place}:"):
+                found = Without(found, name.partition(":")[2])
+        return found
+
+    forget_lookups()
+    try:
+        with mock.patch.object(internals, "_load", load_without_names):
+            yield
+    finally:
+        forget_lookups()
+
+
+def forget_lookups() -> None:
+    internals._look_up.cache_clear()
+    internals._find.cache_clear()
+
+
+def enter(block: AbstractContextManager[None]) -> None:
+    with block:
+        pass
+
+
+def define_durable_actor() -> None:
+    ray.remote(kv.durable(store=STORE)(type("Empty", (), {})))
+
+
+def connect_command_line(address: str) -> None:
+    with mock.patch.object(ray, "init") as init:  # this process is connected already
+        ray_connection.connect_to_ray(address, PATIENCE_S)
+    init.assert_called_once()
+
+
+USES: dict[internals.Ability, Callable[[], object]] = {
+    internals.DRAINS: nodes.live_nodes,
+    internals.HEAD_NODE: nodes.live_nodes,
+    internals.UPLOADS: lambda: packages._upload(packages.packages_of(for_buckets=False)),
+    internals.JOB_VARIABLES: lambda: internals.without_runtime_env({}),
+    internals.HEAD_STORAGE: lambda: kv.start(STORE),
+    internals.ACTOR_TABLE: lambda: nodes.state_of(find_actor(keeper_name(STORE))),
+    internals.EARLIER_PROCESSES: lambda: memory.memory_kill(keeper_name(STORE)),
+    internals.WORKER_TABLE: lambda: internals.out_of_memory_kill(ray.WorkerID.from_random().binary()),
+    internals.PROCESS_MODE: connection,
+    internals.RAY_CLIENT: connection,
+    internals.QUIET_GET: lambda: result_of(ray.put(1), PATIENCE_S),
+    internals.METHOD_OPTIONS: lambda: kv.start(STORE),
+    internals.ACTOR_CLASSES: define_durable_actor,
+    internals.FUNCTION_CALLS: define_durable_actor,
+    internals.LIBRARY_ACTORS: lambda: internals.library_role("an actor"),
+    internals.TASK_CONSUMERS: lambda: internals.is_task_consumer(object()),
+    internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),
+    internals.HEAD_PROBE: lambda: connect_command_line(ray.get_runtime_context().gcs_address),
+    internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
+    internals.TOKEN_SETUP: ray_connection.create_token_quietly,
+    internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
+}
+"""For each ability, a call that needs the ability."""
+RAISING = (internals.UPLOADS, internals.HEAD_STORAGE, internals.METHOD_OPTIONS, internals.ACTOR_CLASSES)
+"""The abilities without which that call must fail."""
+
+
+@pytest.fixture(scope="module")
+def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
+    """A store that was started without any of the optional abilities."""
+    with shutting_down(STORE):
+        with removed(*(ability.names[0] for ability in OPTIONAL)):
+            client = kv.start(STORE, members=1, data_dir=module_data_dir, timeout_s=PATIENCE_S)
+        with client:
+            yield client
+
+
+def test_the_installed_ray_has_every_name() -> None:
+    lost = [ability for ability in internals.ABILITIES if ability.problem()]
+    is_older = ray.__version__ < internals.TESTED_RAY
+    assert [each.problem() for each in lost if not (is_older and each is internals.EARLIER_PROCESSES)] == []
+
+
+@pytest.mark.parametrize("place", ["ray._private.no_such_module", "ray/no_such_file.py"])
+def test_a_name_in_a_removed_module_is_missing(place: str) -> None:
+    assert internals._look_up(f"{place}:name") is internals.MISSING
+
+
+@pytest.mark.parametrize(
+    ("ability", "name"), [pytest.param(each, name, id=name) for each in internals.ABILITIES for name in each.names]
+)
+def test_a_removed_name_is_reported_and_the_store_still_serves(
+    store: kv.Client, ability: internals.Ability, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    sentence = f"lacks the private name {name}, so {ability.loss}"
+    with removed(name):
+        if ability in RAISING:
+            with pytest.raises((UnsupportedEnvironment, StartFailed)) as raised:
+                USES[ability]()
+            assert sentence in str(raised.value)
+        else:
+            USES[ability]()
+            assert (sentence in caplog.text) == (ability is not internals.EARLIER_PROCESSES)
+            caplog.clear()
+            USES[ability]()
+            assert sentence not in caplog.text, "the warning is repeated"
+
+        store.put("removed", name)
+        assert store.get("removed") == name
+
+        findings = doctor.Findings(group=STORE)
+        doctor._examine_ray(findings)
+        assert sentence in " ".join(findings.problems if ability.is_essential else findings.risks)
+
+
+def test_the_doctor_runs_without_any_name_and_lists_every_loss(store: kv.Client) -> None:
+    with removed(*(ability.names[0] for ability in internals.ABILITIES)):
+        result = Shell(STORE).run("doctor")
+    findings = " ".join(line for line in result.stderr.splitlines() if line.startswith(("PROBLEM", "RISK")))
+    assert result.exit_code == 1
+    assert [ability.loss for ability in internals.ABILITIES if ability.loss not in findings] == []
+
+
+def test_a_keeper_without_the_optional_names_recreates_a_killed_member(store: kv.Client) -> None:
+    def remove_names(keeper: Any) -> None:
+        keeper.removal = removed(*names)
+        keeper.removal.__enter__()
+
+    names = [ability.names[0] for ability in OPTIONAL]
+    ray.get(find_actor(keeper_name(STORE)).__ray_call__.remote(remove_names), timeout=PATIENCE_S)
+    store.put("kept", 1)
+    (before,) = eventually(lambda: all_running(STORE))
+    ray.kill(find_actor(peer_name(STORE, MemberId(0))), no_restart=True)
+    eventually(lambda: any(member.pid != before.pid for member in all_running(STORE)))
+    assert store.get("kept") == 1
