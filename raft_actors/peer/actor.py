@@ -102,7 +102,7 @@ class RayPeer(Peer):
     def __repr__(self) -> str:
         return f"RaftPeer({self._member})"
 
-    # -- Raft's three calls ----------------------------------------------------------------------------------------------
+    # -- Raft's three calls --------------------------------------------------------------------------------------------
     # Each takes an encoded request in fragments, and returns the encoded reply, or None if there is no reply. The
     # request's type selects the rule in core/. Fault rules and recordings identify a call by the method's name.
 

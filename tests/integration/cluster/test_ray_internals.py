@@ -118,7 +118,7 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
     """A store that was started without any of the optional abilities."""
     with shutting_down(STORE):
         with removed(*(ability.names[0] for ability in OPTIONAL)):
-            client = kv.start(STORE, members=1, data_dir=module_data_dir, timeout_s=PATIENCE_S)
+            client = kv.start(STORE, members=1, data_dir=module_data_dir)
         with client:
             yield client
 
