@@ -49,8 +49,10 @@ class Link(BaseRequestHandler):
 
 with create_server(("127.0.0.1", 0)) as free:
     port = free.getsockname()[1]
+with open("zoo.cfg", "w") as config:
+    config.write(f"clientPortAddress=127.0.0.1\nclientPort={port}\ndataDir=data\n")
 command = ["java", "-Xmx128m", "-Dzookeeper.admin.enableServer=false", "-cp", "usr/share/java/*"]
-command += ["org.apache.zookeeper.server.ZooKeeperServerMain", str(port), "data"]
+command += ["org.apache.zookeeper.server.ZooKeeperServerMain", "./zoo.cfg"]
 server = subprocess.Popen(command, stdout=sys.stderr)
 ThreadingTCPServer.daemon_threads = True
 try:

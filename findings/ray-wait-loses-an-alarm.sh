@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
-# Ray 2.61.0: what a signal handler raises during `ray.wait` in a task can vanish, and the wait returns as usual.
+# Ray 2.61.0: an exception that a signal handler raises during `ray.wait` arrives late as a `SystemError`, or is lost.
 #
-# The exception stays pending until the wait ends, while Ray goes on running Python code in that thread. A miss in
-# Python's cache of attributes clears it. Other threads evict entries of that cache, so a time limit is lost only now
-# and then; this script empties the cache.
-# Seen: "the alarm's exception: undisturbed SystemError, after a cache miss lost".
+# Ray runs signal handlers while it waits, but ends the wait only for `KeyboardInterrupt` and `SystemExit`. Any other
+# exception stays pending until the wait's own timeout, and is then the `__cause__` of a `SystemError`.
+# Meanwhile Ray runs Python code in that thread, and a miss in Python's type cache clears the pending exception. Other
+# threads evict entries of that cache now and then; this script empties the cache.
+# Seen: "undisturbed: SystemError from ZeroDivisionError at the timeout; after a cache miss: lost".
 set -euo pipefail
 box=$(mktemp -d); trap 'rm -rf "$box"' EXIT
 python3 -m venv "$box/venv"
@@ -26,15 +27,17 @@ def wait_with_an_alarm(empties_the_cache):
     signal.setitimer(signal.ITIMER_REAL, 0.3)
     if empties_the_cache:
         threading.Timer(2, sys._clear_type_cache).start()
+    began = time.monotonic()
     try:
         ray.wait([slow], timeout=4.5)
     except Exception as error:
-        return type(error).__name__
+        when = "at the timeout" if time.monotonic() - began > 4.4 else "early"
+        return f"{type(error).__name__} from {type(error.__cause__).__name__} {when}"
     return "lost"
 
 
 ray.init(num_cpus=2, include_dashboard=False, log_to_driver=False, object_store_memory=100 << 20)
 seen = ray.get([wait_with_an_alarm.remote(each) for each in (False, True)])
-print(f"ray {ray.__version__}: the alarm's exception: undisturbed {seen[0]}, after a cache miss {seen[1]}")
-assert seen == ["SystemError", "lost"], "this changed"
+print(f"ray {ray.__version__}: undisturbed: {seen[0]}; after a cache miss: {seen[1]}")
+assert seen == ["SystemError from ZeroDivisionError at the timeout", "lost"], "this changed"
 PY

@@ -93,7 +93,7 @@ def _wait(refs: list[Any], until_s: float) -> list[Any]:
     """Returns a list with the first reference that is ready, or an empty one at `until_s`."""
     try:
         return list(ray.wait(refs, timeout=max(0.0, until_s - time.monotonic()))[0])
-    except SystemError as wrapper:  # findings/ray-wait-defers-an-alarm.sh
+    except SystemError as wrapper:  # findings/ray-wait-loses-an-alarm.sh
         raise wrapper.__cause__ or wrapper from None
 
 

@@ -35,7 +35,7 @@ from raft_actors.storage.wal import FileStorage
 MEMBERS_MAX: Final = 15
 """More voters would slow every write and protect against no realistic failure."""
 LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
-"""Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a, b)`."""
+"""Valid values of a node label; excludes Ray's operators, such as `!a` and `in(a,b)`."""
 NEWEST: Final = "newest"
 """The `restore_point` that selects the newest state in the archive."""
 
@@ -111,7 +111,7 @@ def _check_labels(name: str, selectors: tuple[Mapping[str, str], ...]) -> None:
         if type(value) is not str or LABEL_VALUE.fullmatch(value) is None:
             raise ConfigError(
                 f"{name}: {label}={value!r} is not a plain label value: give the exact value that a node has; "
-                "operators such as 'in(a, b)' and '!a' are not supported, because a member must restart where its "
+                "operators such as 'in(a,b)' and '!a' are not supported, because a member must restart where its "
                 "data is"
             )
 

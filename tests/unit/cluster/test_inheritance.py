@@ -99,7 +99,7 @@ def test_what_ray_would_not_keep_is_rejected_with_its_size() -> None:
         packed(bytes(9 * 1024 * 1024))
 
 
-@pytest.mark.parametrize("value", ["in(a, b)", "!in(a, b)", "!a", "exists()", "", " a", "a,b", None, 3])
+@pytest.mark.parametrize("value", ["in(a,b)", "!in(a,b)", "!a", "exists()", "", " a", "a,b", None, 3])
 def test_a_placement_takes_values_and_no_operators(value: Any) -> None:
     with pytest.raises(ConfigError, match=r"placement: rack=.* is not a plain label value"):
         options_of(1, placement=({"rack": value},))
