@@ -16,7 +16,6 @@ from typing import Any
 
 import pytest
 import ray
-from ray.core.generated.gcs_pb2 import ActorTableData
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
@@ -183,7 +182,7 @@ def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_i
 
     [key] = keys = unnamed_keys()
     ray.kill(unnamed)
-    eventually(lambda: ray_host._actor_row(key.removeprefix(".unnamed/")).state == ActorTableData.DEAD)
+    eventually(lambda: ray_host._actor_row(key.removeprefix(".unnamed/")).state == "DEAD")
     cleaning = actor_class.remote()
     assert get(cleaning.add.remote()) == 1
     eventually(lambda: not keys & unnamed_keys())
