@@ -1,4 +1,7 @@
-"""The silence around a change of leader, as analysis/stats/outages.py defines it. Times are in ms."""
+"""`leader_gaps` measures, for each change of leader in a recorded run, how long clients waited without an answer.
+
+The rows are built by hand, with times in ms: `write(100, 400)` was invoked at 100 and returned at 400.
+"""
 
 from __future__ import annotations
 
@@ -52,23 +55,26 @@ class TestOneChange:
         assert row["gap_ms"] == 905  # from 100, when the next write was invoked
         assert (row["n_unknown"], row["n_not_done"]) == (2, 1)
 
-    def test_it_begins_with_the_last_acknowledgement_when_others_were_under_way_then(self) -> None:
+    def test_with_a_write_in_flight_the_gap_begins_at_the_last_acknowledgement(self) -> None:
         row = only(gaps([*STEADY, write(93, 500, "unknown"), *AFTER], [leader(800, 1, 2)]))
         assert row["gap_ms"] == 1005 - 95
 
     def test_a_rejection_that_was_committed_and_computed_is_an_acknowledgement(self) -> None:
-        """A write whose condition does not hold, for one: its row names a term, and those that came to nothing none."""
+        """For example a failed conditional write.
+
+        Its row has a term, unlike that of a write that never reached the log.
+        """
         rejected = [write(t, t + 5, "not_done", term=1 + (t >= 300)) for t in range(100, 600, 10)]
         row = only(gaps([*STEADY, *rejected, *AFTER], [leader(300, 1, 2)]))
         assert (row["last_ok_before"], row["first_ok_after"]) == (295 * MS, 305 * MS)
         assert (row["gap_ms"], row["n_not_done"]) == (5, 0)
 
-    def test_reads_neither_open_nor_end_that_of_writes(self) -> None:
+    def test_reads_do_not_affect_the_write_gap(self) -> None:
         reads = [write(t, t + 1, op="get") for t in range(0, 1000, 50)]
         row = only(gaps([*STEADY, *reads, write(100, 900, "unknown"), *AFTER], [leader(800, 1, 2)]))
         assert (row["gap_ms"], row["write_gap_ms"], row["read_gap_ms"]) == (905, 905, 1)
 
-    def test_who_is_caught_in_a_read_waits_too(self) -> None:
+    def test_a_waiting_read_also_makes_a_gap(self) -> None:
         caught = [write(95, 900, "unknown", op="get"), write(900, 1000, op="get")]
         row = only(gaps([*STEADY, *caught, *AFTER], [leader(800, 1, 2)]))
         assert (row["gap_ms"], row["read_gap_ms"]) == (905, 905)
@@ -90,7 +96,7 @@ class TestOneChange:
         assert row["n_unknown"] == 1
         assert row["gap_ms"] == 805
 
-    def test_one_that_is_shorter_than_two_clocks_may_differ_is_not_known(self) -> None:
+    def test_a_gap_within_the_clock_uncertainty_is_unknown(self) -> None:
         frames = frame_from_rows("ops", [*STEADY, *AFTER]), frame_from_rows("events", [leader(800, 1, 2)])
         assert leader_gaps(*frames, clock_bound_ns=2 * MS)["gap_ms"].tolist() == [5]
         assert leader_gaps(*frames, clock_bound_ns=3 * MS)["gap_ms"].isna().all()
@@ -102,11 +108,11 @@ class TestWhatEndsAGap:
         row = only(gaps([*STEADY, late, write(300, 3000, term=2)], [leader(800, 1, 2)]))
         assert (row["first_ok_after"], row["gap_ms"]) == (3000 * MS, 2190)
 
-    def test_a_read_that_waited_all_the_time_does_although_it_names_no_term(self) -> None:
+    def test_a_waiting_read_ends_the_gap_although_it_has_no_term(self) -> None:
         reads = [write(90, 900, op="get"), write(900, 950, op="get")]
         assert only(gaps(reads, [leader(800, 1, 2)]))["gap_ms"] == 810
 
-    def test_a_write_that_waited_all_the_time_does_when_the_new_term_acknowledged_it(self) -> None:
+    def test_a_waiting_write_ends_the_gap_when_the_new_term_acknowledges_it(self) -> None:
         waited = write(90, 900, term=2)
         row = only(gaps([*STEADY, waited, *AFTER], [leader(800, 1, 2)]))
         assert row["first_ok_after"] == 900 * MS

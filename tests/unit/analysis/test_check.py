@@ -1,4 +1,8 @@
-"""A run is judged: by both judges, and only if it is whole."""
+"""`analysis.check_run` and `raft-analysis check` decide whether a recorded run is linearizable.
+
+They combine two checkers: one orders all calls by version number, and one searches the orders of each key. The tests
+write small runs by hand. An incomplete run gets the verdict UNKNOWN.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ A, B = (str(Fingerprint.of("str", body)) for body in (b"a", b"b"))
 
 
 def op(op: str, at: int, key: str | None = "k", status: str = "ok", **more: Any) -> Row:
-    """From `at` to `at` + 5."""
+    """Returns the row of an operation that lasts from `at` to `at` + 5."""
     op_id = f"{op} {key} {at}"
     return {"op_id": op_id, "client": "c", "op": op, "key": key, "status": status, "t_invoke": at} | {
         "t_return": at + 5,
@@ -43,7 +47,7 @@ TORN = [
     op("put_many", 10, None, parts={"a": [3, B], "b": [4, B]}),
     op("get_many", 8, None, parts={"a": [3, B], "b": [2, A]}),
 ]
-"""Each key by itself makes sense."""
+"""A read sees half of a batch, although each key alone is linearizable."""
 
 
 ENDLESS = [op("append", 0, status="unknown", value=str(Fingerprint.of("str", b"%c" % (97 + n)))) for n in range(24)]
@@ -65,8 +69,8 @@ def checked(path: Path, **options: Any) -> analysis.RunVerdict:
     return analysis.check_run(analysis.load_run(path), **options)
 
 
-class TestWhatTheJudgesGet:
-    def test_every_column_that_a_history_reads(self) -> None:
+class TestInputOfTheCheckers:
+    def test_every_column_that_the_history_reads_is_loaded(self) -> None:
         source = Path(history.__file__).read_text()
         assert {column.name for column in OPS.columns if f'"{column.name}"' in source} <= set(check._COLUMNS)
 
@@ -137,7 +141,7 @@ class TestWhatTheJudgesGet:
 
 class TestVerdicts:
     @pytest.mark.parametrize("parquet", [False, True])
-    def test_what_was_told_has_an_order(self, tmp_path: Path, parquet: bool) -> None:
+    def test_a_linearizable_run_is_ok(self, tmp_path: Path, parquet: bool) -> None:
         run = recorded(tmp_path / "run", GOOD)
         assert not parquet or analysis.close_run(run)
         verdict = checked(run)
@@ -145,7 +149,7 @@ class TestVerdicts:
         assert verdict.failing_rows().empty
 
     @pytest.mark.parametrize("parquet", [False, True])
-    def test_it_has_none_and_the_calls_say_why(self, tmp_path: Path, parquet: bool) -> None:
+    def test_a_stale_read_is_illegal_and_the_failing_calls_are_listed(self, tmp_path: Path, parquet: bool) -> None:
         run = recorded(tmp_path / "run", [*GOOD, op("get", 30, version=1, value=A, found=True)])
         assert not parquet or analysis.close_run(run)
         verdict = checked(run)
@@ -153,11 +157,11 @@ class TestVerdicts:
         assert "key 'k': its calls have no order" in verdict.reasons
         assert set(verdict.failing_rows()["op_id"]) == {"put k 0", "put k 10", "get k 20", "get k 30"}
 
-    def test_values_count_not_versions_alone(self, tmp_path: Path) -> None:
+    def test_values_are_checked_as_well_as_versions(self, tmp_path: Path) -> None:
         verdict = checked(recorded(tmp_path / "run", [PUT, op("get", 10, version=1, value=B, found=True)]))
         assert verdict.judgement is Judgement.ILLEGAL
 
-    def test_a_batch_that_was_seen_in_halves_is_found_though_each_key_makes_sense(self, tmp_path: Path) -> None:
+    def test_a_half_visible_batch_is_illegal(self, tmp_path: Path) -> None:
         verdict = checked(recorded(tmp_path / "run", TORN))
         assert verdict.illegal == ()
         assert verdict.judgement is Judgement.ILLEGAL
@@ -166,7 +170,7 @@ class TestVerdicts:
         assert checked(recorded(tmp_path / "twin", late)).judgement is Judgement.OK
 
     @pytest.mark.parametrize("half", [{"a": [3, A], "b": [0, None]}, {"b": [0, None]}], ids=["one read", "two reads"])
-    def test_nor_does_it_help_that_the_key_was_deleted_once(self, tmp_path: Path, half: Row) -> None:
+    def test_a_half_visible_batch_is_illegal_even_after_a_delete(self, tmp_path: Path, half: Row) -> None:
         before = [op("put", 0, "b", version=1, value=A), op("delete", 10, "b", found=True)]
         seen = op("get", 22, "a", version=3, value=A, found=True)
         rows = [*before, op("put_many", 20, None, parts={"a": [3, A], "b": [4, A]}, t_return=40), seen]
@@ -175,14 +179,14 @@ class TestVerdicts:
         assert (verdict.illegal, verdict.judgement) == ((), Judgement.ILLEGAL)
 
     @pytest.mark.parametrize("found", [{"a": [1, A]}, {}], ids=["one of two", "none"])
-    def test_a_scan_leaves_out_what_was_acknowledged(self, tmp_path: Path, found: Row) -> None:
+    def test_a_scan_that_omits_an_acknowledged_key_is_illegal(self, tmp_path: Path, found: Row) -> None:
         rows = [op("put", 0, "a", version=1, value=A), op("put", 10, "b", version=2, value=A)]
         scan = op("scan", 20, None, parts=found, scanned={"prefix": "", "start_after": None, "more": False})
         assert checked(recorded(tmp_path / "run", [*rows, scan])).judgement is Judgement.ILLEGAL
         whole = scan | {"parts": {"a": [1, A], "b": [2, A]}}
         assert checked(recorded(tmp_path / "twin", [*rows, whole])).judgement is Judgement.OK
 
-    def test_a_scan_too_long_for_its_row_is_no_success(self, tmp_path: Path) -> None:
+    def test_a_scan_whose_keys_were_not_recorded_gives_unknown(self, tmp_path: Path) -> None:
         scan = op("scan", 30, None, parts=None, consistency="linearizable")
         verdict = checked(recorded(tmp_path / "run", [*GOOD, scan]))
         assert verdict.judgement is Judgement.UNKNOWN
@@ -190,12 +194,12 @@ class TestVerdicts:
         assert checked(recorded(tmp_path / "stale", [*GOOD, scan | {"consistency": "stale"}])).judgement is Judgement.OK
         assert checked(recorded(tmp_path / "wrong", [*GOOD, LATE, scan])).judgement is Judgement.ILLEGAL
 
-    def test_a_key_that_one_judge_cannot_decide_the_other_may(self, tmp_path: Path) -> None:
+    def test_one_checker_may_decide_a_key_that_the_other_cannot(self, tmp_path: Path) -> None:
         deleted = [*GOOD, op("delete", 30, found=True), op("get", 40, found=False, consistency="linearizable")]
         verdict = checked(recorded(tmp_path / "run", deleted))
         assert (verdict.order.judgement, verdict.judgement) == (Judgement.UNKNOWN, Judgement.OK)
 
-    def test_a_key_that_no_judge_decides_is_no_success(self, tmp_path: Path) -> None:
+    def test_a_key_that_no_checker_decides_gives_unknown(self, tmp_path: Path) -> None:
         """Twenty removals of unknown outcome explain twenty absences in any order, and none explains the last one."""
         rows = [op("delete", 0, status="unknown") | {"op_id": f"d{number}"} for number in range(20)]
         for number in range(21):
@@ -206,15 +210,15 @@ class TestVerdicts:
         assert verdict.reasons == ("key 'k': no checker reached a verdict, give it more time",)
 
     @pytest.mark.parametrize("rows", [[], [op("put", 0, status="not_done"), op("get", 10, status="unknown")]])
-    def test_where_nobody_was_told_anything_nothing_was_judged(self, tmp_path: Path, rows: list[Row]) -> None:
+    def test_a_run_without_any_result_gives_unknown(self, tmp_path: Path, rows: list[Row]) -> None:
         verdict = checked(recorded(tmp_path / "run", rows))
         assert (verdict.judgement, len(verdict.reasons)) == (Judgement.UNKNOWN, 1)
         assert "no operation has a result" in verdict.reasons[0]
 
-    def test_a_batch_of_nothing_harms_no_verdict(self, tmp_path: Path) -> None:
+    def test_an_empty_batch_does_not_affect_the_verdict(self, tmp_path: Path) -> None:
         assert checked(recorded(tmp_path / "run", [*GOOD, op("put_many", 30, None, parts={})])).reasons == ()
 
-    def test_what_was_appended_to_a_value_from_before_was_lost(self, tmp_path: Path) -> None:
+    def test_a_lost_append_to_a_preexisting_value_is_detected(self, tmp_path: Path) -> None:
         rows = [op("append", 0, version=12, value=A), op("append", 10, version=13, value=B)]
         whole = str(Fingerprint.of("str", b"before: ab"))
         for value, judgement in ((whole, Judgement.OK), (B, Judgement.ILLEGAL)):
@@ -222,7 +226,7 @@ class TestVerdicts:
             verdict = checked(recorded(tmp_path / judgement.value, [*rows, read], began="resumed"))
             assert verdict.judgement is judgement
 
-    def test_reads_that_saw_a_removal_on_two_sides_of_another_write(self, tmp_path: Path) -> None:
+    def test_reads_that_disagree_on_the_order_of_a_delete_are_illegal(self, tmp_path: Path) -> None:
         rows = [op("put", 0, "a", version=1, value=A), op("put", 10, "b", version=2, value=A)]
         rows += [op("delete", 20, "a", found=True, version=3, t_return=90)]
         rows += [op("put", 21, "b", version=4, value=B, t_return=91)]
@@ -231,7 +235,7 @@ class TestVerdicts:
         assert checked(recorded(tmp_path / "run", [*rows, *seen])).judgement is Judgement.ILLEGAL
         assert checked(recorded(tmp_path / "twin", [*rows, seen[1]])).judgement is Judgement.OK
 
-    def test_keys_that_no_judge_held_against_others_are_named(self, tmp_path: Path) -> None:
+    def test_keys_that_were_checked_only_individually_are_named(self, tmp_path: Path) -> None:
         """Two reads of both keys saw one of them missing each, in the one order and in the other. The run is older than
         format 4, in which a delete has a number."""
         rows = [op("put", 0, "j", version=1, value=A), op("put", 0, "k", version=2, value=A)]
@@ -256,7 +260,7 @@ class TestVerdicts:
         [("created", Judgement.ILLEGAL), ("resumed", Judgement.OK), ("running", Judgement.OK), ("", Judgement.OK)],
     )
     @pytest.mark.parametrize("write", [[op("put", 0, "j", status="unknown"), op("put", 10, "j", version=2)], []])
-    def test_whether_it_was_there_its_starter_says(
+    def test_the_runs_metadata_says_whether_the_store_began_empty(
         self, tmp_path: Path, write: list[Row], began: str, judgement: Judgement
     ) -> None:
         """Where the first write was not acknowledged, or there is none, no number tells it."""
@@ -268,7 +272,7 @@ class TestVerdicts:
         rows = [*GOOD, STALE | {"consistency": "stale", "t_invoke": 30, "t_return": 31, "op_id": "old"}]
         assert checked(recorded(tmp_path / "run", rows)).judgement is Judgement.OK
 
-    def test_when_the_time_is_spent_nothing_more_is_sought(self, tmp_path: Path) -> None:
+    def test_no_search_starts_after_the_time_budget_is_spent(self, tmp_path: Path) -> None:
         rows = [
             row | {"key": f"k{key}", "op_id": f"{row['op_id']} {key}", "version": row.get("version") and 12 + 100 * key}
             for key in range(50)
@@ -279,19 +283,19 @@ class TestVerdicts:
         assert {key.spent for key in verdict.keys} == {Spent.TIME}
         assert not any(key.steps for key in verdict.keys)
 
-    def test_progress_is_told(self, tmp_path: Path) -> None:
+    def test_progress_is_reported(self, tmp_path: Path) -> None:
         told: list[tuple[int, int]] = []
         rows = [op("put", number, f"k{number}", version=number + 1) for number in range(3)]
         checked(recorded(tmp_path / "run", rows), progress=lambda done, of: told.append((done, of)))
-        assert told == [(3, 3)]  # by their numbers, all at once
+        assert told == [(3, 3)]  # the version checker decides all keys at once
         del told[:]
         rows.append(op("append", 9, "k9", version=9))
         checked(recorded(tmp_path / "more", rows), progress=lambda done, of: told.append((done, of)))
         assert told == [(1, 4), (2, 4), (3, 4), (4, 4)]
 
 
-class TestRunsThatAreNotWhole:
-    """A read may have seen what no row tells, so nothing is a verdict there."""
+class TestIncompleteRuns:
+    """A read may have seen a write whose row is missing, so the verdict is UNKNOWN."""
 
     @pytest.mark.parametrize(
         ("change", "reason"),
@@ -304,7 +308,7 @@ class TestRunsThatAreNotWhole:
         ],
     )
     @pytest.mark.parametrize("rows", [GOOD, [PUT, AGAIN, STALE]], ids=["legal", "illegal"])
-    def test_rows_are_missing(self, tmp_path: Path, rows: list[Row], change: Row, reason: str) -> None:
+    def test_missing_rows_give_unknown(self, tmp_path: Path, rows: list[Row], change: Row, reason: str) -> None:
         path = recorded(tmp_path / "run", rows)
         meta = json.loads((path / "meta.json").read_text())
         (path / "meta.json").write_text(json.dumps(meta | change))
@@ -315,7 +319,7 @@ class TestRunsThatAreNotWhole:
     @pytest.mark.parametrize(
         ("bound_ns", "judgement"), [(1, Judgement.ILLEGAL), (4, Judgement.UNKNOWN), (100, Judgement.UNKNOWN)]
     )
-    def test_clocks_of_several_machines_decide_what_lies_further_apart(
+    def test_the_verdict_allows_for_clock_uncertainty(
         self, tmp_path: Path, bound_ns: int, judgement: Judgement
     ) -> None:
         """The second put was over 5 ns before a get began that saw the first one. The puts took 10 ns."""
@@ -332,7 +336,7 @@ class TestRunsThatAreNotWhole:
             verdict = checked(path)
             assert verdict.judgement is (expected if name == "stale" or bound_ns < 5 else Judgement.UNKNOWN)
 
-    def test_what_a_killed_client_did_last_explains_a_fault_and_harms_no_order(self, tmp_path: Path) -> None:
+    def test_a_killed_client_turns_illegal_into_unknown_but_keeps_ok(self, tmp_path: Path) -> None:
         unexplained = op("get", 30, "a", version=9, value=A, found=True, consistency="linearizable")
         for rows, without, judgement in (
             ([*GOOD, unexplained], Judgement.ILLEGAL, Judgement.UNKNOWN),
@@ -344,7 +348,7 @@ class TestRunsThatAreNotWhole:
             assert verdict.judgement is judgement
             assert bool(verdict.reasons) == (judgement is Judgement.UNKNOWN)
 
-    def test_a_torn_line(self, tmp_path: Path) -> None:
+    def test_a_torn_line_gives_unknown(self, tmp_path: Path) -> None:
         path = recorded(tmp_path / "run", GOOD)
         with (path / "ops.jsonl").open("a") as spool:
             spool.write("{")
@@ -358,18 +362,20 @@ class TestRunsThatAreNotWhole:
         ("numbers", "judgement"),
         [((1, 2, 3), Judgement.OK), ((1, 2, 4), Judgement.UNKNOWN), ((2, 3, 4), Judgement.UNKNOWN)],
     )
-    def test_an_operation_without_a_row(self, tmp_path: Path, numbers: Sequence[int], judgement: Judgement) -> None:
+    def test_a_gap_in_the_operation_numbers_gives_unknown(
+        self, tmp_path: Path, numbers: Sequence[int], judgement: Judgement
+    ) -> None:
         rows = [row | {"op_id": f"a-7-{number}"} for row, number in zip(GOOD, numbers, strict=True)]
         verdict = checked(recorded(tmp_path / "run", [*rows, op("get", 90, "j") | {"op_id": "a-8-1"}]))
         assert verdict.judgement is judgement
         assert verdict.reasons == (("1 operations have no row, of clients that recorded later ones",) * (4 in numbers))
 
-    def test_batches_that_name_no_keys(self, tmp_path: Path) -> None:
+    def test_a_batch_without_recorded_keys_gives_unknown(self, tmp_path: Path) -> None:
         verdict = checked(recorded(tmp_path / "run", [*GOOD, op("put_many", 30, None)]))
         assert (verdict.judgement, len(verdict.reasons)) == (Judgement.UNKNOWN, 1)
         assert "name no keys" in verdict.reasons[0]
 
-    def test_what_that_may_explain_takes_one_line(self, tmp_path: Path) -> None:
+    def test_anomalies_that_missing_data_may_explain_take_one_line(self, tmp_path: Path) -> None:
         """As in the demo's run: hundreds of keys were read whose first values lie in such batches."""
         reads = [op("get", 30, key, version=9, value=A, found=True, consistency="linearizable") for key in "abcdef"]
         path = recorded(tmp_path / "run", [*GOOD, op("put_many", 20, None), *reads], began="created")
@@ -418,7 +424,7 @@ class TestTheCommand:
         assert len((tmp_path / "history.jsonl").read_text().splitlines()) == 4
 
     @pytest.mark.parametrize("option", ["--export", "--figures"])
-    def test_what_cannot_be_written_hides_no_fault(self, tmp_path: Path, option: str) -> None:
+    def test_a_failed_export_does_not_hide_an_illegal_verdict(self, tmp_path: Path, option: str) -> None:
         path = recorded(tmp_path / "run", [*GOOD, LATE])
         (tmp_path / "a file").touch()
         result = invoke(path, option, tmp_path / "a file" / "below")
@@ -441,17 +447,17 @@ class TestTheCommand:
             assert ("The calls that have no order" in page) == is_shown
             assert (">late</td>" in page) == (name == "bad")
 
-    def test_what_only_several_keys_show_has_a_figure_too(self, tmp_path: Path) -> None:
+    def test_an_anomaly_across_keys_also_gets_a_figure(self, tmp_path: Path) -> None:
         assert invoke(recorded(tmp_path / "run", TORN), "--figures", tmp_path / "figures").exit_code == 1
         (figure,) = (tmp_path / "figures").iterdir()
         assert figure.read_bytes().startswith(b"\x89PNG")
 
-    def test_what_is_no_run_is_said(self, tmp_path: Path) -> None:
+    def test_a_directory_that_is_not_a_run_exits_with_2(self, tmp_path: Path) -> None:
         result = invoke(tmp_path)
         assert result.exit_code == 2
         assert "is not a run" in result.stderr
 
-    def test_a_search_without_end_is_undecided_and_says_what_it_kept(self, tmp_path: Path) -> None:
+    def test_a_search_beyond_the_memory_budget_is_undecided(self, tmp_path: Path) -> None:
         path = recorded(tmp_path / "run", ENDLESS, began="created")
         result = invoke(path, "--memory-budget", 8)
         assert result.exit_code == 3, result.output
@@ -475,7 +481,7 @@ class TestTheCommand:
         assert analysis.check_run(run, time_budget_s=60).judgement is Judgement.UNKNOWN
         assert (len(spent_s), sum(spent_s)) == (searches, 60)
 
-    def test_a_fault_stays_one_though_the_memory_runs_out_later(
+    def test_an_illegal_verdict_survives_a_later_memory_error(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Of two keys the first has no order; the second one's search asks for more than there is."""
@@ -493,7 +499,7 @@ class TestTheCommand:
         assert invoke(recorded(tmp_path / "both", [*GOOD, LATE, *endless])).exit_code == 1
 
     @pytest.mark.parametrize("failure", [MemoryError(), RecursionError(), KeyboardInterrupt(), ValueError("a bug")])
-    def test_whatever_ends_it_before_a_verdict_is_no_verdict(
+    def test_a_crash_before_the_verdict_exits_with_2(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: BaseException
     ) -> None:
         def fail(*_: object, **__: object) -> None:

@@ -1,4 +1,4 @@
-"""`raft-analysis`: data on stdout, talk on stderr, exit code not 0 on failure."""
+"""`raft-analysis summary` and `compare` on small hand-written runs: results go to stdout, and warnings to stderr."""
 
 from __future__ import annotations
 
@@ -71,11 +71,11 @@ class TestSummary:
         assert gap["first_ok_after"] == 310 * MS
         assert document["first_leader"] == {"term": 3, "leader_after": 1, "t_leader": -20 * MS}
 
-    def test_by_groups_by_any_columns(self, run_path: Path) -> None:
+    def test_the_by_option_groups_by_any_columns(self, run_path: Path) -> None:
         rows = json.loads(invoke(run_path, "--by", "client", "--by", "status", "--format", "json").stdout)["summary"]
         assert [(row["client"], row["status"], row["count"]) for row in rows] == [("c1", "ok", 3), ("c1", "unknown", 1)]
 
-    def test_failed_ones_are_timed_if_that_is_asked_for(self, run_path: Path) -> None:
+    def test_include_failed_also_times_failed_operations(self, run_path: Path) -> None:
         with RunWriter(run_path.parent / "slow", FACTS) as writer:
             for number, status in enumerate(["ok", "unknown"]):
                 row = {"op_id": number, "client": "c", "op": "put", "status": status, "t_invoke": 0}
@@ -107,7 +107,7 @@ class TestSummary:
         assert result.exit_code == 0, result.output
         assert "the run is void: faults that did nothing: f2" in result.stderr
 
-    def test_so_is_a_run_of_format_7_which_has_another_word_for_it(self, tmp_path: Path) -> None:
+    def test_a_void_run_of_format_7_is_also_recognised(self, tmp_path: Path) -> None:
         with RunWriter(tmp_path / "run", FACTS) as writer:
             writer.record("faults", {"fault_id": "f1", "kind": "drop", "t_start": 1, "params": {"bit": False}})
         meta = tmp_path / "run" / "meta.json"

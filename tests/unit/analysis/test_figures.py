@@ -1,4 +1,8 @@
-"""Frames over time, the cost of faults, comparisons, pictures and the page: of runs that are made here."""
+"""The analysis of recorded runs: statistics over time, outages after faults, comparisons, plots and the HTML report.
+
+`run_of` builds a run from hand-written rows; `op(2, 5)` is an operation at 2 s that took 5 ms. A *gap* is a time in
+which clients waited and got no answer.
+"""
 
 from __future__ import annotations
 
@@ -121,7 +125,7 @@ class TestOverTime:
         assert found["unknown"].tolist() == [1, 0, 0, 0]
         assert found.index.freqstr == "s"
 
-    def test_who_waits_in_an_open_loop_waits_from_when_he_was_due(self) -> None:
+    def test_open_loop_latency_counts_from_the_scheduled_time(self) -> None:
         """Else a client that a stall holds up would hide it (coordinated omission)."""
         run = run_of([op(2, 5) | {"t_intended": S}, op(2, 5)])
         assert run.ops["latency_ms"].tolist() == [1005, 5]
@@ -141,7 +145,7 @@ class TestOverTime:
         assert in_window["p99_ms"].tolist() == in_all["p99_ms"].tolist()
         assert in_window["p50_ms"].tolist() == in_all["p50_ms"].tolist()
 
-    def test_one_column_is_named_as_pandas_takes_it(self, killed: Run) -> None:
+    def test_a_single_column_may_be_given_as_a_string(self, killed: Run) -> None:
         for of in (analysis.summary, analysis.ecdf):
             pd.testing.assert_frame_equal(of(killed.ops, "client"), of(killed.ops, ["client"]))
             assert set(of(killed.ops, ["client", "op"])["op"]) == {"put"}
@@ -190,7 +194,7 @@ class TestUnavailability:
         calm = replace(run, faults=run_of([], faults=[fault(5.9)]).faults)
         assert analysis.unavailability(calm)["first_commit_ms"].isna().all(), "nobody else came to lead"
 
-    def test_what_is_closer_than_the_clocks_agree_is_not_known(self, killed: Run) -> None:
+    def test_a_duration_within_the_clock_uncertainty_is_unknown(self, killed: Run) -> None:
         def known(**bounds_ms: int) -> list[bool]:
             bounds = {name: ms * MS for name, ms in bounds_ms.items()}
             found = analysis.unavailability(replace(killed, meta=killed.meta | {"clock_bounds_ns": bounds}))
@@ -200,7 +204,7 @@ class TestUnavailability:
         assert known(ops=900, events=1200) == [True, False, True]
         assert known(ops=1100, events=900, faults=700) == [False, False, False]
 
-    def test_an_operation_closer_to_a_fault_than_clocks_agree_may_be_of_either(self) -> None:
+    def test_an_operation_within_the_clock_uncertainty_of_a_fault_makes_its_cost_unknown(self) -> None:
         def costs(bound_ms: int, *ops: dict[str, Any]) -> list[Any]:
             run = run_of(list(ops), faults=[fault(2), fault(4)])
             run = replace(run, meta=run.meta | {"clock_bounds_ns": {"ops": bound_ms * MS}})
@@ -212,7 +216,7 @@ class TestUnavailability:
         assert costs(10, close, far) == [[None, None], [10, 1]]
         assert costs(10, close, op(2.5, 1000), op(9.99, 10)) == [[1000, None], [10, 0]]
 
-    def test_who_wants_nothing_misses_nothing(self) -> None:
+    def test_idle_clients_cause_no_gap(self) -> None:
         ops = [op(1, 5), op(8, 5)]
         (row,) = analysis.unavailability(run_of(ops, faults=[fault(2)])).to_dict("records")
         assert row["gap_ms"] == pytest.approx(5)
@@ -221,7 +225,7 @@ class TestUnavailability:
         assert pd.isna(row["gap_ms"]), "nobody asked: 0 would say that all was answered at once"
 
     @pytest.mark.parametrize(("caught", "other"), [("put", "get"), ("get", "put")])
-    def test_whoever_waited_is_seen_in_reads_and_in_writes(self, caught: str, other: str) -> None:
+    def test_waiting_reads_and_waiting_writes_both_make_a_gap(self, caught: str, other: str) -> None:
         ops = [op(at / 100, 5, name=("put", "get")[at % 2]) for at in range(400)] + [op(4, 2000, name=caught)]
         run = run_of([*ops, *(op(6 + at / 100, 5, name=other) for at in range(400))], faults=[fault(4)])
         (row,) = analysis.unavailability(run).to_dict("records")
@@ -238,7 +242,7 @@ class TestUnavailability:
         run = run_of([op(1, 5), op(4, 2000)], faults=[fault(4), fault(4)])
         assert analysis.unavailability(run)["gap_ms"].tolist() == [2000, 2000]
 
-    def test_each_fault_has_its_own_and_one_without_an_answer_lasts_until_the_end(self) -> None:
+    def test_each_fault_has_its_own_gap_and_an_open_gap_lasts_to_the_end(self) -> None:
         steady = [op(at / 10, 100) for at in range(30)]
         run = run_of([*steady, op(5, 9000, "unknown")], 20, faults=[fault(1), fault(3)])
         gaps = analysis.unavailability(run)["gap_ms"].tolist()
@@ -257,13 +261,13 @@ class TestOneOutageHasOneLength:
         events += [event(2.074, 0, "role", role="candidate", term=2), event(2.112, 0, "role", role="leader", term=2)]
         return run_of(ops, events=events, faults=[fault(2)])
 
-    def test_for_its_fault_and_for_its_change_of_leader(self, run: Run) -> None:
+    def test_the_fault_and_the_leader_change_have_the_same_gap(self, run: Run) -> None:
         columns = ["gap_ms", "write_gap_ms", "read_gap_ms", "last_ok_before", "first_ok_after"]
         of_fault, of_change = analysis.unavailability(run)[columns], analysis.leader_gaps(run)[columns]
         pd.testing.assert_frame_equal(of_fault, of_change[1:].reset_index(drop=True))
         assert of_fault["gap_ms"].tolist() == [188], "the stall, long after the new leader answered, is not the kill's"
 
-    def test_in_the_headline_the_tables_and_the_picture(self, run: Run, tmp_path: Path) -> None:
+    def test_headline_tables_and_plot_show_the_same_gap(self, run: Run, tmp_path: Path) -> None:
         run = replace(run, ops=run.ops[run.ops["t_invoke"] < 5 * S])
         run = replace(run, meta=run.meta | {"rows": run.meta["rows"] | {"ops": len(run.ops)}})
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
@@ -278,21 +282,21 @@ class TestOneOutageHasOneLength:
         assert (cost["detect_ms"], election["campaign_ms"], cost["elect_ms"]) == (74, 38, 112)
         assert not [name for name in cost.index.intersection(election.index) if name.endswith("_ms")]
 
-    def test_when_a_second_fault_falls_into_it(self) -> None:
+    def test_a_second_fault_during_an_outage_shares_its_gap(self) -> None:
         run = run_of([op(1, 5), op(4, 2000)], faults=[fault(4), fault(4.1)])
         assert analysis.unavailability(run)["gap_ms"].tolist() == [2000, 2000]
 
-    def test_and_the_fault_before_is_not_charged_with_it(self) -> None:
+    def test_an_earlier_fault_is_not_charged_with_the_gap(self) -> None:
         ops = [*(op(at / 10, 100) for at in range(40)), op(4, 2000)]
         found = analysis.unavailability(run_of(ops, faults=[fault(1, 2, "isolate"), fault(4.01)]))
         assert found[["gap_ms", "longest_ms"]].to_numpy().tolist() == [[100, 100], [2000, 2000]]
 
     @pytest.mark.parametrize(("value", "text"), [(38.44, "38.4"), (188.2, "188"), (999.7, "1,000"), (0.0123, "0.0123")])
-    def test_and_one_spelling(self, value: float, text: str) -> None:
+    def test_text_and_tables_format_a_number_alike(self, value: float, text: str) -> None:
         assert wording.number(value) == wording.table(pd.DataFrame({"gap_ms": [value]})).split()[1] == text
 
 
-class TestEverythingStandsWhereItHappened:
+class TestPositionsOnTheTimeAxis:
     @pytest.fixture
     def run(self) -> Run:
         """Member 1 is killed at 4.9 s and runs again at 6.2 s; twenty operations wait for 300 ms."""
@@ -315,7 +319,7 @@ class TestEverythingStandsWhereItHappened:
         assert min(spike) == min(dip) == 4.9
         assert max(dip) < 6, "nor is there one at the run's end, in a window that it fills in part"
 
-    def test_in_frames_too(self, run: Run) -> None:
+    def test_the_frames_also_place_spike_and_dip_after_the_fault(self, run: Run) -> None:
         slowest = analysis.percentiles(run)["p99_ms"].idxmax()
         assert slowest == analysis.rate(run)["ok"].idxmin() > run.faults["time"][0]
 
@@ -348,7 +352,7 @@ class TestEverythingStandsWhereItHappened:
         corners = np.asarray(line.get_path().vertices).tolist()
         assert {share for (a, share), (b, _) in pairwise(corners) if a < 50 < b} == {0.25}
 
-    def test_what_members_used_has_a_panel_each(self, run: Run) -> None:
+    def test_each_resource_has_its_own_panel(self, run: Run) -> None:
         panels = {axes.get_ylabel(): axes.get_lines()[0] for axes in analysis.resources(run).axes}
         drawn = {unit: points_of(line)[0][1] for unit, line in panels.items()}
         assert drawn == pytest.approx({"% of one core": 10, "resident MB": 130, "ms": 2, "MB": 4})
@@ -394,7 +398,7 @@ class TestARunOrItsFrame:
     }
 
     @pytest.mark.parametrize("name", FRAMES_OF)
-    def test_give_the_same(self, name: str, killed: Run) -> None:
+    def test_a_function_accepts_a_run_or_its_frames(self, name: str, killed: Run) -> None:
         function = getattr(analysis, name)
         assert function(killed).equals(function(*(getattr(killed, frame) for frame in self.FRAMES_OF[name])))
         with pytest.raises(ValueError, match=f"pass a run or `run.{self.FRAMES_OF[name][0]}`.*frame of faults"):
@@ -431,31 +435,31 @@ class TestARunOrItsFrame:
 class TestCompare:
     def runs(self, seed: int, factor: float = 1.0) -> Run:
         """Latencies that depend on their second, as those of a shared machine do."""
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         ops = []
         for second in range(30):
-            slow = dice.lognormvariate(0, 0.3)
-            ops += [op(second + at / 100, factor * slow * dice.lognormvariate(1, 0.5)) for at in range(60)]
+            slow = rng.lognormvariate(0, 0.3)
+            ops += [op(second + at / 100, factor * slow * rng.lognormvariate(1, 0.5)) for at in range(60)]
         return run_of(ops, 30)
 
-    def noisy(self, dice: np.random.Generator, empty: Run, seconds: int = 20) -> Run:
+    def noisy(self, rng: np.random.Generator, empty: Run, seconds: int = 20) -> Run:
         """Gets and puts whose latencies go up and down together, for seconds."""
         noise = [0.0]
-        for step in dice.normal(0, 0.15, seconds):
+        for step in rng.normal(0, 0.15, seconds):
             noise.append(0.6 * noise[-1] + step)
-        begun = np.sort(dice.integers(0, seconds * S, 300 * seconds))
-        latencies = 5 * np.exp(np.array(noise[1:])[begun // S] + dice.normal(0, 0.5, len(begun)))
-        names = dice.choice(["get", "put"], len(begun))
+        begun = np.sort(rng.integers(0, seconds * S, 300 * seconds))
+        latencies = 5 * np.exp(np.array(noise[1:])[begun // S] + rng.normal(0, 0.5, len(begun)))
+        names = rng.choice(["get", "put"], len(begun))
         ops = pd.DataFrame({"op": names, "status": "ok", "latency_ms": latencies, "t_invoke": begun})
         return replace(empty, ops=ops)
 
     def test_two_runs_of_the_same_differ_in_no_row_in_95_of_100_tries(self) -> None:
-        dice, empty = np.random.default_rng(1), run_of([], 20)
-        tables = [analysis.compare(self.noisy(dice, empty), self.noisy(dice, empty)) for _ in range(100)]
+        rng, empty = np.random.default_rng(1), run_of([], 20)
+        tables = [analysis.compare(self.noisy(rng, empty), self.noisy(rng, empty)) for _ in range(100)]
         assert {len(table) for table in tables} == {4}
         assert sum((table["verdict"] == "no change").all() for table in tables) >= 95
 
-    def test_one_that_takes_three_times_as_long_is_slower(self) -> None:
+    def test_a_run_with_three_times_the_latency_is_slower(self) -> None:
         found = analysis.compare(self.runs(1), self.runs(2, factor=3))
         assert found["verdict"].tolist() == ["slower", "slower"]
         assert analysis.compare(self.runs(2, factor=3), self.runs(1))["verdict"].iloc[0] == "faster"
@@ -464,7 +468,7 @@ class TestCompare:
         short = run_of([op(at / 100, 1) for at in range(200)])
         assert set(analysis.compare(short, self.runs(1))["verdict"]) == {"too short"}
 
-    def test_nor_do_quantiles_with_too_few_operations_behind_them(self) -> None:
+    def test_a_quantile_with_too_few_operations_gives_no_verdict(self) -> None:
         few, slower = (run_of([op(at, ms) for at in range(10)]) for ms in (5, 9))
         found = analysis.compare(few, slower)
         assert found["verdict"].tolist() == ["slower", "too short"]
@@ -478,17 +482,17 @@ class TestCompare:
 
 class TestPictures:
     @pytest.mark.parametrize("name", PICTURES)
-    def test_each_is_drawn_where_it_is_told_and_of_an_empty_run_too(self, name: str, killed: Run) -> None:
+    def test_each_plot_uses_the_given_axes_and_accepts_an_empty_run(self, name: str, killed: Run) -> None:
         axes = Figure().subplots()
         assert PICTURES[name](killed, ax=axes) is axes  # type: ignore[call-arg]
         assert axes.has_data()
         PICTURES[name](run_of([])).figure.canvas.draw()
 
     @pytest.mark.parametrize("name", PICTURES)
-    def test_one_alone_says_what_its_numbers_hold_for(self, name: str, killed: Run) -> None:
+    def test_a_standalone_plot_states_the_runs_conditions(self, name: str, killed: Run) -> None:
         assert PICTURES[name](killed).figure.get_supxlabel() == "made, 3 members, 1 client, closed loop"
 
-    def test_how_clients_asked_is_named(self) -> None:
+    def test_the_caption_says_open_or_closed_loop(self) -> None:
         due = op(1, 5) | {"t_intended": S, "value_size": 12}
         for ops, said in (([due], "open loop, values of 12 B"), ([due, op(2, 5)], "open and closed loops, values of")):
             assert said in analysis.overview(run_of(ops)).get_supxlabel()
@@ -529,7 +533,7 @@ class TestPictures:
         for axes in (analysis.plot_tail(run), analysis.plot_lag(run)):
             assert len({(line.get_color(), line.get_linestyle()) for line in axes.get_lines()}) == 15
 
-    def test_of_many_operations_the_slowest_and_the_failed_are_drawn(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_thinning_keeps_the_slowest_and_the_failed_operations(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(figures, "POINTS_MAX", 200)
         ops = [op(at / 1000, 1) for at in range(5000)] + [op(1, 900), op(2, 3, "unknown")]
         axes = analysis.plot_latency(run_of(ops))
@@ -560,8 +564,8 @@ class TestPictures:
         assert text.count("\n") < 10
 
 
-class TestTheCommandLine:
-    def test_a_report_is_one_page_that_asks_nothing_of_the_network(self, killed: Run, tmp_path: Path) -> None:
+class TestTheHtmlReport:
+    def test_a_report_is_one_self_contained_page(self, killed: Run, tmp_path: Path) -> None:
         path = tmp_path / "page.html"
         analysis.write_report(killed, analysis.check_run(killed), path)
         page = path.read_text()
@@ -605,7 +609,7 @@ class TestTheCommandLine:
         for words in ("cut off", "7 rows of ops", "8 rows of rpcs", "lines of ops", "did nothing"):
             assert len([sentence for sentence in said if words in sentence]) == 1, words
 
-    def test_nothing_is_said_of_what_nobody_read(self, tmp_path: Path) -> None:
+    def test_a_run_without_reads_does_not_claim_that_nothing_was_lost(self, tmp_path: Path) -> None:
         for name, is_told in (("put", True), ("claimed", True), ("get", False)):
             run = run_of([op(1, 5, name=name) | {"key": "a"} | ({"found": False} if name == "get" else {"version": 1})])
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
@@ -620,14 +624,14 @@ class TestTheCommandLine:
             analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
             assert said in (tmp_path / "page.html").read_text()
 
-    def test_conditions_are_told_as_people_read_them(self, killed: Run, tmp_path: Path) -> None:
+    def test_conditions_use_readable_units(self, killed: Run, tmp_path: Path) -> None:
         analysis.write_report(killed, analysis.check_run(killed), tmp_path / "page.html")
         told = (tmp_path / "page.html").read_text().split("<h2>Conditions</h2>")[1]
         assert ">10.0 s</td>" in told
         assert ">1970-01-01 00:00:00 UTC</td>" in told
         assert "_ns<" not in told
 
-    def test_moments_are_told_to_the_millisecond(self, tmp_path: Path) -> None:
+    def test_times_are_shown_to_the_millisecond(self, tmp_path: Path) -> None:
         run = run_of([op(at / 10, 100) for at in range(20_000)], 2000, faults=[fault(1234.5678)])
         analysis.write_report(run, analysis.check_run(run), tmp_path / "page.html")
         assert ">1,234.568</td>" in (tmp_path / "page.html").read_text()
@@ -638,7 +642,7 @@ class TestTheCommandLine:
         assert len(values) > 20
         assert all(math.isfinite(float(value)) for value in values)
 
-    def test_two_runs_beside_each_other(self, killed: Run, tmp_path: Path) -> None:
+    def test_a_comparison_page_states_its_verdict(self, killed: Run, tmp_path: Path) -> None:
         slow = run_of([op(at / 100, 9) for at in range(1000)])
         for runs, said in (
             ((killed, slow), "put: slower. The median went from 5 to 9 ms"),
@@ -650,7 +654,7 @@ class TestTheCommandLine:
             assert page.count("<img") == 3
 
 
-def test_what_makes_a_comparison_doubtful_is_said_with_it(tmp_path: Path) -> None:
+def test_a_comparison_page_lists_its_caveats(tmp_path: Path) -> None:
     one, other = (run_of([op(at / 100, 9, number=at % clients) for at in range(1000)]) for clients in (1, 4))
     for runs, said in (
         ((one, other), ["The runs had different conditions: 1 client against 4 clients."]),
@@ -664,10 +668,10 @@ def test_what_makes_a_comparison_doubtful_is_said_with_it(tmp_path: Path) -> Non
 
 
 def test_a_summary_of_25000_keys_takes_seconds() -> None:
-    """One after the other they took four minutes."""
-    count, dice = 100_000, np.random.default_rng(1)
+    """A loop over the keys would take minutes."""
+    count, rng = 100_000, np.random.default_rng(1)
     ops = run_of([op(at / 1000, 1 + at % 7) for at in range(1000)]).ops
-    many = ops.iloc[dice.integers(0, len(ops), count)].assign(key=dice.integers(0, 25_000, count).astype("str"))
+    many = ops.iloc[rng.integers(0, len(ops), count)].assign(key=rng.integers(0, 25_000, count).astype("str"))
     began_s = time.process_time()
     found = analysis.summary(many, by=["key"])
     assert found["count"].sum() == count

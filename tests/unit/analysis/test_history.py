@@ -1,4 +1,7 @@
-"""Rows of a run's `ops` become the calls of a history."""
+"""`calls_of` converts the recorded operations of a run into the calls that the linearizability checker takes.
+
+`row("put", 0, 1)` is a put from time 0 to 1. Most tests check the conversion through the checker's verdict.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +43,7 @@ def row(op: str, t_invoke: int, t_return: int | None, status: str = "ok", **more
 
 
 class TestRows:
-    def test_versions_alone_tell_a_stale_read(self) -> None:
+    def test_versions_alone_reveal_a_stale_read(self) -> None:
         rows = [row("put", 0, 1, version=1), row("append", 2, 3, version=2), row("scan", 2, 3, key=None)]
         assert judgement(calls_of([*rows, row("get", 4, 5, version=2)])) is Judgement.OK
         assert judgement(calls_of([*rows, row("get", 4, 5, version=1)])) is Judgement.ILLEGAL
@@ -52,7 +55,7 @@ class TestRows:
         assert [call.result for call in calls_of([mismatch, overloaded])] == [Mismatch(current=None), None]
         assert [call.outcome for call in calls_of([mismatch, overloaded])] == [OK, NOT_DONE]
 
-    def test_a_deleted_key_and_an_open_end(self) -> None:
+    def test_an_unknown_put_may_recreate_a_deleted_key(self) -> None:
         rows = [row("put", 0, 1, version=1), row("delete", 2, 3), row("put", 4, None, "unknown")]
         assert judgement(calls_of([*rows, row("get", 5, 6)])) is Judgement.OK
         assert judgement(calls_of([*rows, row("get", 5, 6, version=3)])) is Judgement.OK
@@ -73,7 +76,7 @@ class TestRows:
         assert calls_of([rejected])[0].result == WrongType()
         assert judgement(calls_of([put, rejected])) is Judgement.ILLEGAL
 
-    def test_conditions_and_what_they_met(self) -> None:
+    def test_conditional_writes_keep_their_condition_and_result(self) -> None:
         put = row("put", 0, 1, version=1, value=str(A), if_version=0)
         rejected = row("put", 2, 3, "not_done", error="VersionMismatch", version=1, if_version=0, value=str(B))
         deleted = row("delete", 4, 5, found=True, if_version=1)
@@ -104,7 +107,7 @@ class TestRows:
         ("start_after", "more", "missing"),
         [(None, False, "p0 p2 p4"), (None, True, "p0 p2"), ("p0", False, "p2 p4"), ("a", True, "p0 p2")],
     )
-    def test_a_scan_has_seen_what_is_missing_where_it_looked(
+    def test_a_scan_reads_missing_keys_in_its_range_as_absent(
         self, start_after: str | None, more: bool, missing: str
     ) -> None:
         scanned = {"prefix": "p", "start_after": start_after, "more": more}
@@ -147,7 +150,7 @@ class TestRows:
         calls = calls_of(each | changed.get(name, {}) for name, each in rows.items())
         assert ("scan" in {call.op_id for call in calls}) is is_named
 
-    def test_a_queue_has_no_more_calls_than_its_clients_made(self) -> None:
+    def test_scans_over_short_lived_keys_add_no_extra_calls(self) -> None:
         rows = []
         for job in range(100):
             at, key = 10 * job, f"job {job:03}"
@@ -159,7 +162,7 @@ class TestRows:
             ]
         assert len(calls_of(rows)) == len(rows)
 
-    def test_what_was_written_with_a_lease_may_go_once(self) -> None:
+    def test_a_leased_key_may_disappear_once(self) -> None:
         for more, verdict in (({}, Judgement.ILLEGAL), ({"leased": True}, Judgement.OK)):
             rows = [row("put", 0, 1, version=3, **more), row("get", 2, 3, version=3), row("get", 4, 5, version=0)]
             assert judgement(calls_of(rows)) is verdict

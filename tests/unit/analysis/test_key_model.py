@@ -1,11 +1,7 @@
-"""What is known of one key: random small histories, judged twice, by the judge and by an oracle that tries all orders.
+"""The linearizability checker (`judge`) is compared with a brute-force oracle on small random histories of one key.
 
-Here:   calls made by hand; the oracle, a store that is told nothing and tries everything; random histories; judges with
-        a fault, which the oracle must find.
-Never:  which histories are legal, by name, and how the search goes about it (test_linearizability.py).
-
-A random history is a legal run in which one thing or two may then be changed. That need not make it illegal: the oracle
-says what it is.
+Each history is a legal run with up to two random changes, so it may or may not be legal. The last test plants bugs in
+the checker, to show that the comparison finds them.
 """
 
 from __future__ import annotations
@@ -37,16 +33,8 @@ from tests.support.analysis.calls import (
 _ranks, _relevant, _number_of = search._ranks, search._relevant, KeyModel._number_of
 
 
-# -- calls -------------------------------------------------------------------------------------------------------------
-
-
-# -- the oracle --------------------------------------------------------------------------------------------------------
-
-
-# -- random histories --------------------------------------------------------------------------------------------------
-
 RANDOM_COUNT: Final = 10_000
-"""Of judge and oracle; a judge with a fault is found out sooner."""
+"""The number of histories for the correct checker. A planted bug needs fewer."""
 FAULTY_COUNT: Final = 1_500
 
 
@@ -92,7 +80,7 @@ class TestAgainstTheOracle:
         assert not judge_and_oracle_differ(any_history(rng))
 
     @pytest.mark.long
-    def test_they_agree_on_many_more(self) -> None:
+    def test_judge_and_oracle_agree_on_many_seeds(self) -> None:
         legal, illegal, reordered = 0, 0, 0
         for seed in range(RANDOM_COUNT):
             calls = any_history(random.Random(seed))
@@ -105,8 +93,8 @@ class TestAgainstTheOracle:
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_they_agree_on_keys_that_only_grow(self) -> None:
-        """There the search passes over what is too large for a read to come."""
+    def test_judge_and_oracle_agree_on_keys_that_only_grow(self) -> None:
+        """For such keys the search prunes values that are longer than a later read."""
         told = {True: 0, False: 0}
         for seed in range(2 * FAULTY_COUNT):
             calls = any_history(random.Random(seed), ops=(Op.APPEND, Op.APPEND, Op.GET))
@@ -116,9 +104,8 @@ class TestAgainstTheOracle:
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_they_agree_on_stores_that_were_there_before(self) -> None:
-        """Some of the first calls are not in the history. What a value from before refused to be appended is left out:
-        its type is not looked at."""
+    def test_judge_and_oracle_agree_if_the_store_did_not_begin_empty(self) -> None:
+        """The first calls are cut from the history. Appends rejected for the type of an earlier value are left out."""
         told = {True: 0, False: 0}
         for seed in range(FAULTY_COUNT):
             rng = random.Random(seed)
@@ -131,7 +118,9 @@ class TestAgainstTheOracle:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("why", FAULTS)
-    def test_a_judge_with_a_fault_differs_from_the_oracle(self, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+    def test_a_judge_with_a_planted_bug_differs_from_the_oracle(
+        self, monkeypatch: pytest.MonkeyPatch, why: str
+    ) -> None:
         place, fault = FAULTS[why]
         monkeypatch.setattr(f"raft_actors.analysis.checker.search.{place}", fault)
         assert any(judge_and_oracle_differ(any_history(random.Random(seed))) for seed in range(FAULTY_COUNT))

@@ -1,7 +1,6 @@
-"""Lanes: no two calls that overlap share one, and no more of them than needed.
+"""`lanes` assigns each of a client's calls to a row (a lane) of a timeline, so that calls in one lane never overlap.
 
-Here:   overlaps of one client, of several, calls that never end; random histories.
-Never:  what lanes are for (test_timeline.py, test_porcupine.py).
+`put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that returned version 1.
 """
 
 from __future__ import annotations
@@ -23,27 +22,27 @@ class TestLanes:
     def test_calls_one_after_another_share_a_lane(self) -> None:
         assert lanes([put(0, 1, "a", 1), put(2, 3, "b", 2), put(4, 9, "c", 3)]) == [0, 0, 0]
 
-    def test_calls_that_overlap_do_not(self) -> None:
+    def test_overlapping_calls_get_different_lanes(self) -> None:
         assert lanes([put(0, 5, "a", 1), put(2, 9, "b", 2), put(6, 7, "c", 3)]) == [0, 1, 0]
 
     def test_a_call_at_the_moment_of_a_return_overlaps(self) -> None:
         assert lanes([put(0, 2, "a", 1), put(2, 3, "b", 2), put(3, 4, "c", 3)]) == [0, 1, 0]
 
-    def test_each_client_has_its_own(self) -> None:
+    def test_each_client_has_its_own_lanes(self) -> None:
         assert lanes([put(0, 5, "a", 1), put(2, 9, "b", 2, client="other")]) == [0, 0]
 
     def test_a_call_that_never_ends_keeps_its_lane(self) -> None:
         assert lanes([put(0, None, "a"), put(5, 6, "b", 2), put(7, 8, "c", 3)]) == [0, 1, 1]
 
-    def test_nor_does_one_of_unknown_outcome_end_when_its_caller_gives_up(self) -> None:
+    def test_a_call_with_an_unknown_outcome_keeps_its_lane(self) -> None:
         gave_up = put(0, 2, "a")
         assert occupied_until(gave_up) is None
         assert lanes([gave_up, put(5, 6, "b", 2)]) == [0, 1]
 
-    def test_they_follow_the_invocations_and_are_told_in_the_order_of_the_calls(self) -> None:
+    def test_lanes_are_assigned_by_invocation_time_and_returned_in_input_order(self) -> None:
         assert lanes([put(2, 9, "b", 2), put(0, 5, "a", 1)]) == [1, 0]
 
-    def test_nothing_has_none(self) -> None:
+    def test_no_calls_give_no_lanes(self) -> None:
         assert lanes([]) == []
 
 

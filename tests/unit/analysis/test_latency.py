@@ -1,4 +1,4 @@
-"""The summary counts every operation and takes its quantiles from the acknowledged ones, exactly."""
+"""`analysis.summary` computes counts, rates and latency quantiles from a run's operations, written by hand here."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ class TestSummary:
         assert pd.isna(scan["p50_ms"])
         assert scan["max_ms"] == 1
 
-    def test_what_was_not_acknowledged_is_counted_and_moves_no_quantile(self) -> None:
+    def test_failed_operations_are_counted_but_not_timed(self) -> None:
         rows = [op(1, latency_ms=10), op(2, status="not_done", latency_ms=500), op(3, status="unknown", latency_ms=900)]
         row = only_row(summary(frame_from_rows("ops", [*rows, op(4, status="unknown", latency_ms=None)])))
         assert (row["count"], row["ok"], row["not_done"], row["unknown"]) == (4, 1, 1, 2)
         assert row["max_ms"] == 10.0
 
-    def test_what_timed_out_is_timed_where_that_is_asked_for(self) -> None:
+    def test_failed_operations_are_timed_on_request(self) -> None:
         rows = [op(n, latency_ms=1) for n in range(950)] + [op(n, status="unknown", latency_ms=900) for n in range(50)]
         ops = frame_from_rows("ops", [*rows, op(1, status="unknown", latency_ms=None)])
         row = only_row(summary(ops, include_failed=True))
@@ -112,7 +112,7 @@ def stretch(begin_ms: int, end_ms: int, **columns: Any) -> list[Any]:
     return [op(at, invoke_ms=at, latency_ms=10) | columns for at in range(begin_ms, end_ms, 10)]
 
 
-class TestTheRateOfSeveralStretches:
+class TestTheRateCountsOnlyActiveTime:
     def test_a_phase_that_comes_back(self) -> None:
         ops = frame_from_rows("ops", stretch(0, 9000))
         faults = [

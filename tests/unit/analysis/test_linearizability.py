@@ -1,7 +1,7 @@
-"""The judge on histories made by hand, each illegal one with a legal twin, and how its search goes about it.
+"""The linearizability checker (`judge`) on hand-written histories: verdicts, search effort, budgets, counterexamples.
 
-Here:   twins that differ in one call; keys, budgets, the smallest failing prefix, how far a search goes; calls of rows.
-Never:  random histories and the oracle (test_key_model.py), which is asked here too.
+`TWINS` holds pairs of a legal and an illegal history that differ in one call. `put(0, 5, "a", 1)` is a put of "a" from
+time 0 to 5 that returned version 1.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from tests.support.analysis.twins import A1, TWINS, many, twins
 
 class TestTwins:
     @pytest.mark.parametrize("name", TWINS)
-    def test_one_is_legal_and_one_is_not(self, name: str) -> None:
+    def test_the_judge_tells_each_legal_history_from_its_illegal_twin(self, name: str) -> None:
         legal, illegal = TWINS[name]
         assert sum(str(one) != str(other) for one, other in zip(legal, illegal, strict=True)) == 1
         assert judgement(legal) is Judgement.OK
@@ -45,13 +45,13 @@ class TestTwins:
     @pytest.mark.parametrize(
         "name", [name for name in TWINS if name not in ("bytes behind text", "lists are appended")]
     )
-    def test_so_the_oracle_says(self, name: str) -> None:
+    def test_the_brute_force_oracle_agrees(self, name: str) -> None:
         legal, illegal = TWINS[name]
         assert is_linearizable(legal)
         assert not is_linearizable(illegal)
 
-    def test_a_value_from_before_is_known_once_it_was_read(self) -> None:
-        """Of a store that was there before the history; it had been appended to first."""
+    def test_a_preexisting_value_is_known_once_it_is_read(self) -> None:
+        """The store did not begin empty."""
         legal, illegal = twins(
             append(0, 1, "b", 12),
             get(2, 3, "ab", 12),
@@ -63,7 +63,7 @@ class TestTwins:
         assert judgement(illegal, begins_empty=False) is Judgement.ILLEGAL
 
     @pytest.mark.parametrize("lost", ["y", "ay", "yx", b"xy", 1])
-    def test_what_was_appended_to_a_value_from_before_is_there(self, lost: Hashable) -> None:
+    def test_an_append_to_a_preexisting_value_must_be_visible(self, lost: Hashable) -> None:
         appended = append(0, 1, "x", 12), append(2, 3, "y", 13)
         for value in ("xy", "what was there, xy"):
             assert judgement(history(*appended, get(4, 5, value, 13)), begins_empty=False) is Judgement.OK
@@ -83,7 +83,7 @@ class TestTwins:
     def test_a_read_without_an_answer_says_nothing(self) -> None:
         assert judgement(history(A1, replace(get(2, 3, "z", 9), outcome=UNKNOWN, result=None))) is Judgement.OK
 
-    def test_nothing_counts_in_a_history_of_what_was_not_done(self) -> None:
+    def test_calls_that_were_not_done_are_ignored(self) -> None:
         assert judgement(history(put(0, 1, "a", outcome=NOT_DONE))) is Judgement.OK
 
 
@@ -95,14 +95,11 @@ class TestKeys:
             ("k", Judgement.OK),
         ]
 
-    def test_other_keys_take_versions(self) -> None:
+    def test_a_keys_versions_may_have_gaps(self) -> None:
         assert judgement(history(A1, put(2, 3, "b", 100), get(4, 5, "b", 100))) is Judgement.OK
 
 
-# -- how far ----------------------------------------------------------------------------------------------------------
-
-
-class TestHowFarItGoes:
+class TestSearchEffort:
     @pytest.mark.parametrize("unknown", [0, 20, 5])
     def test_hundreds_of_calls_take_a_few_steps_each(self, unknown: int) -> None:
         for seed in range(3):
@@ -127,7 +124,7 @@ class TestHowFarItGoes:
         assert verdict.judgement is Judgement.ILLEGAL
         assert verdict.steps <= count * count + 2, "two to the power of forty otherwise"
 
-    def test_of_many_appends_that_are_unknown_only_as_many_are_tried_as_a_read_saw(self) -> None:
+    def test_unknown_appends_are_pruned_by_what_a_read_saw(self) -> None:
         """A group stood still, and a dozen calls were given up; then somebody read that two of them had happened."""
         unknown = [append(number, None, f"{number:02}") for number in range(12)]
         for seen, expected in (("0703", Judgement.OK), ("0707", Judgement.ILLEGAL)):
@@ -162,7 +159,7 @@ class TestBudgets:
         assert judgement(history(*puts), time_budget_s=0.0) is Judgement.UNKNOWN
         assert judgement(history(*puts), time_budget_s=60.0) is Judgement.OK
 
-    def test_each_key_has_its_own(self) -> None:
+    def test_each_key_has_its_own_budget(self) -> None:
         other = [replace(call, key="j") for call in (A1, get(2, 3, "a", 1))]
         verdicts = judge(history(A1, get(2, 3, "a", 1), *other), steps_max=2)
         assert [verdict.judgement for verdict in verdicts] == [Judgement.OK, Judgement.OK]
@@ -181,7 +178,7 @@ class TestBudgets:
 
 
 class TestFailing:
-    def test_it_ends_with_the_first_return_that_has_no_place(self) -> None:
+    def test_the_prefix_ends_with_the_first_unexplained_return(self) -> None:
         slow = put(2, 30, "z", 9)
         (verdict,) = judge(history(A1, slow, get(4, 5), get(6, 7, "a", 1), put(20, 21, "b", 2)))
         first, still_open, stale = verdict.failing
@@ -191,7 +188,7 @@ class TestFailing:
         assert [row["op_id"] for row in verdict.rows()] == ["0", "1", "2"]
         assert "key k: illegal, 5 calls" in str(verdict)
 
-    def test_a_legal_history_has_none(self) -> None:
+    def test_a_legal_history_has_no_failing_prefix(self) -> None:
         (verdict,) = judge(history(A1))
         assert (verdict.failing, verdict.rows()) == ((), [])
 
@@ -213,7 +210,7 @@ def by_number(call: Call) -> str:
 
 
 def known_at(calls: History, end: int) -> History:
-    """Those that count and had begun by then; whose end was still to come, of them nothing was known."""
+    """Returns the history as known at that time: calls that had not yet returned have an unknown outcome."""
     known = [
         replace(call, outcome=UNKNOWN, returned=None, result=None)
         if call.outcome is OK and (call.returned or 0) > end

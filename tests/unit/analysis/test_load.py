@@ -1,4 +1,7 @@
-"""A run loads as it was written, wherever it was cut; what is no run is rejected in one sentence."""
+"""`load_run` reads a recorded run's directory (JSON lines or Parquet) into pandas frames.
+
+A run that was cut off must still load, and a directory that is not a valid run raises `RunError`.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ class TestARunRoundTrips:
             assert loaded["time"][0].value == run.meta["utc_start_ns"] + loaded[frame.clock][0], name
 
     def test_each_frame_is_sorted_by_its_own_clock_whoever_wrote_first(self, tmp_path: Path) -> None:
-        """Each process hands in its rows when it likes; `rolling` raises on such, `diff` is wrong without a word."""
+        """Processes deliver rows in any order. On unsorted rows `rolling` raises, and `diff` is silently wrong."""
         late: dict[str, list[Row]] = {}
         for name, rows in ROWS.items():
             clock = "time" if "time" in rows[0] else FRAMES[name].clock
@@ -143,7 +146,7 @@ def test_a_notebook_shows_a_small_table(tmp_path: Path) -> None:
 
 class TestOnlySomeColumns:
     @pytest.mark.parametrize("parquet", [False, True])
-    def test_those_that_were_asked_for_and_what_each_run_has(self, tmp_path: Path, parquet: bool) -> None:
+    def test_the_requested_and_the_essential_columns_are_loaded(self, tmp_path: Path, parquet: bool) -> None:
         path = write(tmp_path / "run")
         assert not parquet or close_run(path)
         some, whole = load_run(path, ops=["key"]), load_run(path)
@@ -153,7 +156,7 @@ class TestOnlySomeColumns:
         assert some.meta == whole.meta
         assert "3 rows" in repr(some)
 
-    def test_one_that_there_is_none_of_is_named(self, tmp_path: Path) -> None:
+    def test_an_unknown_column_is_named(self, tmp_path: Path) -> None:
         with pytest.raises(ValueError, match=r"ops has no columns \['latency'\]"):
             load_run(write(tmp_path / "run"), ops=["latency"])
 
@@ -166,7 +169,7 @@ def test_the_order_in_which_rows_were_written_changes_nothing(tmp_path: Path) ->
 
 
 class TestARunThatWasCutOffStillLoads:
-    def test_without_a_closing_meta_it_loads_as_incomplete(self, tmp_path: Path) -> None:
+    def test_an_unclosed_run_loads_as_incomplete(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run")
         meta = json.loads((run_path / "meta.json").read_text())
         del meta["rows"], meta["t_end"], meta["dropped"], meta["malformed"]
@@ -179,7 +182,7 @@ class TestARunThatWasCutOffStillLoads:
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_cut_at_every_byte_it_keeps_every_whole_line(self, tmp_path: Path) -> None:
+    def test_a_truncated_file_keeps_every_whole_line(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run", {"events": ROWS["events"]})
         spool = run_path / "events.jsonl"
         spool.write_bytes(b"".join(lines_of("events", [row]).data for row in ROWS["events"]))
@@ -193,7 +196,7 @@ class TestARunThatWasCutOffStillLoads:
             assert run.meta["lines_unreadable"] == ({"events": 1} if torn else {})
             assert run.meta["complete"] is (whole == 2)
 
-    def test_cut_at_every_byte_the_lines_before_are_read(self, tmp_path: Path) -> None:
+    def test_read_lines_counts_the_rows_before_a_truncation(self, tmp_path: Path) -> None:
         spool = write(tmp_path / "run", {"ops": ROWS["ops"][1:]}) / "ops.jsonl"
         data = spool.read_bytes()
         for length in range(len(data)):
@@ -236,7 +239,7 @@ class TestARunThatWasCutOffStillLoads:
         assert close_run(run_path) is True
         assert load_run(run_path).meta["complete"] is True
 
-    def test_without_pyarrow_the_spool_stays(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_without_pyarrow_the_json_lines_are_kept(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         run_path = write(tmp_path / "run")
         monkeypatch.setattr(load_module, "HAS_PARQUET", False)
         assert close_run(run_path) is False

@@ -1,4 +1,8 @@
-"""The judge by columns says "in order" exactly where the judge of versions does, on puts, gets and deletes."""
+"""`plain_calls` is a fast, vectorised check for runs with only puts, gets and deletes.
+
+On random histories it must agree with the general checker, `judge_by_version`. It returns None if it cannot confirm
+that a run is legal.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from raft_actors.recording.schema import Fingerprint, Row
 
 
 def history(random: Random) -> list[Row]:
-    """What some clients of a correct store saw, in no order of rows."""
+    """Returns the rows of a random legal history."""
     version, holds = 0, dict.fromkeys("abc", (0, None))
     rows: list[Row] = []
     for number in range(random.randrange(1, 25)):
@@ -47,7 +51,7 @@ def history(random: Random) -> list[Row]:
 
 
 def break_one(random: Random, rows: list[Row]) -> None:
-    """Say something else of one operation; that may be right, too."""
+    """Changes one field of one row at random. The history may still be legal."""
     row = random.choice(rows)
     other = random.choice(rows)
     match random.randrange(4):
@@ -64,7 +68,7 @@ def break_one(random: Random, rows: list[Row]) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("share", [0.0, 0.5, 1.0])
-def test_it_agrees_with_the_judge_of_versions(share: float) -> None:
+def test_plain_calls_agrees_with_judge_by_version(share: float) -> None:
     random, seen = Random(f"{share}"), {True: 0, False: 0}
     for _ in range(120):
         rows = history(random)
@@ -83,7 +87,7 @@ def test_it_agrees_with_the_judge_of_versions(share: float) -> None:
     "change",
     [{"op": "append"}, {"if_version": 3}, {"leased": True}, {"status": "not_done", "error": "VersionMismatch"}],
 )
-def test_what_it_does_not_know_is_left_to_others(change: Row) -> None:
+def test_unsupported_rows_return_none(change: Row) -> None:
     row = {
         "op_id": "1",
         "client": "c",

@@ -1,7 +1,7 @@
-"""The lines for Porcupine: their fields, each kind of call, and the numbers of clients.
+"""`write_porcupine` exports a history as JSON lines for Porcupine, an independent linearizability checker.
 
-Here:   golden lines; values that must stay apart; random histories, in which no client overlaps with itself.
-Never:  Porcupine itself, which is Go; the lanes (test_lanes.py).
+Only the output is tested; Porcupine is not run. `put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that returned
+version 1.
 """
 
 from __future__ import annotations
@@ -119,14 +119,14 @@ class TestLines:
         assert write_porcupine([made], file) == 1
         assert file.getvalue() == golden + "\n"
 
-    def test_what_was_not_done_is_left_out(self) -> None:
+    def test_calls_that_were_not_done_are_omitted(self) -> None:
         assert lines(put(0, 1, "a", outcome=NOT_DONE)) == []
         assert [line["Call"] for line in lines(put(0, 50, "a", outcome=NOT_DONE), put(5, None, "b"))] == [5]
 
-    def test_they_come_by_invocation(self) -> None:
+    def test_lines_are_sorted_by_invocation(self) -> None:
         assert [line["Call"] for line in lines(put(2, 3, "b", 2), put(0, 1, "a", 1))] == [0, 2]
 
-    def test_what_is_unknown_ends_after_everything(self) -> None:
+    def test_unknown_calls_return_after_all_others(self) -> None:
         ends = [
             line["Return"] for line in lines(put(0, 5, "a"), put(1, None, "b"), put(2, 80, "c", 3), put(90, 90, "d", 4))
         ]
@@ -137,7 +137,7 @@ class TestLines:
         (line,) = lines(put(begin, begin + 1, "a", 1))
         assert (line["Call"], line["Return"]) == (begin, begin + 1)
 
-    def test_nothing_is_no_line(self) -> None:
+    def test_an_empty_history_gives_no_line(self) -> None:
         assert lines() == []
 
     def test_an_answer_without_a_result_is_a_bug(self) -> None:
@@ -146,12 +146,12 @@ class TestLines:
 
 
 class TestValues:
-    def test_what_is_of_another_type_looks_different(self) -> None:
+    def test_values_of_different_types_are_distinct(self) -> None:
         values = [UNSEEN, None, "1", 1, True, 1.0, b"1", ("1",), (1,), ((),), (), frozenset("1"), "", b"", 2**70]
         told = [json.dumps(line["Input"]["value"]) for line in lines(*(put(0, 9, value, 1) for value in values))]
         assert len(set(told)) == len(values)
 
-    def test_what_is_made_of_values(self) -> None:
+    def test_containers_are_exported_recursively(self) -> None:
         (line,) = lines(put(0, 9, ("a", (b"b", None)), 1))
         inner = {"type": "tuple", "items": [{"type": "bytes", "text": "62"}, {"type": "NoneType", "text": "None"}]}
         assert line["Input"]["value"] == {"type": "tuple", "items": ["a", inner]}
@@ -169,23 +169,23 @@ class TestValues:
 
 
 class TestClients:
-    def test_a_client_that_waits_has_one_number(self) -> None:
+    def test_a_sequential_client_has_one_id(self) -> None:
         one, other = "one", "other"
         calls = [put(0, 9, "a", 1, client=one), put(1, 2, "b", 2, client=other), put(10, 11, "c", 3, client=one)]
         assert [(line["ClientId"], line["Client"]) for line in lines(*calls)] == [(0, one), (1, other), (0, one)]
 
-    def test_one_that_does_not_has_several(self) -> None:
+    def test_a_client_with_overlapping_calls_has_several_ids(self) -> None:
         assert [line["ClientId"] for line in lines(put(0, 9, "a", 1), put(1, 2, "b", 2), put(3, 4, "c", 3))] == [
             0,
             1,
             1,
         ]
 
-    def test_nothing_follows_a_call_of_unknown_outcome(self) -> None:
+    def test_an_id_is_not_reused_after_an_unknown_outcome(self) -> None:
         assert [line["ClientId"] for line in lines(put(0, 1, "a"), put(5, 6, "b", 2), put(7, 8, "c", 3))] == [0, 1, 1]
 
     @given(st.lists(any_call(), max_size=15))
-    def test_no_two_of_one_number_overlap(self, calls: list[Call]) -> None:
+    def test_calls_with_one_id_never_overlap(self, calls: list[Call]) -> None:
         written = lines(*calls)
         assert len(written) == sum(call.outcome is not Outcome.NOT_DONE for call in calls)
         for one, other in combinations(written, 2):

@@ -1,4 +1,4 @@
-"""Elections, lag and calls between processes, from rows whose numbers can be counted by hand."""
+"""The analysis tables for elections, replication lag and RPCs, computed from a few hand-written rows."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def call(**columns: Any) -> Row:
 
 
 class TestElections:
-    def test_one_that_was_split_and_one_that_was_won(self) -> None:
+    def test_a_split_election_and_a_won_election_are_two_rows(self) -> None:
         rows = [
             role(10, 0, "pre_candidate", 0),
             role(12, 0, "candidate", 1),
@@ -44,7 +44,7 @@ class TestElections:
         assert found["leader"][1] == 1
         assert found["campaign_ms"][1] == 5.0
 
-    def test_a_member_that_was_cut_off_and_asked_for_the_term_long_before_delays_nothing(self) -> None:
+    def test_an_isolated_members_early_pre_vote_does_not_lengthen_the_election(self) -> None:
         rows = [
             role(10, 0, "pre_candidate", 1),
             role(5000, 0, "follower", 1),
@@ -56,12 +56,12 @@ class TestElections:
         (found,) = analysis.elections(frame_from_rows("events", rows)).to_dict("records")
         assert (found["t_start"], found["campaign_ms"], found["candidates"]) == (9000 * MS, 10, 3)
 
-    def test_what_is_closer_than_the_clocks_agree_is_not_known(self) -> None:
+    def test_a_duration_within_the_clock_uncertainty_is_unknown(self) -> None:
         events = frame_from_rows("events", [role(10, 1, "candidate", 1), role(30, 1, "leader", 1)])
         assert analysis.elections(events, clock_bound_ns=10 * MS)["campaign_ms"].tolist() == [20]
         assert analysis.elections(events, clock_bound_ns=11 * MS)["campaign_ms"].isna().all()
 
-    def test_without_any_there_are_no_rows(self) -> None:
+    def test_no_elections_give_no_rows(self) -> None:
         assert analysis.elections(frame_from_rows("events", [])).empty
 
 
@@ -76,7 +76,7 @@ def test_a_member_is_behind_by_what_others_knew_by_then() -> None:
 
 
 @pytest.mark.parametrize("leader", [0, 1, 2])
-def test_a_follower_is_as_far_behind_whatever_number_its_leader_has(leader: int) -> None:
+def test_lag_does_not_depend_on_which_member_leads(leader: int) -> None:
     """Members are asked together, and their answers are stamped one after the other."""
     samples = [
         {"time": second * 1000 * MS + member, "member": member, "commit_index": second * 500 + 300 * (member == leader)}
@@ -90,16 +90,16 @@ def test_a_follower_is_as_far_behind_whatever_number_its_leader_has(leader: int)
 
 
 class TestSeveralRunsInOneFrame:
-    """Each is told as it is alone, whatever the order of its rows."""
+    """Each run gives the same result as it does alone."""
 
-    def test_elections(self) -> None:
+    def test_elections_are_computed_per_run(self) -> None:
         slow = frame_from_rows("events", [role(10, 0, "candidate", 1), role(900, 0, "leader", 1)])
         fast = frame_from_rows("events", [role(500, 1, "candidate", 1), role(505, 1, "leader", 1)])
         both = pd.concat([slow.assign(run="slow"), fast.assign(run="fast")])
         found = analysis.elections(both.sample(frac=1, random_state=1))
         assert found[["run", "term", "campaign_ms"]].to_numpy().tolist() == [["fast", 1, 5.0], ["slow", 1, 890.0]]
 
-    def test_lag(self) -> None:
+    def test_lag_is_computed_per_run(self) -> None:
         rows = [{"time": time, "member": time % 2, "commit_index": time // 2 * 5} for time in range(20)]
         long = frame_from_rows("samples", rows)
         short = long.assign(commit_index=long["commit_index"] // 5)
@@ -109,7 +109,7 @@ class TestSeveralRunsInOneFrame:
             lag = analysis.replication_lag(alone)["behind_entries"].tolist()
             assert found.loc[found["run"] == name, "behind_entries"].tolist() == lag
 
-    def test_where_times_would_be_mixed_up_they_are_rejected(self) -> None:
+    def test_functions_that_need_one_time_axis_reject_several_runs(self) -> None:
         ops, faults, events = (frame_from_rows(name, []) for name in ("ops", "faults", "events"))
         both = pd.DataFrame({"run": ["one", "other"]})
         with pytest.raises(ValueError, match="pass the rows of one run"):
@@ -119,7 +119,7 @@ class TestSeveralRunsInOneFrame:
 
 
 class TestCalls:
-    def test_are_counted_by_link_and_outcome(self) -> None:
+    def test_rpcs_are_counted_by_link_and_outcome(self) -> None:
         rows = [call(latency_ms=ms) for ms in (1.0, 2.0, 9.0)]
         rows += [call(outcome="dropped", latency_ms=1000), call(src=1, dst=0, outcome="unavailable")]
         found = analysis.rpc_latency(frame_from_rows("rpcs", rows), by=["src", "dst"])
@@ -132,11 +132,11 @@ class TestCalls:
         assert pd.isna(found["p99_ms"][0]), "three are too few to tell"
         assert pd.isna(found["p50_ms"][1])
 
-    def test_a_column_that_there_is_none_of_is_named(self) -> None:
+    def test_an_unknown_column_is_named(self) -> None:
         with pytest.raises(ValueError, match=r"no columns \['link'\]"):
             analysis.rpc_latency(frame_from_rows("rpcs", []), by=["link"])
 
-    def test_batches_by_the_operations_in_them(self) -> None:
+    def test_batch_sizes_groups_by_number_of_operations(self) -> None:
         rows = [call(operations=number) for number in (1, 1, 8)] + [call(entries=1)]
         found = analysis.batch_sizes(frame_from_rows("rpcs", rows))
         assert found.to_numpy().tolist() == [[1, 2, 0.2], [8, 1, 1.0]]
@@ -159,7 +159,7 @@ class TestFramesFitTogether:
         return analysis.load_run(tmp_path / "run")
 
     @pytest.mark.parametrize("as_parquet", [False, True])
-    def test_a_member_is_an_int_in_all(self, run: analysis.Run, as_parquet: bool, tmp_path: Path) -> None:
+    def test_a_member_id_is_an_int_in_every_frame(self, run: analysis.Run, as_parquet: bool, tmp_path: Path) -> None:
         if as_parquet:
             analysis.close_run(run.path)
             assert pd.read_parquet(run.path / "ops.parquet")["leader"].tolist() == ["2"] * 3, "files keep their format"
@@ -175,7 +175,7 @@ class TestFramesFitTogether:
         rows = [{"time": 1, "member": member} for member in ("n1", 2)]
         assert frame_from_rows("samples", rows)["member"].tolist() == ["n1", 2]
 
-    def test_they_merge_by_member(self, run: analysis.Run) -> None:
+    def test_frames_can_be_merged_by_member(self, run: analysis.Run) -> None:
         merged = pd.merge_asof(run.ops, run.samples, on="time", left_by="leader", right_by="member")
         assert merged["log_bytes"].tolist() == [2, 2, 2]
 

@@ -1,7 +1,7 @@
-"""The picture of a failing history: which bars there are, where they stand, what they say, why there is no order.
+"""The timeline picture of a history that is not linearizable: one bar per call, and a sentence that explains why.
 
-Here:   the layout, without pixels; texts; reasons, which no legal history may have; files that are written.
-Never:  how it looks, which eyes must judge; the lanes (test_lanes.py).
+The tests check layout, texts and files, but no pixels. `put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that
+returned version 1.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def bars(*calls: Call, **more: Any) -> list[tuple[str, int, int, int | None, str
 
 
 class TestBars:
-    def test_one_lane_a_client_one_bar_a_call(self) -> None:
+    def test_each_client_has_a_lane_and_each_call_a_bar(self) -> None:
         assert bars(*STALE) == [
             ("c", 0, 0, 1, "put 'a'", "→ v1"),
             ("c", 0, 4, 5, "get", "→ v1 'a'"),
@@ -51,11 +51,11 @@ class TestBars:
         assert made.clients == {"c": range(3)}
         assert [(bar.lane, bar.begin) for bar in made.bars] == [(0, 0), (0, 7), (1, 1), (1, 3), (2, 1)]
 
-    def test_clients_come_by_their_first_calls(self) -> None:
+    def test_clients_are_ordered_by_their_first_call(self) -> None:
         calls = history(put(5, 6, "a", 1, client="a"), put(0, 9, "b", 2, client="z"), put(1, 2, "b", 3, client="z"))
         assert layout(calls).clients == {"z": range(2), "a": range(2, 3)}
 
-    def test_what_is_open_reaches_to_the_edge_and_has_its_lane_for_itself(self) -> None:
+    def test_an_open_call_reaches_the_edge_and_keeps_its_lane(self) -> None:
         made = layout(history(put(0, 2, "a"), get(5, 6, "a", 1)))
         assert [(bar.lane, bar.end) for bar in made.bars] == [(0, None), (1, 6)]
 
@@ -64,18 +64,18 @@ class TestBars:
         assert [bar.asked for bar in made.bars if bar.is_last] == ["get"]
         assert [bar.asked for bar in made.bars if bar.contradicts] == ["put 'b'"]
 
-    def test_several_that_return_at_one_moment_are_marked(self) -> None:
+    def test_all_calls_that_return_at_the_last_moment_are_marked(self) -> None:
         made = layout(history(A1, get(2, 3, "z", 9), get(2, 3, "a", 1)))
         assert [bar.answered for bar in made.bars if bar.is_last] == ["→ v9 'z'", "→ v1 'a'"]
 
-    def test_the_last_are_shown_and_the_rest_is_counted(self) -> None:
+    def test_the_last_calls_are_shown_and_the_rest_counted(self) -> None:
         puts = [put(2 * number, 2 * number + 1, number, number + 1) for number in range(40)]
         made = layout(history(*puts, get(90, 91, 3, 4)))
         assert (len(made.bars), made.hidden_count) == (30, 11)
         assert made.bars[0].asked == "put 11"
         assert len(layout(history(*puts), calls_max=5).bars) == 5
 
-    def test_what_says_why_is_shown_however_early(self) -> None:
+    def test_the_failing_call_is_shown_however_early_it_began(self) -> None:
         slow, early = put(1, 200, "b", 9, client="slow"), get(2, 3, "z", 20)
         reads = [put(4, None, "x", client=f"c{number}") for number in range(50)]
         made = layout(history(slow, early, *reads), calls_max=4)
@@ -131,7 +131,7 @@ class TestTexts:
             (delete(0, 1, result=Deleted(found=None)), "delete", "→ deleted"),
         ],
     )
-    def test_a_call(self, call: Call, first: str, second: str) -> None:
+    def test_a_call_is_labelled_with_request_and_answer(self, call: Call, first: str, second: str) -> None:
         assert (asked(call), answered(call)) == (first, second)
 
     def test_keys_are_named_where_there_are_several(self) -> None:
@@ -142,14 +142,14 @@ class TestTexts:
         assert len(short_value("a" * 300)) == VALUE_SHOWN
         assert short_value("a" * (VALUE_SHOWN - 2)) == repr("a" * (VALUE_SHOWN - 2))
 
-    def test_what_a_font_may_not_have_is_written_out(self) -> None:
+    def test_characters_that_a_font_may_lack_are_escaped(self) -> None:
         assert short_value("語") == "'\\u8a9e'"
 
     @pytest.mark.parametrize(
         ("span_ns", "unit"),
         [(0, "ns"), (999, "ns"), (5_000, "µs"), (1_000_000, "ms"), (9_000_000_000, "ms"), (10**10, "s")],
     )
-    def test_units(self, span_ns: int, unit: str) -> None:
+    def test_the_time_unit_fits_the_span(self, span_ns: int, unit: str) -> None:
         assert unit_of(span_ns)[0] == unit
 
 
@@ -173,10 +173,10 @@ class TestWhy:
             ("a lost update", "Without what the framed call returned there is an order of all others"),
         ],
     )
-    def test_it_is_told_where_two_calls_show_it(self, name: str, text: str) -> None:
+    def test_a_contradiction_between_two_calls_is_explained(self, name: str, text: str) -> None:
         assert text in why(verdict_of(*TWINS[name][1]).failing).text
 
-    def test_values_that_differ_where_they_are_cut(self) -> None:
+    def test_a_difference_hidden_by_shortening_is_mentioned(self) -> None:
         calls = [put(0, 1, "a" * 50 + "x" + "a" * 50, 1), get(2, 3, "a" * 50 + "y" + "a" * 50, 1)]
         assert "differ where they are cut short" in why(calls).text
 
@@ -194,7 +194,7 @@ class TestWhy:
     @pytest.mark.slow
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))
-    def test_nor_have_random_ones(self, rng: random.Random) -> None:
+    def test_random_legal_histories_have_no_contradiction(self, rng: random.Random) -> None:
         calls = any_history(rng)
         (verdict,) = judge(calls)
         if verdict.judgement is Judgement.OK:
@@ -208,7 +208,7 @@ class TestWhy:
 class TestFiles:
     @pytest.mark.slow
     @pytest.mark.parametrize(("name", "begins"), [("a.png", b"\x89PNG"), ("a.svg", b"<?xml")])
-    def test_one_is_written(self, tmp_path: Path, name: str, begins: bytes) -> None:
+    def test_the_picture_is_written_as_png_or_svg(self, tmp_path: Path, name: str, begins: bytes) -> None:
         save_timeline(verdict_of(*STALE, put(4, None, "c")), tmp_path / name)
         assert (tmp_path / name).read_bytes().startswith(begins)
 
@@ -228,7 +228,7 @@ class TestFiles:
         assert not list(tmp_path.iterdir())
 
     @pytest.mark.slow
-    def test_what_the_figure_says(self) -> None:
+    def test_the_figure_has_its_titles_and_labels(self) -> None:
         calls = many(60, seed=1, unknown=6)
         last = max(call.returned or 0 for call in calls)
         failing = verdict_of(*calls, replace(get(last + 1, last + 2, "1 ", 1), client="late")).failing

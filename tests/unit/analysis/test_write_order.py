@@ -1,8 +1,7 @@
-"""The order that numbers tell: twins made by hand, and long runs.
+"""`judge_by_version` checks a history of many keys without a search, by ordering writes by their version numbers.
 
-Here:   histories of several keys, each illegal one with a legal twin; what is left open; whole runs, and one thing
-        wrong in them.
-Never:  random histories and the oracle (test_write_order_oracle.py), which is asked of these twins too.
+It may answer UNKNOWN, but never wrongly. `TWINS` holds pairs of a legal and a similar illegal history. `put(0, 5, "a",
+1)` is a put of "a" from time 0 to 5 that returned version 1.
 """
 
 from __future__ import annotations
@@ -53,18 +52,18 @@ LEFT_OPEN: Final = {
     "an unseen value behind an unseen one",
     "a delete that does not say what it found",
 }
-"""Of the search's twins: removals, rejections for a type or without a version, unknown appends, values nobody saw."""
+"""The twins of the searching checker that version numbers alone cannot decide."""
 
 
 class TestTwins:
     @pytest.mark.parametrize("name", TWINS)
-    def test_one_is_legal_and_one_is_not(self, name: str) -> None:
+    def test_each_legal_history_is_told_from_its_illegal_twin(self, name: str) -> None:
         legal, illegal = TWINS[name]
         assert by_version(legal) is Judgement.OK
         assert by_version(illegal) is Judgement.ILLEGAL
 
     @pytest.mark.parametrize("name", SEARCHED_TWINS)
-    def test_those_of_the_search_too_unless_it_leaves_them_open(self, name: str) -> None:
+    def test_the_searching_checkers_twins_are_decided_or_left_open(self, name: str) -> None:
         legal, illegal = map(by_version, SEARCHED_TWINS[name])
         if name in LEFT_OPEN:
             assert legal is not Judgement.ILLEGAL
@@ -74,7 +73,7 @@ class TestTwins:
             assert (legal, illegal) == (Judgement.OK, Judgement.ILLEGAL)
 
     @pytest.mark.parametrize("name", BEFORE)
-    def test_in_a_store_that_may_hold_something(self, name: str) -> None:
+    def test_twins_are_decided_if_the_store_did_not_begin_empty(self, name: str) -> None:
         legal, illegal = BEFORE[name]
         assert by_version(legal, begins_empty=False) is Judgement.OK
         assert by_version(illegal, begins_empty=False) is Judgement.ILLEGAL
@@ -101,7 +100,7 @@ UNDECIDED: Final = {
 
 class TestRemovals:
     @pytest.mark.parametrize("name", ABSENCES)
-    def test_explain_no_more_than_they_can(self, name: str) -> None:
+    def test_a_delete_does_not_explain_every_absence(self, name: str) -> None:
         legal, illegal = map(by_version, ABSENCES[name])
         assert (legal, illegal) == (Judgement.UNKNOWN, Judgement.ILLEGAL)
 
@@ -109,7 +108,7 @@ class TestRemovals:
     @pytest.mark.slow
     @pytest.mark.parametrize("is_told", [True, False])
     def test_wrong_absences_are_found_in_a_run_full_of_them(self, is_told: bool) -> None:
-        """All of them where deletes say their numbers, as far as all outcomes are known; else most."""
+        """All are found if deletes record their versions and all outcomes are known. Otherwise most are."""
         calls = long_run(3_000, seed=4, key_count=8, deletes=True, unknown=0 if is_told else 50)
         if not is_told:
             calls = [
@@ -129,13 +128,13 @@ class TestRemovals:
 
 class TestWhatIsNotDecided:
     @pytest.mark.parametrize("why", UNDECIDED)
-    def test_is_never_ok(self, why: str) -> None:
+    def test_an_undecided_key_makes_the_verdict_unknown(self, why: str) -> None:
         verdict = judge_by_version(numbered(*UNDECIDED[why]))
         assert (verdict.judgement, verdict.fault, verdict.calls) == (Judgement.UNKNOWN, "", ())
         assert "k" in verdict.undecided_keys
         assert str(verdict).startswith("unknown, ")
 
-    def test_numbers_of_an_undecided_key_bind_the_others(self) -> None:
+    def test_the_versions_of_an_undecided_key_still_constrain_other_keys(self) -> None:
         calls = numbered(A1, delete(2, 3, True), put(4, 5, "b", 7), on("j", put(6, 7, "c", 6)))
         verdict = judge_by_version(calls)
         assert (verdict.judgement, verdict.undecided_keys) == (Judgement.ILLEGAL, ("k",))
@@ -143,11 +142,11 @@ class TestWhatIsNotDecided:
     @pytest.mark.parametrize(
         "unknown", [put(2, 3, "b"), append(2, 3, "b"), delete(2, 3), put(2, 3, "b", if_version=9), get(2, 3)]
     )
-    def test_what_nobody_saw_is_left_out(self, unknown: Call) -> None:
+    def test_an_unknown_write_that_no_read_saw_is_ignored(self, unknown: Call) -> None:
         calls = numbered(A1, replace(unknown, outcome=UNKNOWN, result=None), get(4, 5, "a", 1), append(6, 7, "c", 5))
         assert by_version(calls) is Judgement.OK
 
-    def test_a_history_of_nothing_is_one(self) -> None:
+    def test_an_empty_history_is_ok(self) -> None:
         assert judge_by_version([]) == OrderVerdict(
             judgement=Judgement.OK, fault="", calls=(), call_count=0, undecided_keys=()
         )
@@ -157,7 +156,7 @@ class TestWhatIsNotDecided:
 
 
 def long_run(count: int, seed: int, *, key_count: int = 50, deletes: bool = False, unknown: int = 50) -> History:
-    """About five operations overlap, and of one write in `unknown` nobody knows the outcome; `deletes`: one in ten."""
+    """Returns a legal history with about five concurrent operations. One write in `unknown` has an unknown outcome."""
     rng = random.Random(seed)
     keys = [f"k{number}" for number in range(key_count)]
     store: dict[str, tuple[str | None, int]] = dict.fromkeys(keys, (None, 0))
@@ -198,7 +197,7 @@ class TestWholeRuns:
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_one_thing_that_is_wrong_is_found_and_shown(self) -> None:
+    def test_one_wrong_read_is_found_and_shown(self) -> None:
         calls = long_run(5_000, seed=2)
         assert by_version(calls) is Judgement.OK
         reads = [place for place, one in enumerate(calls) if one.op is Op.GET and place > len(calls) // 2]
@@ -214,7 +213,7 @@ class TestWholeRuns:
                 assert by_version(list(verdict.calls)) is Judgement.ILLEGAL, "they show it by themselves"
 
     @pytest.mark.slow
-    def test_two_writes_of_two_keys_that_change_numbers_are_found_and_shown(self) -> None:
+    def test_swapped_versions_of_two_keys_are_found_and_shown(self) -> None:
         calls = long_run(5_000, seed=3)
         written = [p for p, one in enumerate(calls) if isinstance(one.result, Written) and one.key in ("k1", "k2")]
         one, other = next(

@@ -1,8 +1,7 @@
-"""Random histories of several keys, judged by their versions and by an oracle that tries all orders.
+"""`judge_by_version` is compared on random histories with a brute-force oracle, and with the searching checker.
 
-Here:   the oracle; runs of a store in which something may then be changed; the judge that searches, on one key; judges
-        with a fault, which one of the two must find.
-Never:  which histories are legal, by name (test_write_order.py), though the oracle is asked of those as well.
+It may answer UNKNOWN, but any other verdict must agree. The last test plants bugs in it, to show that the comparison
+finds them.
 """
 
 from __future__ import annotations
@@ -40,11 +39,11 @@ from tests.support.analysis.versions import ABSENCES, BEFORE, TWINS, by_version,
 # -- the oracle --------------------------------------------------------------------------------------------------------
 
 Stores: TypeAlias = tuple[tuple[str, Hashable, int], ...]
-"""Of each key value and version; the number of the newest write stands apart."""
+"""A state of the store: each key with its value and version."""
 
 
 def has_an_order(calls: History, *, begins_empty: bool = True) -> bool:
-    """Try all orders that respect time, all numbers that nobody heard, and all that may have been there before."""
+    """The oracle: tries every order that respects real time, every unreported version, and every initial state."""
     by_id: dict[str, list[Call]] = {}
     for call in calls:
         if call.outcome is not NOT_DONE:
@@ -77,7 +76,7 @@ def version_told(call: Call) -> int | None:
 
 
 def moments(parts: list[Call], stores: Stores, newest: int, top: int) -> Iterator[tuple[Stores, int]]:
-    """What may be there after all parts took effect, in any order, with what they were told."""
+    """Yields the states that can follow one operation, whose parts may apply in any order."""
     for order in permutations(parts) if any(part.op is not Op.GET for part in parts) else [tuple(parts)]:
         reached = {(stores, newest)}
         for call in order:
@@ -169,7 +168,7 @@ def any_run(rng: random.Random, *, begins_empty: bool = True) -> History:
 
 
 def change(operations: list[list[Call]], rng: random.Random) -> None:
-    """The times of one operation, or what one part was told."""
+    """Changes the times of one operation, or the result of one of its parts."""
     parts = rng.choice(operations)
     place = rng.randrange(len(parts))
     match parts[place].result:
@@ -190,7 +189,7 @@ def change(operations: list[list[Call]], rng: random.Random) -> None:
 
 
 def differs(calls: History, is_legal: Callable[[History], bool], **options: Any) -> bool:
-    """Whether it decides, and wrongly."""
+    """Whether `judge_by_version` gives a definite verdict that is wrong."""
     found = by_version(calls, **options)
     return found is not Judgement.UNKNOWN and (found is Judgement.OK) != is_legal(calls)
 
@@ -252,18 +251,18 @@ NOT_FOR_THE_ORACLE: Final = frozenset(
         "a lost update in spite of a condition",
     )
 )
-"""It knows text only, and takes what nobody wrote down for any value, each time again."""
+"""The oracle handles only text values, and treats an unrecorded value as matching anything."""
 
 
 class TestAgainstTheSearch:
     @pytest.mark.long
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))
-    def test_where_it_decides_they_agree(self, rng: random.Random) -> None:
+    def test_definite_verdicts_agree_with_the_search(self, rng: random.Random) -> None:
         assert not differs(calls := any_history(rng), is_legal_by_search), text(calls)
 
     @pytest.mark.long
-    def test_they_agree_on_many_more(self) -> None:
+    def test_definite_verdicts_agree_on_many_seeds(self) -> None:
         found: Counter[Judgement] = Counter()
         for seed in range(10_000):
             calls = any_history(random.Random(seed))
@@ -276,7 +275,7 @@ class TestAgainstTheSearch:
 class TestAgainstTheOracle:
     @pytest.mark.long
     @pytest.mark.parametrize("begins_empty", [True, False])
-    def test_where_it_decides_they_agree(self, begins_empty: bool) -> None:
+    def test_definite_verdicts_agree_with_the_oracle(self, begins_empty: bool) -> None:
         found: Counter[Judgement] = Counter()
         for seed in range(RANDOM_COUNT):
             calls = any_run(random.Random(seed), begins_empty=begins_empty)
@@ -287,20 +286,22 @@ class TestAgainstTheOracle:
         assert found[Judgement.UNKNOWN] < RANDOM_COUNT // 5
 
     @pytest.mark.parametrize("name", [name for name in TWINS | ABSENCES if name not in NOT_FOR_THE_ORACLE])
-    def test_it_says_the_same_of_the_twins(self, name: str) -> None:
+    def test_the_oracle_tells_the_twins_apart(self, name: str) -> None:
         legal, illegal = (TWINS | ABSENCES)[name]
         assert has_an_order(legal)
         assert not has_an_order(illegal)
 
     @pytest.mark.parametrize("name", BEFORE)
-    def test_and_of_those_in_a_store_that_may_hold_something(self, name: str) -> None:
+    def test_the_oracle_tells_the_twins_apart_if_the_store_did_not_begin_empty(self, name: str) -> None:
         legal, illegal = BEFORE[name]
         assert has_an_order(legal, begins_empty=False)
         assert not has_an_order(illegal, begins_empty=False)
 
     @pytest.mark.long
     @pytest.mark.parametrize("why", FAULTS)
-    def test_a_judge_with_a_fault_differs(self, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
+    def test_a_judge_with_a_planted_bug_differs_from_the_oracle(
+        self, monkeypatch: pytest.MonkeyPatch, why: str
+    ) -> None:
         place, fault = FAULTS[why]
         monkeypatch.setattr(f"raft_actors.analysis.checker.{place}", fault)
         runs = (any_run(random.Random(seed)) for seed in range(20 * RANDOM_COUNT))

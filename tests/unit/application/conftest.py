@@ -1,4 +1,4 @@
-"""Ray's place, for tests that run the application actor."""
+"""Fixtures that let `ApplicationActor` run as a plain object, without Ray."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.unit.application.running import Context
 
 @pytest.fixture
 def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
-    """Ray's place, quick retries, and what the constructor changes in its process."""
+    """Fakes Ray's runtime context, shortens retries, and undoes the actor's process-wide settings."""
     context, interval_s = Context(), sys.getswitchinterval()
     monkeypatch.setattr(actor_module.ray, "get_runtime_context", lambda: context)
     monkeypatch.setattr(actor_module, "ATTACH_RETRY_S", (0.001, 0.002))
@@ -24,7 +24,8 @@ def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
     monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", nobody)
     monkeypatch.setattr(actor_module.PeerEnd, "watch", lambda _, *watched: context.watched.append(watched[:2]))
     monkeypatch.setattr(actor_module, "BEGIN_TIMES", 0)  # no thread is left behind
-    monkeypatch.setattr(actor_module, "freeze_what_lasts", lambda: None)  # of all that pytest holds
+    # a real freeze would affect all of pytest's objects
+    monkeypatch.setattr(actor_module, "freeze_what_lasts", lambda: None)
     monkeypatch.setattr(actor_module, "end_process", context.ended.set)
     yield context
     sys.setswitchinterval(interval_s)

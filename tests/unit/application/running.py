@@ -1,4 +1,7 @@
-"""The application actor as a plain class on one loop, beside a peer that a test plays."""
+"""Runs `ApplicationActor` as a plain object on one event loop, connected by a real socket to a fake peer.
+
+`run_with_actor(scenario)` calls the coroutine `scenario` with a `Pair`: the actor, and the peer that the test plays.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,12 @@ LONG_MS = int(LONG_S * 1000)
 
 
 class Context:
-    """What the actor asks Ray about itself."""
+    """A fake of Ray's runtime context."""
 
     def __init__(self) -> None:
         self.run_count = 0
         self.watched: list[tuple[int, Attached]] = []
-        """Processes whose end would be told."""
+        """The peer processes that the actor has asked to watch."""
         self.ended = threading.Event()
         self.current_actor = self
         self.run = self
@@ -67,7 +70,7 @@ class Pair:
         self.listening = listening
 
     async def attached(self, applied_index: int = 0) -> tuple[Connection, application_messages.Attach]:
-        """The next connection, with the attachment accepted; returns when the actor has taken it up."""
+        """Accepts the actor's next connection and attach request, and waits until the actor is attached."""
         peer = await self.listening.accept()
         request = await peer.answer_attach(attached(applied_index))
         answer = await peer.apply(
@@ -101,15 +104,15 @@ async def decoded(call: Coroutine[Any, Any, bytes], decode: Callable[[bytes], An
 
 
 async def answer_read(peer: Connection, index: int) -> None:
-    """Take a question for a read index and answer it."""
+    """Takes the next request for a read index, and answers it."""
     number = (await peer.take(IpcKind.READ)).number
     await peer.send(
         (IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(ReadAt(index=LogIndex(index))))
     )
 
 
-def story(told: Callable[[Pair], Coroutine[Any, Any, None]], machine: MachineSource = Journal) -> None:
-    """Run an actor beside a peer's socket, and `told` with both."""
+def run_with_actor(scenario: Callable[[Pair], Coroutine[Any, Any, None]], machine: MachineSource = Journal) -> None:
+    """Starts an actor and a fake peer, and awaits `scenario` with both."""
 
     @asynccontextmanager
     async def running() -> AsyncIterator[Pair]:
@@ -126,6 +129,6 @@ def story(told: Callable[[Pair], Coroutine[Any, Any, None]], machine: MachineSou
 
     async def run() -> None:
         async with running() as pair:
-            await told(pair)
+            await scenario(pair)
 
     asyncio.run(run())

@@ -1,4 +1,8 @@
-"""The application actor as a plain class, on one loop: attaching, clients, the end of its peer, which a test plays."""
+"""`ApplicationActor` hosts a member's state machine: attaching to its peer, serving commands and reads, reconnecting.
+
+`run_with_actor` (running.py) runs the actor without Ray, and the test plays the peer over a real socket. Each
+attachment to the peer has a new *epoch*.
+"""
 
 from __future__ import annotations
 
@@ -40,21 +44,19 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.frames import IpcFrame, IpcKind
 from tests.support.application.builders import Committed, Journal, apply_request, batch, encoded, entry, noop
 from tests.support.application.fake_peer import CLUSTER, LONG_S, attached, until
-from tests.unit.application.running import LONG_MS, Context, Pair, answer_read, done, found, story
+from tests.unit.application.running import LONG_MS, Context, Pair, answer_read, done, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 
 
 class TestAttaching:
-    def test_the_constructor_has_no_loop_so_it_asks_to_be_run(self, context: Context) -> None:
+    def test_the_constructor_schedules_run_as_a_call_to_itself(self, context: Context) -> None:
         actor = ApplicationActor("group", MemberId(0), Journal)
         assert context.run_count == 1
         assert repr(actor) == "Application(group/0)"
 
-    def test_a_call_to_itself_that_was_lost_is_made_again_until_it_ran(
-        self, context: Context, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """Ray lost one of some hundreds, while it restarted the actor; that member then had no application."""
+    def test_a_lost_call_of_run_is_repeated(self, context: Context, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Ray can lose that call while it restarts the actor, which would leave the member without an application."""
         monkeypatch.setattr(actor_module, "BEGIN_AGAIN_S", 0.001)
         monkeypatch.setattr(actor_module, "BEGIN_TIMES", 100_000)
         before = set(threading.enumerate())
@@ -66,73 +68,73 @@ class TestAttaching:
         thread.join(LONG_S)
         assert not thread.is_alive()
 
-    def test_the_process_of_the_peer_is_watched_from_then_on(self, context: Context) -> None:
-        async def told(pair: Pair) -> None:
+    def test_the_peers_process_is_watched_after_attaching(self, context: Context) -> None:
+        async def scenario(pair: Pair) -> None:
             await pair.attached()
 
-        story(told)
+        run_with_actor(scenario)
         assert context.watched == [(os.getpid(), attached())]
 
     def test_a_second_run_does_nothing(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             await pair.attached()
             tasks = set(pair.actor._tasks)
             await pair.actor.run()
             assert pair.actor._tasks <= tasks
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_it_begins_without_state_and_takes_up_what_the_peer_says(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_new_actor_attaches_without_state(self) -> None:
+        async def scenario(pair: Pair) -> None:
             assert not (await pair.actor.status())["attached"]
             _, request = await pair.attached()
             assert (request.cluster_id, request.applied_index, request.checkpoints) == (None, 0, ())
             status = await pair.actor.status()
             assert (status["attached"], status["applied_index"], status["error"]) == (True, 0, None)
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_a_peer_that_is_not_ready_is_asked_again_on_the_same_connection_under_another_epoch(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer = await pair.listening.accept()
             first = await peer.answer_attach(NotReady(why="member 0 is starting"))
             second = await peer.take_attach()
             assert await pair.error() == "member 0 is starting"
             assert first.epoch != second.epoch
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_peer_that_does_not_answer_is_left_and_found_again_timing_sensitive(
+    def test_the_actor_reconnects_if_the_peer_does_not_answer_timing_sensitive(
         self, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(actor_module, "PEER_TIMEOUT_S", 0.01)
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             silent = await pair.listening.accept()
             await silent.take_attach()
             assert await silent.ended()
             assert await pair.error() == "the peer does not answer"
             await pair.listening.accept()
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_peer_that_goes_before_it_answers_is_looked_for_at_once(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_the_actor_reconnects_if_the_peer_disconnects_before_answering(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer = await pair.listening.accept()
             await peer.take_attach()
             peer.close()
             await pair.listening.accept()
             assert await pair.error() == "its peer is gone"
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_machine_that_cannot_be_made_is_said_also_after_the_connection_ended(self) -> None:
-        """Its peer sends entries, meets a wrong epoch and hangs up: that is not the reason."""
+    def test_a_failed_machine_factory_stays_the_reported_error(self) -> None:
+        """The disconnect that follows is only a consequence, and must not replace the error."""
 
         def factory(settings: bytes) -> Journal:
             raise ValueError("machine version 2 is newer than this program")
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             for _ in range(2):
                 peer = await pair.listening.accept()
                 request = await peer.answer_attach(attached())
@@ -143,7 +145,7 @@ class TestAttaching:
                 assert answer == WrongEpoch()
             assert await pair.error() == "ValueError: machine version 2 is newer than this program"
 
-        story(told, factory)
+        run_with_actor(scenario, factory)
 
 
 class TestFailuresThatRepeat:
@@ -155,36 +157,36 @@ class TestFailuresThatRepeat:
             await until(lambda: sentence in str(pair.actor._failures.repeated()))
             assert sentence in str((await pair.actor.status())["failure"])
 
-        story(scenario)
+        run_with_actor(scenario)
 
     @staticmethod
     def planted(*_: object) -> None:
         raise PermissionError("planted")
 
-    def test_a_socket_that_cannot_be_used(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_unusable_socket_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(actor_module, "SUCCESSOR_S", 0.01)
         monkeypatch.setattr(actor_module.PeerLink, "connect", self.planted)
         self.reported("its server cannot reach the socket of its peer: PermissionError: planted")
 
-    def test_a_task_that_should_run_for_ever(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_failing_background_task_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(actor_module, "RUN_AGAIN_S", 0.001)
         monkeypatch.setattr(actor_module.PeerEnd, "know_others_for_ever", self.planted)
         self.reported("a task of its server fails: PermissionError: planted")
 
-    def test_a_timer(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_failing_timer_is_reported(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(actor_module, "IDLE_S", 0.001)
         monkeypatch.setattr(actor_module, "freeze_what_lasts", self.planted)
         self.reported("a task of its server fails: PermissionError: planted")
 
 
 class TestALongApplyCall:
-    """The event loop gets its turns meanwhile (hazards.md#million-at-once)."""
+    """Applying many entries must not block the event loop (hazards.md#million-at-once)."""
 
     @pytest.fixture(autouse=True)
     def every_step_uses_up_a_turn(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("raft_actors.application.peer_link.ITERATION_S", 0.0)
 
-    def test_between_its_entries_and_later_frames_stay_behind_it(self) -> None:
+    def test_the_loop_runs_between_entries_and_later_frames_keep_their_order(self) -> None:
         async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             calls = [apply_request(first, *[noop()] * 10, epoch=request.epoch) for first in (1, 11)]
@@ -200,9 +202,9 @@ class TestALongApplyCall:
                 assert isinstance(answer, Applied)
                 assert (frame.number, answer.applied_index) == (number, last)
 
-        story(scenario)
+        run_with_actor(scenario)
 
-    def test_between_the_queries_that_waited_for_it(self) -> None:
+    def test_the_loop_runs_between_the_queries_that_waited(self) -> None:
         async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             host = pair.actor._host
@@ -218,9 +220,9 @@ class TestALongApplyCall:
             assert seen == set(range(6))
             await peer.take(IpcKind.APPLY_ANSWER)
 
-        story(scenario)
+        run_with_actor(scenario)
 
-    def test_whose_peer_goes_is_left_where_the_next_attachment_begins(self) -> None:
+    def test_after_a_disconnect_the_actor_attaches_at_the_index_reached(self) -> None:
         async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             await peer.send((IpcKind.APPLY, 1, encoded(apply_request(1, *[noop()] * 1_000, epoch=request.epoch))))
@@ -229,7 +231,7 @@ class TestALongApplyCall:
             await asyncio.sleep(0)
             assert 0 < again.applied_index == (await pair.actor.status())["applied_index"] < 1_000
 
-        story(scenario)
+        run_with_actor(scenario)
 
 
 def test_calls_held_for_waiting_tasks_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -244,7 +246,7 @@ def test_calls_held_for_waiting_tasks_are_bounded(monkeypatch: pytest.MonkeyPatc
         await asyncio.wait(held)
         assert pair.actor._hold_count == 0
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
 class TestBeforeAShutdown:
@@ -262,21 +264,21 @@ class TestBeforeAShutdown:
                 assert isinstance(await peer.apply(apply_request(index, empty, epoch=request.epoch)), Applied)
                 await stamped
 
-        story(scenario, self.Timed)
+        run_with_actor(scenario, self.Timed)
 
-    def test_nothing_is_written_otherwise(self) -> None:
+    def test_nothing_is_written_if_nothing_is_due(self) -> None:
         async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             await pair.actor.stamp_log(1)
             pair.actor._link.close()
             assert await peer.ended()
 
-        story(scenario)
+        run_with_actor(scenario)
 
 
 class TestCommands:
     def test_a_batch_is_one_proposal_and_has_one_answer(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             submitted = pair.submit(b"a", b"b")
             proposal = await peer.take(IpcKind.PROPOSE)
@@ -286,16 +288,16 @@ class TestCommands:
             assert applied.applied_index == 1
             assert await submitted == done([b"1", b"2"], 1)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_without_a_peer_it_is_definite_that_nothing_happened(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_without_a_peer_the_answer_is_not_leader(self) -> None:
+        async def scenario(pair: Pair) -> None:
             assert await pair.submit(b"a") == NotLeader(leader=None)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_what_waits_for_a_place_is_proposed_when_an_entry_was_applied(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_queued_batch_is_proposed_when_an_entry_is_applied(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             submitted = [pair.submit(b"%d" % number) for number in range(5)]
             proposals = [await peer.take(IpcKind.PROPOSE) for _ in range(4)]
@@ -306,11 +308,9 @@ class TestCommands:
             peer.close()
             assert isinstance(await submitted[4], Unknown)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_what_waits_for_a_late_round_is_proposed_though_nothing_happens(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_a_batch_queued_behind_a_late_round_is_proposed_by_a_timer(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("raft_actors.application.pipeline.LATE_MS", 20)
         monkeypatch.setattr("raft_actors.application.pipeline.WORK_MS_MIN", LONG_MS)
 
@@ -325,10 +325,10 @@ class TestCommands:
             peer.close()
             await asyncio.gather(*submitted)
 
-        story(scenario)
+        run_with_actor(scenario)
 
     def test_a_rejection_of_the_peer_is_the_answer(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             submitted = pair.submit(b"a")
             rejection = NotLeader(leader=MemberId(2))
@@ -336,14 +336,14 @@ class TestCommands:
             await peer.send((IpcKind.PROPOSE_ANSWER, number, application_messages.PROPOSE_ANSWER.encode(rejection)))
             assert await submitted == rejection
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_a_batch_that_was_rejected_is_proposed_when_it_is_tried_again(self) -> None:
-        """Schedule 14: the same bytes with another number; a copy of the rejected attempt is the network's."""
+        """The retry has the same bytes and a new attempt number, unlike a network duplicate (schedule 14)."""
         given = encode_batch(batch(1, opens=0))
         first, second = (encode_submit(given, timeout_ms=LONG_MS, attempt=number) for number in (1, 2))
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             rejected = asyncio.create_task(pair.actor.submit(first))
             number = (await peer.take(IpcKind.PROPOSE)).number
@@ -357,30 +357,30 @@ class TestCommands:
             peer.close()
             assert isinstance(ANSWER.decode(await tried), Unknown)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_copy_of_what_was_rejected_without_a_state_is_not_proposed_with_one(self) -> None:
+    def test_a_duplicate_of_an_attempt_rejected_before_attaching_is_not_proposed(self) -> None:
         """Schedule 14: its client was told for certain that nothing happened."""
         data = encode_submit(encode_batch(batch(1, opens=0)), timeout_ms=LONG_MS, attempt=1)
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             assert ANSWER.decode(await pair.actor.submit(data)) == NotLeader(leader=None)
             await pair.attached()
             assert ANSWER.decode(await pair.actor.submit(data)) == DUPLICATE
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_a_deadline_that_passes_ends_the_wait_timing_sensitive(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             await pair.attached()
             answer = await pair.submit(b"a", timeout_ms=5)
             assert isinstance(answer, Unknown)
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.parametrize("end", ["closed", "term lost", "malformed"])
-    def test_who_waits_learns_that_nobody_knows(self, end: str) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_proposal_that_the_peer_does_not_complete_is_unknown(self, end: str) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             submitted = pair.submit(b"a")
             number = (await peer.take(IpcKind.PROPOSE)).number
@@ -394,17 +394,16 @@ class TestCommands:
             answer = await submitted
             assert isinstance(answer, Unknown)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_machine_that_raises_stops_and_the_next_process_begins_again(self, context: Context) -> None:
-        """Its peer fails because of it and hangs up. When a peer is there again, somebody has repaired the machine:
-        this process has the old one loaded, and a state that nobody knows."""
+    def test_after_a_machine_error_the_process_ends_once_its_peer_is_back(self, context: Context) -> None:
+        """A running peer means that someone has repaired the state machine, but this process still has the old code."""
 
         class Broken(Journal):
             def apply(self, index: int, command: bytes) -> bytes:
                 raise ZeroDivisionError("secret")
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             answer = await peer.apply(apply_request(1, entry(b"a"), epoch=request.epoch))
             assert isinstance(answer, Stopped)
@@ -417,12 +416,12 @@ class TestCommands:
             await failed.answer_attach(attached())
             await until(context.ended.is_set)
 
-        story(told, Broken)
+        run_with_actor(scenario, Broken)
 
-    def test_nobody_is_told_anything_of_a_state_whose_peer_has_failed(self) -> None:
-        """The peer of a member whose state is not the majority's, for example. One that is only away is waited for."""
+    def test_no_read_is_served_while_the_peer_has_failed(self) -> None:
+        """The peer may have failed because this state diverged from the majority's."""
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             await peer.apply(apply_request(1, entry(b"a"), epoch=request.epoch))
             peer.close()
@@ -434,7 +433,7 @@ class TestCommands:
             await again.take_attach()
             assert isinstance(await pair.query(b"all", consistency="stale"), Unknown), "it is the same state still"
 
-        story(told)
+        run_with_actor(scenario)
 
 
 SUBMIT = encode_submit(encode_batch(batch(1, b"a", b"b", opens=0)), timeout_ms=LONG_MS, attempt=1)
@@ -456,8 +455,8 @@ class TestBadInput:
         ],
         ids=["empty", "foreign", "a cut head", "cut off", "too long", "an older request", "an older batch"],
     )
-    def test_a_malformed_call_is_rejected_by_name(self, data: bytes) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_malformed_submit_is_answered_with_unreadable(self, data: bytes) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             assert ANSWER.decode(await pair.actor.submit(data)) == Unreadable()
             assert (await pair.actor.status())["malformed"] == 1
@@ -467,35 +466,35 @@ class TestBadInput:
             peer.close()
             assert isinstance(await submitted, Unknown)
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.parametrize("data", [b"", b"no query", b"\x01" + bytes(5) + b"\x90"])
-    def test_a_malformed_query_too(self, data: bytes) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_malformed_query_is_answered_with_unknown(self, data: bytes) -> None:
+        async def scenario(pair: Pair) -> None:
             answer = QUERY_ANSWER.decode(await pair.actor.query(data))
             assert isinstance(answer, Unknown)
             assert "version of raft-actors that the group runs" in answer.why
             assert (await pair.actor.status())["malformed"] == 1
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_batch_that_no_log_takes_is_rejected_by_name(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_an_oversized_batch_is_answered_with_too_large(self) -> None:
+        async def scenario(pair: Pair) -> None:
             await pair.attached()
             assert isinstance(await pair.submit(bytes(9 * 1024 * 1024)), TooLarge)
 
-        story(told)
+        run_with_actor(scenario)
 
 
 class TestRelayedCalls:
-    """The first call of a bundle does not take a round for itself."""
+    """The calls that a relay forwards in one bundle share one Raft round."""
 
     @staticmethod
     def relayed(pair: Pair, kind: IpcKind, calls: list[bytes]) -> asyncio.Task[bytes]:
         frames = [IpcFrame(kind, number, data) for number, data in enumerate(calls)]
         return asyncio.create_task(pair.actor.relayed(bytes(RELAY_ID_BYTES) + encode_frames(frames)))
 
-    def test_its_writes_share_an_entry_which_a_malformed_one_does_not_spoil(self) -> None:
+    def test_bundled_writes_share_an_entry_despite_a_malformed_one(self) -> None:
         batches = [encode_batch(batch(sequence, b"x", opens=0)) for sequence in (1, 2)]
         first, second = (encode_submit(each, timeout_ms=LONG_MS, attempt=1) for each in batches)
 
@@ -505,9 +504,9 @@ class TestRelayedCalls:
             assert (await peer.take(IpcKind.PROPOSE)).payload == join_batches(batches)
             assert decode_frames(await reply) == [(IpcKind.ANSWER, 1, ANSWER.encode(Unreadable()))]
 
-        story(scenario)
+        run_with_actor(scenario)
 
-    def test_its_reads_share_a_request_for_the_read_index(self) -> None:
+    def test_bundled_reads_share_a_request_for_the_read_index(self) -> None:
         query = encode_query(Query(requests=[b"a"], consistency="linearizable", timeout_ms=LONG_MS))
 
         async def scenario(pair: Pair) -> None:
@@ -517,29 +516,29 @@ class TestRelayedCalls:
             answers = [QUERY_ANSWER.decode(frame.payload) for frame in decode_frames(await reply)]
             assert answers == [found(b"a:", applied_index=0)] * 3
 
-        story(scenario)
+        run_with_actor(scenario)
 
 
 class TestReads:
-    """A read is confirmed only by a question that was asked after it arrived (dissertation §6.4)."""
+    """A read needs a read index that was requested after the read arrived (dissertation §6.4)."""
 
-    def test_it_waits_until_the_state_has_come_to_the_read_index(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_read_waits_until_its_read_index_is_applied(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             read = pair.query(b"all")
             await answer_read(peer, 1)
             await peer.apply(apply_request(1, entry(b"x"), epoch=request.epoch))
             assert await read == found(b"all:x", applied_index=1)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_who_comes_while_a_question_is_under_way_shares_the_next_one(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_reads_that_arrive_during_a_request_share_the_next_request(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             first = pair.query(b"1")
             question = await peer.take(IpcKind.READ)
             later = [pair.query(b"2"), pair.query(b"3")]
-            await asyncio.sleep(0)  # they ask
+            await asyncio.sleep(0)  # lets both reads arrive
             await peer.send(
                 (
                     IpcKind.READ_ANSWER,
@@ -548,34 +547,34 @@ class TestReads:
                 )
             )
             assert await first == found(b"1:", applied_index=0)
-            await answer_read(peer, 1)  # one question for both
+            await answer_read(peer, 1)  # one request for both
             await peer.apply(apply_request(1, entry(b"x"), epoch=request.epoch))
             assert [await read for read in later] == [
                 found(request + b":x", applied_index=1) for request in (b"2", b"3")
             ]
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_stale_one_asks_nobody(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_stale_read_does_not_ask_the_peer(self) -> None:
+        async def scenario(pair: Pair) -> None:
             answer = await pair.query(b"1", consistency="stale")
             assert isinstance(answer, Unknown)  # no state yet
             await pair.attached()
             assert await pair.query(b"1", consistency="stale") == found(b"1:", applied_index=0)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_call_with_many_has_one_answer(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_several_queries_in_one_call_get_one_answer(self) -> None:
+        async def scenario(pair: Pair) -> None:
             await pair.attached()
             assert await pair.query(b"a", b"b", consistency="stale") == found(b"a:", b"b:", applied_index=0)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_before_it_is_attached_nobody_is_asked_and_later_reads_are_not_held_up(self) -> None:
+    def test_a_read_before_attaching_is_rejected_and_blocks_no_later_read(self) -> None:
         """A peer that is still starting answers no read: one question to it would keep all later ones waiting."""
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             assert await pair.query(b"1") == NotLeader(leader=None)
             peer = await pair.listening.accept()
             await peer.take_attach()
@@ -586,11 +585,11 @@ class TestReads:
             await answer_read(peer, 0)
             assert await read == found(b"1:", applied_index=0)
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.parametrize("end", ["closed", "no answer", "malformed"])
-    def test_a_question_without_an_answer_ends_its_reads_and_not_the_later_ones(self, end: str) -> None:
-        async def told(pair: Pair) -> None:
+    def test_an_unanswered_request_fails_only_its_own_reads(self, end: str) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             read = pair.query(b"1")
             number = (await peer.take(IpcKind.READ)).number
@@ -605,10 +604,10 @@ class TestReads:
             await answer_read(peer, 0)
             assert await later == found(b"2:", applied_index=0)
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_a_peer_that_does_not_lead_says_who_does(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             read = pair.query(b"1")
             number = (await peer.take(IpcKind.READ)).number
@@ -616,19 +615,19 @@ class TestReads:
             await peer.send((IpcKind.READ_ANSWER, number, application_messages.READ_ANSWER.encode(elsewhere)))
             assert await read == elsewhere
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_a_silent_peer_does_not_hold_a_reader_beyond_its_time_timing_sensitive(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             await pair.attached()
             assert await pair.query(b"1", timeout_ms=5) == Unknown(why="the peer did not answer")
 
-        story(told)
+        run_with_actor(scenario)
 
 
 class TestAnotherPeer:
-    def test_it_continues_where_it_is_when_the_peer_has_its_group(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_the_state_is_kept_if_the_new_peer_continues_it(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             await peer.apply(apply_request(1, entry(b"x"), noop(), epoch=request.epoch))
             peer.close()
@@ -638,10 +637,10 @@ class TestAnotherPeer:
             await peer.apply(apply_request(3, entry(b"y"), epoch=again.epoch))
             assert await pair.query(b"all", consistency="stale") == found(b"all:x,y", applied_index=3)
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_it_begins_again_when_the_peer_says_so(self) -> None:
-        async def told(pair: Pair) -> None:
+    def test_the_state_is_reset_if_the_new_peer_says_so(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             await peer.apply(apply_request(1, entry(b"x"), epoch=request.epoch))
             peer.close()
@@ -649,10 +648,10 @@ class TestAnotherPeer:
             await peer.apply(apply_request(1, entry(b"other"), epoch=again.epoch))
             assert await pair.query(b"all", consistency="stale") == found(b"all:other", applied_index=1)
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_entries_of_the_epoch_before_are_not_applied_and_end_the_connection(self) -> None:
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await pair.attached()
             peer.close()
             peer, _ = await pair.attached()
@@ -661,11 +660,11 @@ class TestAnotherPeer:
             status = await pair.actor.status()
             assert status["applied_index"] == 0
 
-        story(told)
+        run_with_actor(scenario)
 
 
 class Shrinking(Journal):
-    """Says what the test says of its size."""
+    """A state machine whose reported size the test sets."""
 
     size_bytes = 0
 
@@ -676,7 +675,7 @@ class TestMemoryThatWasFreed:
         [(ReadAt(index=LogIndex(0)), 0.1), (NotLeader(leader=None), 3600.0)],
         ids=["leader", "follower"],
     )
-    def test_is_given_back_once_by_followers_first(
+    def test_freed_memory_is_trimmed_once_and_the_leader_waits(
         self, monkeypatch: pytest.MonkeyPatch, answer: application_messages.ReadAnswer, leader_waits_s: float
     ) -> None:
         trims: list[float] = []
@@ -684,7 +683,7 @@ class TestMemoryThatWasFreed:
         monkeypatch.setattr(actor_module, "FREED_POLL_S", 0.001)
         monkeypatch.setattr(actor_module, "LEADER_TRIMS_AFTER_S", leader_waits_s)
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await pair.attached()
             monkeypatch.setattr(Shrinking, "size_bytes", 2 * GIVE_BACK_BYTES)
             await asyncio.sleep(0.05)
@@ -698,4 +697,4 @@ class TestMemoryThatWasFreed:
             await asyncio.sleep(0.05)
             assert len(trims) == 1
 
-        story(told, Shrinking)
+        run_with_actor(scenario, Shrinking)

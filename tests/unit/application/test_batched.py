@@ -1,4 +1,4 @@
-"""A machine with the four methods alone, and one with more, are called alike."""
+"""`BatchMachine` passes a batch to a state machine's `apply_batch` if it has one, and otherwise to `apply`."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Plain:
     def restore(self, chunks: Iterator[memoryview]) -> None: ...
 
 
-class Quick(Plain):
+class WithApplyBatch(Plain):
     def begin_entry(self, index: int, stamp_ms: int) -> None:
         self.told.append(("entry", index, stamp_ms))
 
@@ -42,7 +42,7 @@ def test_a_plain_machine_gets_the_commands_one_by_one() -> None:
 
 
 def test_a_machine_that_takes_batches_gets_them() -> None:
-    machine = Quick()
+    machine = WithApplyBatch()
     calls = BatchMachine(machine)
     calls.begin_entry(7, 1000)
     assert calls.apply_batch([b"a", b"b"]) == [b"A", b"B"]

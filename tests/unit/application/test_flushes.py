@@ -1,4 +1,8 @@
-"""A server's flushes, and its rejections once it is superseded; beside a peer that the test plays."""
+"""How a server answers `flush`, which waits until earlier writes are in the archive, and related rejections.
+
+`run_with_actor` (running.py) runs the server without Ray. The test plays its peer, and `report` sends the archive's
+state.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,7 @@ from raft_actors.protocol.codec import split_fragments
 from raft_actors.protocol.frames import IpcFrame, IpcKind
 from tests.support.application.builders import apply_request, entry
 from tests.support.application.fake_peer import Connection, until
-from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, story
+from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 
@@ -89,7 +93,7 @@ def test_a_flush_is_answered_when_the_archive_holds_its_index(read_index: int, i
         assert isinstance(answer := await flushed, QueryDone)
         assert split_fragments(answer.results) == [b"", b""]
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
 def test_a_leader_that_was_replaced_answers_no_flush_however_far_its_archive_is() -> None:
@@ -101,26 +105,26 @@ def test_a_leader_that_was_replaced_answers_no_flush_however_far_its_archive_is(
         await peer.send((IpcKind.READ_ANSWER, number, READ_ANSWER.encode(NotLeader(leader=None))))
         assert await flushed == NotLeader(leader=None)
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
-def test_a_flush_that_has_waited_learns_its_index_and_the_cause() -> None:
+def test_an_expired_flush_is_answered_with_its_index_and_the_cause() -> None:
     async def scenario(pair: Pair) -> None:
         peer, flushed = await waiting_flush(pair, 5)
         await report(pair, peer, 3, "403 Forbidden")
         pair.actor._flushes.expire(2**62)
         assert await flushed == Uploading(index=LogIndex(5), cause="403 Forbidden")
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
-def test_the_hold_ends_by_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_held_flush_expires_by_timer(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(pair: Pair) -> None:
         _, flushed = await waiting_flush(pair, 5)
         assert await flushed == Uploading(index=LogIndex(5), cause=None)
 
     monkeypatch.setattr(actor_module, "HOLD_MS", 1)
-    story(scenario)
+    run_with_actor(scenario)
 
 
 def test_a_relayed_flush_holds_up_no_other_call_of_its_bundle() -> None:
@@ -142,20 +146,20 @@ def test_a_relayed_flush_holds_up_no_other_call_of_its_bundle() -> None:
         await report(pair, peer, 1)
         assert [type(QUERY_ANSWER.decode(frame.payload)) for frame in await reply] == [QueryDone]
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
-def test_a_peer_that_reports_no_archive_has_none() -> None:
+def test_a_flush_without_an_archive_is_answered_with_no_archive() -> None:
     async def scenario(pair: Pair) -> None:
         peer, _ = await pair.attached()
         flushed = flush(pair)
         await answer_read(peer, 0)
         assert await flushed == NoArchive()
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
-def test_a_pending_server_rejects_every_read_until_its_generation_counts() -> None:
+def test_reads_are_rejected_until_the_first_snapshot_is_archived() -> None:
     async def scenario(pair: Pair) -> None:
         peer, _ = await pair.attached()
         await report(pair, peer, 0, pending=PENDING)
@@ -164,10 +168,10 @@ def test_a_pending_server_rejects_every_read_until_its_generation_counts() -> No
         await report(pair, peer, 1)
         assert isinstance(await pair.query(b"all", consistency="stale"), QueryDone)
 
-    story(scenario)
+    run_with_actor(scenario)
 
 
-def test_a_pending_server_of_a_store_rejects_watches() -> None:
+def test_watches_are_rejected_until_the_first_snapshot_is_archived() -> None:
     server = KVServer("g", MemberId(1), lambda _: KVMachine(Limits()))
     server._running = True  # it needs no peer
     server.peer_reports_archive(ArchiveState(flushed_index=LogIndex(0), error=None, superseded=None, pending=PENDING))
@@ -182,4 +186,4 @@ def test_a_superseded_server_ends_the_flushes_that_wait_and_rejects_every_read()
         for consistency in CONSISTENCIES:
             assert await pair.query(b"all", consistency=consistency) == SUPERSEDED
 
-    story(scenario)
+    run_with_actor(scenario)

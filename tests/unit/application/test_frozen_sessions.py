@@ -1,4 +1,8 @@
-"""What is read of the sessions is what they were at the call, whatever is applied meanwhile (frozen.py)."""
+"""`Sessions.fields()` iterates over the session table for a snapshot, while later entries keep changing that table.
+
+It must yield the table as it was at the call, without copying it all at once (application/frozen.py). `Reader` compares
+the iterator with a plain copy made at the same moment.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +48,7 @@ class Log:
 
 
 def copied(sessions: Sessions) -> list[int | bytes]:
-    """The fields by a plain copy of everything at once, which is what `fields` was once."""
+    """The reference: all fields, copied at once."""
     uses: dict[tuple[int, int], list[ClientId]] = {}
     for client_id, session in sessions._sessions.items():
         uses.setdefault((session.index, session.stamp_ms), []).append(client_id)
@@ -78,7 +82,7 @@ class Reader:
 
 
 def any_batches(rng: random.Random, index: int) -> list[Batch]:
-    """Of more clients than may have sessions: first ones, retries, late ones, acknowledgements of any size."""
+    """Returns random batches: opening ones, retries and late ones, from more clients than the table can hold."""
     return [
         batch(
             rng.randrange(12),
@@ -91,8 +95,8 @@ def any_batches(rng: random.Random, index: int) -> list[Batch]:
 
 
 @pytest.mark.parametrize("seed", range(80))
-def test_it_reads_what_a_copy_would_have(seed: int) -> None:
-    """Several readers at once, each at another place, while sessions move, go idle, are crowded out and come back."""
+def test_fields_equal_a_copy_despite_random_changes(seed: int) -> None:
+    """Several readers are at different positions, while sessions are used, expire, are evicted and reopen."""
     rng, log = random.Random(seed), Log()
     readers: list[Reader] = []
     for _ in range(300):
@@ -133,7 +137,7 @@ class TestEachKindOfChange:
         return log
 
     @pytest.mark.parametrize("change", CHANGES)
-    def test_wherever_the_reader_is(self, change: str) -> None:
+    def test_a_change_is_invisible_at_every_position_of_the_reader(self, change: str) -> None:
         for count in range(len(copied(self.log().sessions)) + 1):
             log = self.log()
             reader = Reader(log.sessions)
@@ -142,20 +146,20 @@ class TestEachKindOfChange:
             reader.read_all()
 
     @pytest.mark.parametrize("change", CHANGES)
-    def test_the_copy_tells_it(self, change: str) -> None:
+    def test_each_change_really_alters_the_table(self, change: str) -> None:
         """Otherwise the test above would show nothing."""
         log = self.log()
         before = copied(log.sessions)
         CHANGES[change](log)
         assert copied(log.sessions) != before
 
-    def test_the_moment_is_that_of_the_call(self) -> None:
+    def test_the_table_is_frozen_at_the_call_and_not_at_the_first_read(self) -> None:
         log = self.log()
         before, fields = copied(log.sessions), log.sessions.fields()
         log.open("g")
         assert list(fields) == before
 
-    def test_no_sessions_at_all(self) -> None:
+    def test_an_empty_table_stays_empty_for_its_reader(self) -> None:
         log = Log()
         reader = Reader(log.sessions)
         log.open("ab")
@@ -164,7 +168,7 @@ class TestEachKindOfChange:
 
 
 class TestWhatItCosts:
-    """What a clock would say, in lines of Python and in memory; a copy made by one call of C shows in the latter."""
+    """Cost is measured in lines of Python run, and in memory, which reveals a copy made in C."""
 
     def sessions(self, count: int) -> Sessions:
         """Eight in each entry, one result each."""
@@ -175,7 +179,7 @@ class TestWhatItCosts:
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_freezing_and_reading_on_cost_the_same_for_any_number(self) -> None:
+    def test_starting_to_read_costs_the_same_for_any_number_of_sessions(self) -> None:
         few, many = self.sessions(2 * BLOCK_KEYS_MAX), self.sessions(100_000)
         assert len(clients_of(many)) == 100_000
         lines, peak_bytes = self.cost(few)
@@ -183,8 +187,7 @@ class TestWhatItCosts:
         assert lines == lines_of_many
         assert peak_bytes_of_many < peak_bytes * 1.1
 
-    def test_one_block_at_a_time(self) -> None:
-        """Between two fields no more sessions are looked at than stand in a block of their order."""
+    def test_each_field_examines_at_most_one_block_of_sessions(self) -> None:
         count = 4 * BLOCK_KEYS_MAX
         fields = self.sessions(count).fields()
         lines = [lines_run(lambda: next(fields, None)) for _ in range(2 + count // 8 * 3 + count * 6)]
@@ -192,7 +195,7 @@ class TestWhatItCosts:
         assert next(fields, None) is None
 
     def cost(self, sessions: Sessions) -> tuple[int, int]:
-        """Of freezing, and of reading from the first entry into the second: lines run, most bytes held."""
+        """Returns the lines run and the peak bytes, for freezing and reading the first fields."""
 
         def take() -> None:
             assert len(list(islice(sessions.fields(), 50))) == 50
@@ -205,8 +208,8 @@ class TestWhatItCosts:
             tracemalloc.stop()
         return lines_run(take), peak_bytes
 
-    def test_a_reader_that_stands_still_keeps_no_more_with_every_entry(self) -> None:
-        """Nodes of the ring point at their neighbours; one kept would keep all that come behind it."""
+    def test_memory_does_not_grow_while_a_reader_is_paused(self) -> None:
+        """Sessions form a linked list, so one retained node could keep all later nodes alive."""
         log = Log()
         for names in ("ba", "cd", "fe"):
             log.open(names)
@@ -216,15 +219,15 @@ class TestWhatItCosts:
         for _ in range(6):
             for number in range(300):
                 log.apply(batch(1, by="abcdef"[number % 6]))
-            blocks.append(sys.getallocatedblocks())  # of the whole process: what other threads take may come between
+            blocks.append(sys.getallocatedblocks())  # this counts the whole process, including other threads
         assert min(after - before for before, after in pairwise(blocks)) < 100
         reader.read_all()
 
 
-class TestWhoStopsReading:
+class TestFinishedReaders:
     @pytest.mark.parametrize("count", [0, 1, 8])
-    def test_leaves_nothing_behind(self, count: int) -> None:
-        """Neither what was kept for it, from that moment on, nor work, from the next change on."""
+    def test_a_dropped_reader_leaves_nothing_behind(self, count: int) -> None:
+        """Its saved sessions are freed at once, and the next change unregisters it."""
         log = Log()
         log.open("abc")
         reader, other = Reader(log.sessions), Reader(log.sessions)
@@ -239,7 +242,7 @@ class TestWhoStopsReading:
         log.apply(batch(3, by="c"))
         assert log.sessions._frozen == []
 
-    def test_at_the_end_neither_even_if_the_iterator_is_held_on_to(self) -> None:
+    def test_an_exhausted_reader_leaves_nothing_behind(self) -> None:
         log = Log()
         log.open("a")
         fields = log.sessions.fields()

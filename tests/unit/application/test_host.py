@@ -1,4 +1,7 @@
-"""The application beside a peer: entries once and in order, reads new enough, a broken machine stops."""
+"""`ApplicationHost` applies committed entries to a state machine, once and in order, and serves reads. It does no I/O.
+
+An *epoch* identifies one attachment to the peer. `Journal` is a state machine that records its commands.
+"""
 
 from __future__ import annotations
 
@@ -52,17 +55,17 @@ from tests.support.application.builders import (
 
 
 class TestEpochs:
-    def test_without_one_nothing_is_applied(self) -> None:
+    def test_nothing_is_applied_before_attaching(self) -> None:
         host = ApplicationHost(Journal(), SessionLimits())
         assert host.apply(apply_request(1, noop())) == WrongEpoch()
 
-    def test_entries_of_an_earlier_one_are_rejected(self) -> None:
+    def test_entries_of_an_earlier_epoch_are_rejected(self) -> None:
         host = attached_host()
         host.attach(OTHER_EPOCH)
         assert host.apply(apply_request(1, noop())) == WrongEpoch()
         assert isinstance(host.apply(apply_request(1, noop(), epoch=OTHER_EPOCH)), Applied)
 
-    def test_the_state_continues_under_the_next_one(self) -> None:
+    def test_the_state_continues_in_the_next_epoch(self) -> None:
         host = attached_host(journal := Journal())
         apply(host, 1, entry(b"a"))
         host.attach(OTHER_EPOCH)
@@ -81,7 +84,7 @@ class TestOrder:
         apply(host, 1, noop())
         assert host.apply(apply_request(3, noop())) == Gap(applied_index=LogIndex(1))
 
-    def test_what_is_known_of_an_overlap_is_skipped(self) -> None:
+    def test_already_applied_entries_are_skipped(self) -> None:
         host = attached_host(journal := Journal())
         apply(host, 1, entry(b"a"), entry(b"b"))
         assert apply(host, 2, entry(b"b"), entry(b"c")).applied_index == 3
@@ -94,12 +97,12 @@ class TestOrder:
         assert apply(host, 1, entry(b"a")).applied_index == 2
         assert journal.commands == [b"a", b"b"]
 
-    def test_an_empty_request_tells_where_the_state_is(self) -> None:
+    def test_an_empty_request_returns_the_applied_index(self) -> None:
         host = attached_host()
         apply(host, 1, noop())
         assert apply(host, 2).applied_index == 1
 
-    def test_two_calls_in_flight_that_arrive_reversed_end_well_when_the_rejected_one_is_sent_again(self) -> None:
+    def test_reordered_calls_succeed_once_the_rejected_one_is_resent(self) -> None:
         host = attached_host(journal := Journal())
         assert host.apply(apply_request(2, entry(b"b"))) == Gap(applied_index=LogIndex(0))
         apply(host, 1, entry(b"a"))
@@ -118,13 +121,13 @@ class TestOrder:
         assert journal.commands == [b"1"]
 
 
-class TestABatchThatCannotBeOpened:
+class TestAnUnreadableBatch:
     """Schedule 17: one that is cut off, of another version, or foreign, and the neighbours in its entry."""
 
     GOOD = encode_batch(batch(1, opens=0))
 
     @pytest.mark.parametrize("bad", [GOOD[:-1], b"\x01" + GOOD[1:], b"", b"foreign", GOOD + b"x"])
-    def test_is_told_so_and_its_neighbours_are_applied(self, bad: bytes) -> None:
+    def test_an_unreadable_batch_is_rejected_and_the_rest_of_its_entry_applied(self, bad: bytes) -> None:
         host = attached_host(journal := Journal())
         submit(host, 1, attempt(1))
         submit(host, 2, Attempt(key=(client("d"), 1, 1), batch=bad, command_count=1))
@@ -134,7 +137,7 @@ class TestABatchThatCannotBeOpened:
         assert journal.commands == [b"1", b"3"]
         assert answers(host) == {1: done(b"1", 1), 2: Unreadable(), 3: done(b"2", 1)}
 
-    def test_is_the_same_rejection_on_every_member(self) -> None:
+    def test_an_unreadable_batch_gives_the_same_state_hash_on_every_member(self) -> None:
         foreign = Committed(Command(data=b"foreign"))
         hosts = [attached_host(), attached_host()]
         state_hashes = {apply(host, 1, foreign, entry(b"a")).state_hash for host in hosts}
@@ -143,9 +146,9 @@ class TestABatchThatCannotBeOpened:
         assert state_hashes != {apply(attached_host(), 1, noop(), entry(b"a")).state_hash}
 
 
-class TestWhatAMachineIsTold:
+class TestOptionalMachineMethods:
     class Attentive(Journal):
-        """With all that a machine may have."""
+        """A state machine with all optional methods, which records their calls."""
 
         def __init__(self) -> None:
             super().__init__()
@@ -159,7 +162,7 @@ class TestWhatAMachineIsTold:
             self.told.append(list(commands))
             return [b""] * len(commands)
 
-    def test_every_entry_and_each_batch_at_once(self) -> None:
+    def test_the_machine_sees_every_entry_and_whole_batches(self) -> None:
         configuration = Committed(Configuration(members=()), stamp_ms=7)
         host = attached_host(machine := self.Attentive())
         two = entry(batch(1, b"a", b"b", opens=0), batch(1, b"a", b"b"), fence(2), batch(3, b"c"), stamp_ms=8)
@@ -169,19 +172,19 @@ class TestWhatAMachineIsTold:
     @pytest.mark.parametrize(
         ("said", "told"), [(None, None), (700, 700), (0, 0), (-1, None), (2**63, None), ("x", None)]
     )
-    def test_its_peer_hears_when_it_next_wants_an_entry(self, said: object, told: int | None) -> None:
+    def test_the_machines_next_due_time_is_passed_to_the_peer(self, said: object, told: int | None) -> None:
         host = attached_host(machine := self.Attentive())
         machine.next_due_ms = said
         assert apply(host, 1, noop()).next_due_ms == told
 
-    def test_a_machine_that_waits_for_nothing_says_nothing(self) -> None:
+    def test_a_plain_machine_has_no_due_time(self) -> None:
         assert apply(attached_host(), 1, noop()).next_due_ms is None
 
 
 class TestTheStateHash:
     HISTORY = (entry(b"a"), noop(), entry(batch(1, opens=0), batch(1), batch(0, acked_below=1)))
 
-    def test_is_equal_for_equal_histories_however_they_are_cut_into_calls(self) -> None:
+    def test_the_hash_does_not_depend_on_how_entries_are_split_into_calls(self) -> None:
         at_once, one_by_one = attached_host(), attached_host()
         apply(at_once, 1, *self.HISTORY)
         for index, each in enumerate(self.HISTORY, start=1):
@@ -199,11 +202,11 @@ class TestTheStateHash:
         ],
         ids=["command", "term", "stamp", "length"],
     )
-    def test_differs_for_different_histories(self, other: tuple[Committed, ...]) -> None:
+    def test_the_hash_differs_for_different_histories(self, other: tuple[Committed, ...]) -> None:
         host, differing = attached_host(), attached_host()
         assert apply(host, 1, *self.HISTORY).state_hash != apply(differing, 1, *other).state_hash
 
-    def test_differs_when_a_machine_answers_differently_to_the_same_commands(self) -> None:
+    def test_the_hash_differs_if_results_differ(self) -> None:
         class Mistaken(Journal):
             def apply(self, index: int, command: bytes) -> bytes:
                 return super().apply(index, command) + (b"!" if command == b"b" else b"")
@@ -213,12 +216,12 @@ class TestTheStateHash:
         assert apply(right, 2, entry(b"b")).state_hash != apply(wrong, 2, entry(b"b")).state_hash
         assert apply(right, 3, entry(b"c")).state_hash != apply(wrong, 3, entry(b"c")).state_hash
 
-    def test_differs_when_sessions_differ(self) -> None:
+    def test_the_hash_differs_if_sessions_differ(self) -> None:
         history = [entry(batch(1, opens=0, by="a")), entry(batch(1, opens=0, by="b")), entry(batch(2, by="a"))]
         roomy, narrow = attached_host(), attached_host(sessions=SessionLimits(sessions_max=1))
         assert apply(roomy, 1, *history).state_hash != apply(narrow, 1, *history).state_hash
 
-    def test_is_reported_at_every_1024th_entry_and_again_for_a_repetition(self) -> None:
+    def test_the_hash_is_reported_at_every_1024th_entry_and_for_a_repeated_call(self) -> None:
         host = attached_host(limits=HostLimits(checkpoints_max=2))
         first = apply(host, 1, *[noop()] * 1_023)
         assert first.checkpoints == ()
@@ -237,7 +240,7 @@ class TestAMachineThatRaises:
                 raise ValueError("secret value")
             return super().apply(index, command)
 
-    def test_stops_the_replica_naming_the_entry_and_no_value(self) -> None:
+    def test_an_exception_stops_the_host_and_names_the_entry_but_no_value(self) -> None:
         host = attached_host(self.Fragile())
         with pytest.raises(ApplicationStopped, match="entry 2") as stopped:
             host.apply(apply_request(1, entry(b"a"), entry(b"bad"), entry(b"c")))
@@ -249,7 +252,7 @@ class TestAMachineThatRaises:
         copy = pickle.loads(pickle.dumps(stopped.value))
         assert (str(copy), copy.index) == (str(stopped.value), 2)
 
-    def test_is_never_asked_again(self) -> None:
+    def test_a_stopped_machine_is_never_called_again(self) -> None:
         host = attached_host(self.Fragile())
         with pytest.raises(ApplicationStopped):
             host.apply(apply_request(1, entry(b"bad")))
@@ -262,7 +265,7 @@ class TestAMachineThatRaises:
             with pytest.raises(ApplicationStopped, match="entry 1"):
                 rejected()
 
-    def test_leaves_no_caller_waiting(self) -> None:
+    def test_all_waiting_callers_are_answered(self) -> None:
         host = attached_host(self.Fragile())
         submit(host, 1, attempt(1, b"good"))
         good = propose(host)
@@ -277,7 +280,7 @@ class TestAMachineThatRaises:
         assert dict(queries) == {4: STOPPED}
         assert host.waiting_count == 0
 
-    def test_an_answer_that_is_not_bytes_is_such_a_failure(self) -> None:
+    def test_a_result_that_is_not_bytes_stops_the_host(self) -> None:
         class Wordy(Journal):
             def apply(self, index: int, command: bytes) -> bytes:
                 return "text"  # type: ignore[return-value]
@@ -286,7 +289,7 @@ class TestAMachineThatRaises:
             attached_host(Wordy()).apply(apply_request(1, entry(b"a")))
 
     @pytest.mark.parametrize("results", [[], [b"a", b"b", b"c"], [b"a", "b"], None])
-    def test_so_are_results_that_are_not_one_for_each_command(self, results: object) -> None:
+    def test_a_wrong_number_of_results_stops_the_host(self, results: object) -> None:
         class Wordy(Journal):
             def apply_batch(self, commands: Sequence[bytes]) -> object:
                 return results
@@ -294,7 +297,7 @@ class TestAMachineThatRaises:
         with pytest.raises(ApplicationStopped, match=r"entry 1|Error"):
             attached_host(Wordy()).apply(apply_request(1, entry(batch(1, b"a", b"b", opens=0))))
 
-    def test_one_that_raises_when_an_entry_begins_is_stopped_too(self) -> None:
+    def test_an_exception_in_begin_entry_stops_the_host(self) -> None:
         class Confused(Journal):
             def begin_entry(self, index: int, stamp_ms: int) -> None:
                 raise ZeroDivisionError
@@ -321,7 +324,7 @@ class TestAMachineThatRaises:
 
 
 class TestReads:
-    def test_wait_until_their_index_is_applied(self) -> None:
+    def test_a_read_waits_until_its_index_is_applied(self) -> None:
         host = attached_host()
         for ticket, index in ((1, 2), (2, 1), (3, 3)):
             host.read(Ticket(ticket), [b"q"], LogIndex(index), LATE_MS)
@@ -332,13 +335,13 @@ class TestReads:
         apply(host, 3, entry(b"c"))
         assert query_answers(host) == {3: found(b"q:a,b,c", applied_index=3)}
 
-    def test_are_answered_at_once_when_it_is(self) -> None:
+    def test_a_read_of_an_applied_index_is_answered_at_once(self) -> None:
         host = attached_host()
         apply(host, 1, entry(b"a"))
         host.read(Ticket(1), [b"q"], LogIndex(1), LATE_MS)
         assert query_answers(host) == {1: found(b"q:a", applied_index=1)}
 
-    def test_a_thousand_large_answers_are_not_given_at_once(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_size_of_one_answer_is_bounded(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """The loop would serve nobody else meanwhile, and the memory of the process would have to hold them."""
         monkeypatch.setattr(host_module, "ANSWER_BYTES_MAX", 5)
         host = attached_host()
@@ -349,7 +352,7 @@ class TestReads:
             2: found(b"longer than that:", applied_index=0),
         }
 
-    def test_end_at_their_deadline(self) -> None:
+    def test_a_read_ends_at_its_deadline(self) -> None:
         host = attached_host()
         host.read(Ticket(1), [b"q"], LogIndex(1), 10)
         host.read(Ticket(2), [b"q"], LogIndex(1), 20)
@@ -357,14 +360,14 @@ class TestReads:
         assert query_answers(host) == {1: READ_DEADLINE}
         assert host.waiting_count == 1
 
-    def test_end_when_the_peer_is_gone_and_stale_ones_continue(self) -> None:
+    def test_detaching_ends_waiting_reads_but_stale_reads_continue(self) -> None:
         host = attached_host()
         host.read(Ticket(1), [b"q"], LogIndex(1), LATE_MS)
         host.detach()
         host.read(Ticket(2), [b"q"], LogIndex(0), LATE_MS)
         assert query_answers(host) == {1: PEER_GONE, 2: found(b"q:", applied_index=0)}
 
-    def test_beyond_the_limit_are_rejected(self) -> None:
+    def test_reads_beyond_the_limit_are_rejected(self) -> None:
         host = attached_host(limits=HostLimits(reads_waiting_max=1))
         host.read(Ticket(1), [b"q"], LogIndex(1), LATE_MS)
         host.read(Ticket(2), [b"q"], LogIndex(1), LATE_MS)
@@ -378,8 +381,8 @@ def test_raw_commands_share_the_log_with_sessions() -> None:
 
 
 class TestMemory:
-    def test_a_host_that_is_let_go_takes_its_state_with_it(self) -> None:
-        """Without the help of a collector: there are no full collections, so a cycle would keep a whole state."""
+    def test_dropping_a_host_frees_its_machine_without_the_garbage_collector(self) -> None:
+        """Members run no full collections, so a reference cycle would keep a whole state in memory."""
 
         class Watched(Journal):
             pass

@@ -1,4 +1,4 @@
-"""A state machine that calls sys.exit(): a failure like any other, which does not end the process of all who ask it."""
+"""`sys.exit()` in a user's state machine is handled like any other exception, and does not end the server's process."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ from tests.support.application.builders import (
 OWN = Provenance(computed_by=DirectoryId(b"directory-123456"), agreed=None)
 
 
-class Leaving(Journal):
-    """Whatever it is asked."""
+class Exiting(Journal):
+    """A state machine whose methods call `sys.exit()`."""
 
     def apply(self, index: int, command: bytes) -> bytes:
         sys.exit("of a user")
@@ -43,32 +43,32 @@ class Leaving(Journal):
         sys.exit("of a user")
 
 
-def test_in_a_query_ends_that_query() -> None:
-    host = attached_host(Leaving())
+def test_exit_in_a_query_fails_that_query() -> None:
+    host = attached_host(Exiting())
     host.read(Ticket(1), [b""], LogIndex(0), LATE_MS)
     answer = query_answers(host)[1]
     assert isinstance(answer, QueryDone)
     assert answer.failed[0].why.startswith("SystemExit in query")
 
 
-def test_in_a_command_stops_the_replica() -> None:
+def test_exit_in_a_command_stops_the_replica() -> None:
     with pytest.raises(ApplicationStopped, match="SystemExit in apply"):
-        attached_host(Leaving()).apply(apply_request(1, entry(b"a")))
+        attached_host(Exiting()).apply(apply_request(1, entry(b"a")))
 
 
-def test_in_a_snapshot_ends_that_snapshot() -> None:
-    fragments = attached_host(Leaving()).snapshot(OWN)
+def test_exit_in_a_snapshot_fails_that_snapshot() -> None:
+    fragments = attached_host(Exiting()).snapshot(OWN)
     with pytest.raises(RuntimeError, match="SystemExit"):
         list(fragments)
 
 
-def test_where_it_continues_from_one_it_does_not() -> None:
+def test_exit_in_a_restore_fails_that_restore() -> None:
     host = attached_host()
     apply(host, 1, entry(b"a"))
     with pytest.raises(RuntimeError, match="SystemExit"):
-        ApplicationHost(Leaving(), SessionLimits()).restore(map(memoryview, host.snapshot(OWN)))
+        ApplicationHost(Exiting(), SessionLimits()).restore(map(memoryview, host.snapshot(OWN)))
 
 
-def test_where_it_is_made_there_is_none() -> None:
+def test_exit_in_the_factory_raises_runtime_error() -> None:
     with pytest.raises(RuntimeError, match="SystemExit"):
         create_machine(lambda settings: sys.exit("of a user"), b"")

@@ -1,4 +1,7 @@
-"""A state read from a peer through the object store, which may lose anything at any time (C16); Ray is played here."""
+"""`read_snapshot` fetches a snapshot from the peer in slices, through Ray's object store or else inline.
+
+The object store may lose any object. `World` fakes Ray, the clock and the peer.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ LOST = ObjectLostError("object", "owner", "call site")
 
 
 class Reference:
-    """To an object, or to the error that getting it raises."""
+    """A fake object reference: holds a value, or the error that getting it raises."""
 
     def __init__(self, found: object) -> None:
         self.found = found
@@ -108,13 +111,13 @@ def read(world: World) -> bytes:
 
 
 class TestReading:
-    def test_slice_by_slice_through_the_object_store(self, world: World) -> None:
+    def test_slices_come_through_the_object_store(self, world: World) -> None:
         world.slice_bytes = 100_000
         assert read(world) == STATE
         assert [(each.offset, each.by_reference) for each in world.asked] == [(0, True), (100_000, True)]
         assert {(each.cluster_id, each.term, each.index) for each in world.asked} == {(RESTORE.cluster_id, 2, 9)}
 
-    def test_one_who_reads_has_one_name_and_the_next_one_another(self, world: World) -> None:
+    def test_each_read_has_its_own_requester_id(self, world: World) -> None:
         read(world)
         askers = {each.asker for each in world.asked}
         assert len(askers) == 1
@@ -123,7 +126,7 @@ class TestReading:
 
     @pytest.mark.parametrize("wrong", ["reference", LOST, GetTimeoutError("late"), RayActorError()])
     @pytest.mark.parametrize("at", [0, 1])
-    def test_what_is_lost_is_asked_for_again_inline(self, world: World, wrong: object, at: int) -> None:
+    def test_a_lost_slice_is_requested_again_inline(self, world: World, wrong: object, at: int) -> None:
         world.going_wrong = [None] * at + [wrong]
         world.slice_bytes = 100_000
         assert read(world) == STATE
@@ -138,23 +141,23 @@ class TestReading:
         assert read(world) == STATE
         assert [each.by_reference for each in world.asked[:4]] == [True, False, False, True]
 
-    def test_a_snapshot_that_is_gone_is_said_to_be(self, world: World) -> None:
+    def test_a_deleted_snapshot_raises_snapshot_gone(self, world: World) -> None:
         world.going_wrong = [None, "gone"]
         with pytest.raises(SnapshotGone):
             read(world)
 
-    def test_it_is_patient_only_so_long(self, world: World) -> None:
+    def test_a_stalled_read_fails_at_the_timeout(self, world: World) -> None:
         world.going_wrong = [LOST] * 1000
         with pytest.raises(SnapshotFailed, match="no byte"):
             read(world)
         assert STALL_TIMEOUT_S < world.now_s <= STALL_TIMEOUT_S + 2 * RETRY_S
 
-    def test_each_slice_is_a_new_beginning(self, world: World) -> None:
+    def test_each_slice_restarts_the_timeout(self, world: World) -> None:
         almost = [LOST] * int(STALL_TIMEOUT_S / RETRY_S - 1)
         world.going_wrong = [*almost, None, *almost]
         assert read(world) == STATE
 
-    def test_whoever_takes_long_with_the_bytes_does_not_wait_for_them(self, world: World) -> None:
+    def test_a_slow_consumer_does_not_count_against_the_timeout(self, world: World) -> None:
         def slowly() -> Iterator[bytes]:
             for fragment in read_snapshot(world, RESTORE):
                 world.now_s += 2 * STALL_TIMEOUT_S
@@ -163,13 +166,13 @@ class TestReading:
 
         assert b"".join(slowly()) == STATE
 
-    def test_a_slice_of_another_place_is_not_taken(self, world: World) -> None:
+    def test_a_slice_with_the_wrong_offset_is_rejected(self, world: World) -> None:
         world.going_wrong = ["elsewhere"]
         with pytest.raises(SnapshotFailed, match="at offset 0, but received offset 1"):
             read(world)
 
-    def test_a_damaged_one_neither(self, world: World) -> None:
-        """C15: nothing of it comes into a state."""
+    def test_a_damaged_slice_is_rejected(self, world: World) -> None:
+        """No damaged byte may reach the state machine (bug C15)."""
         world.going_wrong = ["damaged"]
         fragments = read_snapshot(world, RESTORE)
         with pytest.raises(Malformed, match="checksum"):
@@ -177,13 +180,15 @@ class TestReading:
 
 
 class TestSharing:
-    def test_bytes_come_back(self, world: World) -> None:
+    def test_shared_bytes_round_trip(self, world: World) -> None:
         reference = share(b"bytes")
         assert reference is not None
         assert shared(reference, 1.0) == b"bytes"
         assert shared(b"inline", 1.0) == b"inline"
 
-    def test_a_store_without_room_is_no_failure(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_share_returns_none_if_the_object_store_is_full(
+        self, world: World, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         def reject(array: object) -> None:
             raise ObjectStoreFullError
 
@@ -191,5 +196,5 @@ class TestSharing:
         assert share(b"bytes") is None
 
     @pytest.mark.parametrize("failure", [LOST, GetTimeoutError("late")])
-    def test_what_is_lost_or_late_is_not_there(self, world: World, failure: Exception) -> None:
+    def test_shared_returns_none_for_a_lost_or_late_object(self, world: World, failure: Exception) -> None:
         assert shared([Reference(failure)], 1.0) is None

@@ -1,4 +1,7 @@
-"""The end of the peer's process is told to the other peers: real processes, one loop, the others played by the test."""
+"""`PeerEnd`: a server watches its peer's process, and reports its death to the other peers to speed up the election.
+
+A real `sleep` process stands for the peer, and the other peers are fakes that record the reports.
+"""
 
 from __future__ import annotations
 
@@ -62,28 +65,28 @@ def closed() -> asyncio.Event:
     return event
 
 
-def story(told: Callable[[PeerEnd], Coroutine[Any, Any, None]]) -> None:
-    """Run `told` with the watch of member 1, once it knows the others."""
+def run_with_watch(scenario: Callable[[PeerEnd], Coroutine[Any, Any, None]]) -> None:
+    """Awaits the scenario with member 1's `PeerEnd`, once that has found the other peers."""
 
     async def run() -> None:
         end = PeerEnd("g", MemberId(1))
         knowing = asyncio.create_task(end.know_others_for_ever())
         await until(lambda: bool(end._others))
-        await told(end)
+        await scenario(end)
         knowing.cancel()
 
     asyncio.run(run())
 
 
 def test_all_others_are_told_which_start_has_ended(others: Others, process: subprocess.Popen[bytes]) -> None:
-    async def told(end: PeerEnd) -> None:
+    async def scenario(end: PeerEnd) -> None:
         end.watch(process.pid, attached(), closed())
         await asyncio.sleep(QUIET_S)
         assert not others.told, "it lives"
         process.kill()
         await until(lambda: len(others.told) == 2)
 
-    story(told)
+    run_with_watch(scenario)
     assert {(news.cluster_id, news.member_id, news.incarnation.start_count) for news in others.told} == {
         (CLUSTER, 1, 1)
     }
@@ -92,51 +95,53 @@ def test_all_others_are_told_which_start_has_ended(others: Others, process: subp
 def test_a_second_attachment_takes_the_place_of_the_first(others: Others, process: subprocess.Popen[bytes]) -> None:
     """The peer had cut its application off. The process is the same, and its end is told once."""
 
-    async def told(end: PeerEnd) -> None:
+    async def scenario(end: PeerEnd) -> None:
         end.watch(process.pid, attached(), closed())
         end.watch(process.pid, replace(attached(), start_count=2), closed())
         process.kill()
         await until(lambda: len(others.told) == 2)
         await asyncio.sleep(QUIET_S)
 
-    story(told)
+    run_with_watch(scenario)
     assert [news.incarnation.start_count for news in others.told] == [2, 2]
 
 
-def test_a_process_that_is_gone_already_is_told_at_once(others: Others, process: subprocess.Popen[bytes]) -> None:
+def test_an_already_dead_process_is_reported_at_once(others: Others, process: subprocess.Popen[bytes]) -> None:
     process.kill()
     process.wait()
 
-    async def told(end: PeerEnd) -> None:
+    async def scenario(end: PeerEnd) -> None:
         end.watch(process.pid, attached(), asyncio.Event())
         await until(lambda: len(others.told) == 2)
 
-    story(told)
+    run_with_watch(scenario)
 
 
-def test_nothing_is_told_of_a_process_that_cannot_be_seen(others: Others) -> None:
+def test_an_invisible_process_is_not_reported(others: Others) -> None:
     """The kernel gives pid 0 for one in another namespace."""
 
-    async def told(end: PeerEnd) -> None:
+    async def scenario(end: PeerEnd) -> None:
         end.watch(0, attached(), closed())
         await asyncio.sleep(QUIET_S)
 
-    story(told)
+    run_with_watch(scenario)
     assert not others.told
 
 
-def test_who_is_gone_too_keeps_the_news_from_nobody(others: Others, process: subprocess.Popen[bytes]) -> None:
+def test_one_dead_recipient_does_not_block_the_report_to_the_others(
+    others: Others, process: subprocess.Popen[bytes]
+) -> None:
     def gone(data: bytes) -> None:
         raise RayError("this actor has died")
 
     others.peers["raft:g:peer:0"].peer_ended.remote = gone
 
-    async def told(end: PeerEnd) -> None:
+    async def scenario(end: PeerEnd) -> None:
         end.watch(process.pid, attached(), closed())
         process.kill()
         await until(lambda: bool(others.told))
 
-    story(told)
+    run_with_watch(scenario)
 
 
 def test_a_peer_whose_socket_is_open_is_not_polled(
@@ -154,4 +159,4 @@ def test_a_peer_whose_socket_is_open_is_not_polled(
         socket_closed.set()
         await until(lambda: bool(polls))
 
-    story(scenario)
+    run_with_watch(scenario)

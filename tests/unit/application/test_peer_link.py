@@ -1,4 +1,7 @@
-"""The application's end of the socket to its peer: real sockets, one loop, a peer played by the test."""
+"""`PeerLink` is the application's end of the Unix socket to its peer.
+
+The socket is real, and the test plays the peer.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ APPLIED = Applied(applied_index=LogIndex(1), state_hash=bytes(16), checkpoints=(
 
 
 class Application:
-    """Writes down what the link tells it."""
+    """Records the link's callbacks in `told`."""
 
     def __init__(self) -> None:
         self.told: list[object] = []
@@ -71,22 +74,24 @@ async def connected() -> AsyncIterator[Pair]:
             yield Pair(application, link, await listening.accept())
 
 
-def on_a_loop(story: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(story)
+def on_a_loop(scenario: Coroutine[Any, Any, None]) -> None:
+    asyncio.run(scenario)
 
 
 class TestConnecting:
-    def test_nobody_listens(self) -> None:
-        async def story() -> None:
+    def test_connecting_without_a_listener_is_refused(self) -> None:
+        async def scenario() -> None:
             with pytest.raises(ConnectionRefusedError):
                 await PeerLink.connect(fresh_address(), Application())
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
-    def test_a_listener_of_another_user_is_left_at_once_and_told_nothing(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_another_users_listener_is_disconnected_before_anything_is_sent(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         stranger = os.getuid() + 1
 
-        async def story() -> None:
+        async def scenario() -> None:
             with FakePeer() as listening:
                 with pytest.raises(PermissionError, match="another user listens"):
                     await PeerLink.connect(listening.address, Application())
@@ -94,12 +99,12 @@ class TestConnecting:
                 assert await peer.ended()
 
         monkeypatch.setattr("os.getuid", lambda: stranger)
-        on_a_loop(story())
+        on_a_loop(scenario())
 
 
 class TestAttaching:
     def test_the_request_goes_out_and_its_answer_comes_in(self) -> None:
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 for answer in (NotReady(why="starting"), attached()):
                     pair.link.attach(ATTACH)
@@ -108,12 +113,12 @@ class TestAttaching:
                 await pair.gone()
                 assert pair.application.told == [NotReady(why="starting"), attached(), "gone"]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
-    def test_entries_right_behind_the_answer_come_after_it(self) -> None:
+    def test_the_attach_answer_is_handled_before_the_entries_that_follow_it(self) -> None:
         """The epoch must be taken up before its first entries, also when both arrive in one fragment."""
 
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 request = apply_request(1, entry(b"a"))
                 await pair.peer.send(
@@ -123,30 +128,30 @@ class TestAttaching:
                 assert (await pair.peer.take(IpcKind.APPLY_ANSWER)).number == 1
                 assert pair.application.told == [attached(), request]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
 
 class TestEntries:
     def test_each_call_is_answered_under_its_number(self) -> None:
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 for number in (5, 6):
                     assert await pair.peer.apply(apply_request(1, entry(b"a")), number) == APPLIED
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
     def test_a_wrong_epoch_is_answered_and_ends_the_connection(self) -> None:
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 pair.application.answer = WrongEpoch()
                 assert await pair.peer.apply(apply_request(1)) == WrongEpoch()
                 assert await pair.peer.ended()
                 await pair.gone()
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
-    def test_the_loss_of_a_term_is_told(self) -> None:
-        async def story() -> None:
+    def test_term_lost_reaches_the_application(self) -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 news = TermLost(epoch=EPOCH, proposals=(4,))
                 await pair.peer.send((IpcKind.TERM_LOST, 0, application_messages.TERM_LOST.encode(news)))
@@ -154,12 +159,12 @@ class TestEntries:
                 await pair.gone()
                 assert pair.application.told == [news, "gone"]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
 
 class TestProposals:
-    def test_go_out_under_their_numbers_and_a_rejection_comes_back_under_its_own(self) -> None:
-        async def story() -> None:
+    def test_proposals_and_their_rejections_carry_their_numbers(self) -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 for number, data, kind in ((4, b"one", IpcKind.PROPOSE_URGENTLY), (5, b"two", IpcKind.PROPOSE)):
                     write_class = PROPOSED_CLASSES[kind]
@@ -168,15 +173,16 @@ class TestProposals:
                     assert (frame.number, frame.payload) == (number, data)
                 rejection = NotLeader(leader=None)
                 await pair.peer.send((IpcKind.PROPOSE_ANSWER, 5, application_messages.PROPOSE_ANSWER.encode(rejection)))
-                assert await pair.peer.apply(apply_request(1)) == APPLIED  # behind the answer
+                # a round trip, so the answer has been handled
+                assert await pair.peer.apply(apply_request(1)) == APPLIED
                 assert pair.application.told[0] == (5, rejection)
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
 
 class TestReads:
-    def test_answers_find_their_questions_by_number_in_any_order(self) -> None:
-        async def story() -> None:
+    def test_answers_are_matched_to_requests_in_any_order(self) -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 ended: dict[str, object] = {}
                 pair.link.read(application_messages.Read(), lambda answer: ended.update(one=answer))
@@ -186,13 +192,14 @@ class TestReads:
                     (IpcKind.READ_ANSWER, two.number, application_messages.READ_ANSWER.encode(NotLeader(leader=None))),
                     (IpcKind.READ_ANSWER, one.number, application_messages.READ_ANSWER.encode(READ_AT)),
                 )
-                assert await pair.peer.apply(apply_request(1)) == APPLIED  # behind the answers
+                # a round trip, so the answers have been handled
+                assert await pair.peer.apply(apply_request(1)) == APPLIED
                 assert ended == {"one": READ_AT, "two": NotLeader(leader=None)}
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
-    def test_an_answer_without_payload_means_that_nobody_knows(self) -> None:
-        async def story() -> None:
+    def test_an_answer_without_payload_gives_none(self) -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 ended: list[object] = []
                 pair.link.read(application_messages.Read(), ended.append)
@@ -200,12 +207,12 @@ class TestReads:
                 assert await pair.peer.apply(apply_request(1)) == APPLIED
                 assert ended == [None]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
     def test_answers_that_nobody_waits_for_change_nothing(self) -> None:
         """A number that was never given, and one that was answered before."""
 
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 ended: list[object] = []
                 pair.link.read(application_messages.Read(), ended.append)
@@ -218,14 +225,14 @@ class TestReads:
                 assert await pair.peer.apply(apply_request(1)) == APPLIED
                 assert ended == [READ_AT]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
 
-class TestEnd:
-    def test_who_waits_is_told_once_after_the_application_has_heard_of_the_end(self) -> None:
-        """So that what ends is not asked again on the connection that ended."""
+class TestDisconnection:
+    def test_pending_reads_end_after_the_application_learns_of_the_disconnect(self) -> None:
+        """Otherwise a read could be retried on the closed connection."""
 
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 told = pair.application.told
                 pair.link.read(application_messages.Read(), told.append)
@@ -233,10 +240,10 @@ class TestEnd:
                 await pair.gone()
                 assert told == ["gone", None]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
-    def test_a_question_after_the_end_is_answered_at_once(self) -> None:
-        async def story() -> None:
+    def test_a_read_after_the_disconnect_gets_none_at_once(self) -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 pair.link.close()
                 await pair.gone()
@@ -244,7 +251,7 @@ class TestEnd:
                 pair.link.read(application_messages.Read(), ended.append)
                 assert ended == [None]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
     @pytest.mark.parametrize(
         ("kind", "payload"),
@@ -257,29 +264,29 @@ class TestEnd:
             (IpcKind.PROPOSE, b""),
         ],
     )
-    def test_what_no_peer_sends_ends_the_connection_and_reaches_nobody(self, kind: IpcKind, payload: bytes) -> None:
-        async def story() -> None:
+    def test_an_unexpected_frame_ends_the_connection(self, kind: IpcKind, payload: bytes) -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 await pair.peer.send((kind, 1, payload))
                 assert await pair.peer.ended()
                 await pair.gone()
                 assert pair.application.told == ["gone"]
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
     def test_bytes_that_are_no_frame_end_the_connection(self) -> None:
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 await pair.peer.send_bytes(b"GET / HTTP/1.1\r\n\r\n")
                 assert await pair.peer.ended()
                 await pair.gone()
 
-        on_a_loop(story())
+        on_a_loop(scenario())
 
-    def test_who_gets_a_malformed_answer_is_told_that_nobody_knows(self) -> None:
-        """Not left without any: whoever waits for a read index keeps all later reads waiting."""
+    def test_a_malformed_answer_gives_none(self) -> None:
+        """A request for a read index that never ended would block all later reads."""
 
-        async def story() -> None:
+        async def scenario() -> None:
             async with connected() as pair:
                 ended: list[object] = []
                 pair.link.read(application_messages.Read(), ended.append)
@@ -288,4 +295,4 @@ class TestEnd:
                 await pair.gone()
                 assert ended == [None]
 
-        on_a_loop(story())
+        on_a_loop(scenario())

@@ -1,4 +1,7 @@
-"""Small batches of many clients share a round; a slow link keeps its pipeline; renewals do not wait for a load."""
+"""How many proposals a server keeps in flight, under a manual clock. A *round* lasts from proposal to commit.
+
+With fast rounds, batches wait and share the next entry. With slow rounds or large batches, rounds overlap.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +75,7 @@ def test_rounds_overlap_only_if_they_are_steadily_slow(rounds_ms: list[int], dep
 
 
 def test_a_late_round_holds_up_no_batch() -> None:
-    """Else a store without room would answer with timeouts, and never with the peer's rejection."""
+    """Otherwise a store with full disks would answer with timeouts, and never with the peer's rejection."""
     server = Server(FAST_MS)
     server.arrive(count=3)
     server.now_ms += LATE_MS
@@ -80,7 +83,7 @@ def test_a_late_round_holds_up_no_batch() -> None:
     assert server.batches_in_flight() == [1, 2]
 
 
-def test_a_rejection_is_no_fast_round() -> None:
+def test_a_rejection_is_not_measured_as_a_fast_round() -> None:
     server = Server(SLOW_MS)
     server.arrive()
     server.host.proposal_rejected(server.in_flight.pop().number, Overloaded())
@@ -89,13 +92,13 @@ def test_a_rejection_is_no_fast_round() -> None:
 
 
 @pytest.mark.parametrize("half", [[b""] * (LARGE_COMMANDS // 2), [bytes(LARGE_BYTES // 2)]], ids=["commands", "bytes"])
-def test_much_work_does_not_wait_for_more(half: list[bytes]) -> None:
+def test_large_batches_are_proposed_without_waiting(half: list[bytes]) -> None:
     server = Server(FAST_MS)
     server.arrive(*half, count=16)
     assert server.batches_in_flight() == [1, 2, 2, 2]
 
 
-def test_a_renewal_does_not_wait_for_the_rounds_of_a_load() -> None:
+def test_an_urgent_batch_does_not_wait_behind_a_full_pipeline() -> None:
     server = Server(FAST_MS)
     server.arrive(bytes(LARGE_BYTES), count=16)
     server.arrive(write_class=WriteClass.URGENT)

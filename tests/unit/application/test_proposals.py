@@ -1,4 +1,8 @@
-"""Every caller of a batch gets one answer, in time, and a true one; every attempt is proposed at most once."""
+"""`ApplicationHost` turns clients' batches into proposals, and gives each caller exactly one correct answer.
+
+The tests play both sides: `submit` is a client's call, `propose` takes the next proposal as the peer would, and `apply`
+commits it. An *attempt* is one try of a batch, and a *copy* is a network duplicate of an attempt.
+"""
 
 from __future__ import annotations
 
@@ -51,20 +55,20 @@ from tests.support.application.builders import (
 )
 
 
-class TestAProposalEnds:
+class TestAnswers:
     def proposed(self, host: ApplicationHost, *sequences: int) -> Proposal:
         for sequence in sequences:
             submit(host, sequence, attempt(sequence))
         return propose(host)
 
-    def test_as_applied_here(self) -> None:
+    def test_callers_are_answered_when_their_proposal_is_applied(self) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1, 2)
         assert answers(host) == {}
         apply(host, 1, entry_of(proposal))
         assert answers(host) == {1: done(b"1", 1), 2: done(b"2", 1)}
 
-    def test_but_not_by_a_copy_of_its_batch_that_another_leader_committed(self) -> None:
+    def test_the_same_batch_committed_by_another_leader_gives_no_answer(self) -> None:
         """Schedule 22: that leader's application may be behind, and answer a read by lease without this write."""
         host = attached_host()
         proposal = self.proposed(host, 1)
@@ -73,8 +77,8 @@ class TestAProposalEnds:
         host.proposal_rejected(proposal.number, NotLeader(leader=MemberId(2)))
         assert answers(host) == {1: NotLeader(leader=MemberId(2))}
 
-    def test_each_copy_of_a_batch_with_what_became_of_that_copy(self) -> None:
-        """A key would not do: what the first copy is told for certain does not hold for the second."""
+    def test_each_attempt_gets_the_outcome_of_its_own_entry(self) -> None:
+        """Matching by batch would be wrong: the first attempt's definite rejection does not hold for the second."""
         host = attached_host(sessions=SessionLimits(commands_max=1))
         apply(host, 1, entry(batch(1, opens=0)))
         submit(host, 1, attempt(2, number=1))
@@ -84,7 +88,7 @@ class TestAProposalEnds:
         apply(host, 2, entry_of(first), entry(fence(3, acked_below=2)), entry_of(second))
         assert answers(host) == {1: WindowExceeded(), 2: done(b"2", 4)}
 
-    def test_each_with_its_own_result_behind_a_preface(self) -> None:
+    def test_results_are_matched_correctly_after_a_preface_command(self) -> None:
         host = attached_host()
         submit(host, 1, attempt(1))
         submit(host, 2, attempt(2))
@@ -93,14 +97,14 @@ class TestAProposalEnds:
         apply(host, 1, entry_of(proposal))
         assert answers(host) == {1: done(b"2", 1), 2: done(b"3", 1)}
 
-    def test_with_what_the_sessions_say(self) -> None:
+    def test_a_rejection_by_the_session_is_the_answer(self) -> None:
         host = attached_host()
         apply(host, 1, entry(batch(3, opens=0, acked_below=3)))
         proposal = self.proposed(host, 2)
         apply(host, 2, entry_of(proposal))
         assert answers(host) == {2: Retired()}
 
-    def test_as_unknown_when_the_peer_no_longer_leads(self) -> None:
+    def test_lost_leadership_gives_unknown(self) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1)
         host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number,)))
@@ -108,7 +112,7 @@ class TestAProposalEnds:
         apply(host, 1, entry_of(proposal))
         assert answers(host) == {}
 
-    def test_not_by_what_became_of_another_one_or_in_an_earlier_epoch(self) -> None:
+    def test_news_about_another_proposal_or_epoch_is_ignored(self) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1)
         host.term_lost(TermLost(epoch=EPOCH, proposals=(proposal.number + 1,)))
@@ -120,13 +124,13 @@ class TestAProposalEnds:
     @pytest.mark.parametrize(
         "rejection", [NotLeader(leader=MemberId(2)), Overloaded(), LogFull(is_disk=False, why="a long log")]
     )
-    def test_with_the_peers_rejection(self, rejection: ProposeRejection) -> None:
+    def test_the_peers_rejection_is_the_answer(self, rejection: ProposeRejection) -> None:
         host = attached_host()
         proposal = self.proposed(host, 1)
         host.proposal_rejected(proposal.number, rejection)
         assert answers(host) == {1: rejection}
 
-    def test_as_unknown_when_the_peer_changes_and_what_is_queued_goes_to_the_new_one(self) -> None:
+    def test_a_new_peer_makes_proposals_unknown_and_gets_the_queued_batches(self) -> None:
         host = attached_host(limits=HostLimits(proposal_commands_max=1))
         first, second = self.proposed(host, 1, 2, 3), propose(host)
         host.attach(OTHER_EPOCH)
@@ -135,14 +139,14 @@ class TestAProposalEnds:
         assert answers(host) == {}
         assert sequences_in(propose(host)) == [3]
 
-    def test_as_definitely_not_done_when_it_was_not_proposed_and_the_peer_is_gone(self) -> None:
+    def test_without_a_peer_unproposed_batches_are_definitely_rejected(self) -> None:
         host = attached_host(limits=HostLimits(proposal_commands_max=1))
         self.proposed(host, 1, 2)
         host.detach()
         submit(host, 3, attempt(3))
         assert answers(host) == {1: PEER_GONE, 2: NotLeader(leader=None), 3: NotLeader(leader=None)}
 
-    def test_at_its_deadline_wherever_it_is(self) -> None:
+    def test_the_deadline_ends_both_queued_and_proposed_batches(self) -> None:
         host = attached_host(limits=HostLimits(proposal_commands_max=1))
         for ticket in (1, 2, 3):
             submit(host, ticket, attempt(ticket), deadline_ms=100 * ticket)
@@ -158,7 +162,7 @@ class TestAProposalEnds:
         apply(host, 1, entry_of(first), entry_of(second))
         assert answers(host) == {}
 
-    def test_of_one_batch_leaves_its_neighbours_in_the_entry_their_own_answers(self) -> None:
+    def test_one_batchs_deadline_does_not_affect_others_in_its_entry(self) -> None:
         host = attached_host()
         submit(host, 1, attempt(1), deadline_ms=10)
         submit(host, 2, attempt(2))
@@ -169,7 +173,7 @@ class TestAProposalEnds:
 
 
 class TestAnAttemptIsProposedOnce:
-    def test_a_copy_of_a_waiting_one_waits_with_it(self) -> None:
+    def test_a_copy_of_a_waiting_attempt_shares_its_answer(self) -> None:
         host = attached_host()
         submit(host, 1, attempt())
         submit(host, 2, attempt())
@@ -180,7 +184,7 @@ class TestAnAttemptIsProposedOnce:
         apply(host, 1, entry_of(proposal))
         assert answers(host) == dict.fromkeys((1, 2, 3, 4), done(b"1", 1))
 
-    def test_other_commands_under_the_number_of_a_waiting_one_are_no_copy(self) -> None:
+    def test_other_commands_under_the_same_sequence_are_rejected(self) -> None:
         host = attached_host()
         submit(host, 1, attempt(1, b"first"))
         submit(host, 2, attempt(1, b"other"))
@@ -189,7 +193,7 @@ class TestAnAttemptIsProposedOnce:
         assert answers(host) == {1: done(b"1", 1)}
         assert host.next_proposal() is None
 
-    def test_a_copy_of_an_ended_one_is_unknown(self) -> None:
+    def test_a_copy_of_a_finished_attempt_is_unknown(self) -> None:
         host = attached_host()
         submit(host, 1, attempt())
         host.proposal_rejected(propose(host).number, NotLeader(leader=None))
@@ -197,7 +201,7 @@ class TestAnAttemptIsProposedOnce:
         assert answers(host) == {1: NotLeader(leader=None), 2: DUPLICATE}
         assert host.next_proposal() is None
 
-    def test_a_copy_of_a_rejected_one_is_not_proposed_after_all(self) -> None:
+    def test_a_copy_of_a_rejected_attempt_is_not_proposed(self) -> None:
         host = ApplicationHost(Journal(), SessionLimits())
         submit(host, 1, attempt())
         host.attach(EPOCH)
@@ -224,7 +228,7 @@ class TestAnAttemptIsProposedOnce:
         apply(host, 1, entry_of(first), entry_of(second))
         assert answers(host) == {1: done(b"1", 1), 2: done(b"1", 2)}
 
-    def test_as_many_ended_ones_are_remembered_as_the_limit_says(self) -> None:
+    def test_the_number_of_remembered_attempts_is_bounded(self) -> None:
         host = attached_host(limits=HostLimits(attempts_remembered_max=2))
         for sequence in (1, 2, 3):
             submit(host, sequence, attempt(sequence))
@@ -236,7 +240,7 @@ class TestAnAttemptIsProposedOnce:
 
 
 class TestBatchesAndBounds:
-    def test_what_waits_shares_an_entry_oldest_first(self) -> None:
+    def test_waiting_batches_share_an_entry_oldest_first(self) -> None:
         host = attached_host(limits=HostLimits(proposal_commands_max=2))
         for sequence in (1, 2, 3):
             submit(host, sequence, attempt(sequence))
@@ -244,20 +248,20 @@ class TestBatchesAndBounds:
         assert sequences_in(propose(host)) == [3]
         assert host.next_proposal() is None
 
-    def test_an_entry_counts_commands_and_a_batch_with_more_goes_alone(self) -> None:
+    def test_commands_per_entry_are_limited_and_a_larger_batch_goes_alone(self) -> None:
         host = attached_host(limits=HostLimits(proposal_commands_max=2))
         submit(host, 1, attempt(1))
         submit(host, 2, attempt(2, b"a", b"b", b"c"))
         submit(host, 3, attempt(3))
         assert [sequences_in(propose(host)) for _ in range(3)] == [[1], [2], [3]]
 
-    def test_an_entry_counts_keys_and_a_batch_with_more_goes_alone(self) -> None:
+    def test_keys_per_entry_are_limited_and_a_larger_batch_goes_alone(self) -> None:
         host = attached_host()
         for sequence, key_count in enumerate((6_000, 4_000, 1, 20_000, 1), 1):
             submit(host, sequence, replace(attempt(sequence), key_count=key_count))
         assert [sequences_in(propose(host)) for _ in range(4)] == [[1, 2], [3], [4], [5]]
 
-    def test_batches_pass_as_they_came(self) -> None:
+    def test_batches_are_proposed_unchanged(self) -> None:
         host = attached_host()
         given = [attempt(1), attempt(2, b"a", b"b")]
         for ticket, each in enumerate(given):
@@ -265,7 +269,7 @@ class TestBatchesAndBounds:
         assert propose(host).data == join_batches(each.batch for each in given)
 
     @pytest.mark.parametrize("preface", [None, b"preface"])
-    def test_an_entry_ends_before_its_bytes_are_too_many(self, preface: bytes | None) -> None:
+    def test_bytes_per_entry_are_limited(self, preface: bytes | None) -> None:
         host = attached_host(limits=HostLimits(proposal_bytes_max=1_000))
         for sequence in (1, 2, 3):
             submit(host, sequence, attempt(sequence, bytes(430)))
@@ -293,8 +297,8 @@ class TestBatchesAndBounds:
         assert answers(host) == {2: TooLarge(bytes_max=992)}
         assert len(propose(host).data) == 1_000
 
-    def test_what_nobody_waits_for_keeps_its_place_until_its_outcome_is_known(self) -> None:
-        """A leader without a majority would collect them."""
+    def test_an_expired_proposal_stays_in_flight_until_its_outcome_is_known(self) -> None:
+        """Otherwise proposals would pile up at a leader without a majority."""
         host = attached_host(limits=HostLimits(proposals_in_flight_max=1))
         submit(host, 1, attempt(1), deadline_ms=10)
         given_up = propose(host)
@@ -306,7 +310,7 @@ class TestBatchesAndBounds:
         assert sequences_in(propose(host)) == [2]
 
     @pytest.mark.parametrize("end", ["applied", "rejected"])
-    def test_an_end_frees_its_own_place_alone(self, end: str) -> None:
+    def test_a_finished_proposal_allows_exactly_one_more(self, end: str) -> None:
         host = attached_host(limits=HostLimits(proposals_in_flight_max=2, proposal_commands_max=1))
         for sequence in (1, 2, 3, 4):
             submit(host, sequence, attempt(sequence, bytes(LARGE_BYTES)))
@@ -360,10 +364,10 @@ def test_an_entry_has_one_class_and_no_batch_overtakes_one_of_its_client() -> No
     assert entries == [("EXEMPT", [1, 4]), ("ORDINARY", [2, 5]), ("EXEMPT", [3])]
 
 
-class TestWhatIsUrgent:
-    """Schedule 25: a renewal does not wait behind a load, and is not rejected because of it."""
+class TestUrgentBatches:
+    """A lease renewal must not be delayed or rejected because of other load (schedule 25)."""
 
-    def test_goes_first_and_shares_no_entry_with_others(self) -> None:
+    def test_urgent_batches_go_first_in_their_own_entry(self) -> None:
         host = attached_host()
         for sequence in (1, 2):
             submit(host, sequence, attempt(sequence))
@@ -373,7 +377,7 @@ class TestWhatIsUrgent:
         assert (first.write_class, sorted(sequences_in(first))) == (WriteClass.URGENT, [3, 4])
         assert (second.write_class, sequences_in(second)) == (WriteClass.ORDINARY, [1, 2])
 
-    def test_has_the_last_sixteenth_of_the_room(self) -> None:
+    def test_the_last_sixteenth_of_the_capacity_is_reserved_for_urgent_batches(self) -> None:
         host = attached_host(limits=HostLimits(attempts_waiting_max=32))
         for sequence in range(1, 32):
             submit(host, sequence, attempt(sequence))
@@ -387,7 +391,7 @@ class TestWhatIsUrgent:
 
 @pytest.mark.parametrize("order", list(itertools.permutations(["reject", "apply", "lose"])), ids="-".join)
 def test_whatever_the_peer_says_a_caller_gets_one_answer(order: tuple[str, ...]) -> None:
-    """Of these a peer says one; the first counts."""
+    """A correct peer reports only one of these outcomes. If it reports several, the first wins."""
     host = attached_host()
     submit(host, 1, attempt())
     proposal = propose(host)

@@ -1,4 +1,7 @@
-"""The server's side of a read lease (docs/internals/adr/0034), beside a peer that the test plays."""
+"""A server that holds a read lease answers `consistency="lease"` reads without asking its peer (ADR 34).
+
+`run_with_actor` (running.py) runs the server without Ray. The test plays the peer and sets the clock.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from raft_actors.protocol.client_messages import QUERY_ANSWER, Consistency, Quer
 from raft_actors.protocol.frames import IpcKind
 from tests.support.application.builders import apply_request, entry
 from tests.support.application.fake_peer import Connection, until
-from tests.unit.application.running import LONG_MS, Pair, found, story
+from tests.unit.application.running import LONG_MS, Pair, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 
@@ -49,7 +52,7 @@ async def send(peer: Connection, number: int, answer: ReadAnswer) -> None:
 
 
 async def holding(pair: Pair, index: int = 0) -> tuple[Connection, Epoch]:
-    """The first lease read asks for a lease, and takes the read index."""
+    """Makes a first lease read, and grants the lease that the server requests for it."""
     peer, attach = await pair.attached()
     first = pair.query(b"all", consistency="lease")
     await send(peer, await take(peer, AskReadLease), ReadAt(index=LogIndex(index)))
@@ -75,7 +78,7 @@ def test_the_holder_answers_within_the_call_until_the_lease_ends(clock: SimpleNa
         assert socket_call(pair) == []
         assert (await pair.actor.status())["requests"]["lease_read"]["operations"] == 1
 
-    story(run)
+    run_with_actor(run)
 
 
 def test_a_linearizable_read_never_trusts_the_lease() -> None:
@@ -85,7 +88,7 @@ def test_a_linearizable_read_never_trusts_the_lease() -> None:
         await send(peer, await take(peer, Read), DEPOSED)
         assert await read == DEPOSED
 
-    story(run)
+    run_with_actor(run)
 
 
 def test_the_holder_applies_the_entry_of_its_lease_first() -> None:
@@ -96,7 +99,7 @@ def test_the_holder_applies_the_entry_of_its_lease_first() -> None:
         await peer.apply(apply_request(1, entry(b"x"), epoch=epoch))
         assert answers == [found(b"all:x", applied_index=1)]
 
-    story(run)
+    run_with_actor(run)
 
 
 def test_the_lease_ends_with_its_attachment() -> None:
@@ -106,7 +109,7 @@ def test_the_lease_ends_with_its_attachment() -> None:
         await until(lambda: pair.actor._link is None)
         assert socket_call(pair) == [DEPOSED]
 
-    story(run)
+    run_with_actor(run)
 
 
 def test_without_a_clock_that_counts_sleep_no_lease_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,16 +120,16 @@ def test_without_a_clock_that_counts_sleep_no_lease_is_asked_for(monkeypatch: py
         assert await read == DEPOSED
 
     monkeypatch.setattr(actor_module, "COUNTS_SLEEP", False)
-    story(run)
+    run_with_actor(run)
 
 
-def test_it_is_renewed_between_reads(clock: SimpleNamespace) -> None:
+def test_the_lease_is_renewed_between_reads(clock: SimpleNamespace) -> None:
     async def run(pair: Pair) -> None:
         peer, _ = await holding(pair)
         clock.now_ms += RENEWAL_MS
         await take(peer, AskReadLease)
 
-    story(run)
+    run_with_actor(run)
 
 
 def test_a_lease_counts_from_before_its_request(clock: SimpleNamespace) -> None:
@@ -140,11 +143,11 @@ def test_a_lease_counts_from_before_its_request(clock: SimpleNamespace) -> None:
         assert await first == DEPOSED
         assert socket_call(pair) == []
 
-    story(run)
+    run_with_actor(run)
 
 
 @pytest.mark.parametrize(("answer", "count"), [(ReadAt(index=LogIndex(1)), WANTED_MS // RENEWAL_MS), (DEPOSED, 1)])
-def test_one_read_causes_few_requests_and_none_without_it(answer: ReadAnswer, count: int) -> None:
+def test_renewals_happen_only_for_a_while_after_a_read(answer: ReadAnswer, count: int) -> None:
     lease, asked_ms = ReadLease(), []
     for now_ms in range(3 * WANTED_MS):
         if now_ms == WANTED_MS:

@@ -1,4 +1,8 @@
-"""A batch of a session happens once, whatever the network does (Raft §8, dissertation §6.3)."""
+"""`Sessions` makes a client's batch apply exactly once, however often it is in the log (dissertation §6.3).
+
+`batch(n)` has sequence number n. Its `opens` is the log index with which it may open a session, and `acked_below` says
+that the client has finished or abandoned all lower numbers, which are then *retired*.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,7 @@ def raw(*commands: bytes) -> Batch:
 
 
 class TestARetryGetsTheFirstAnswer:
-    def test_of_the_same_entry_and_of_a_later_one(self) -> None:
+    def test_a_retry_in_the_same_or_a_later_entry_gets_the_first_result(self) -> None:
         replica = Replica()
         first = batch(1, opens=0)
         assert replica.apply(first, first) == (computed(1), computed(1))
@@ -72,12 +76,12 @@ class TestARetryGetsTheFirstAnswer:
         replica = Replica()
         assert replica.apply(batch(1, opens=0, by="a"), batch(1, opens=0, by="b")) == (computed(1), computed(2))
 
-    def test_commands_without_a_session_are_applied_as_often_as_they_stand_there(self) -> None:
+    def test_commands_without_a_session_are_applied_every_time(self) -> None:
         replica = Replica()
         assert replica.apply(raw(b"x"), raw(b"x"), raw()) == (computed(1), computed(2), computed(3))
         assert clients_of(replica.sessions) == []
 
-    def test_of_all_commands_in_a_batch(self) -> None:
+    def test_a_retry_gets_the_results_of_all_commands_in_its_batch(self) -> None:
         replica = Replica()
         assert replica.apply(batch(1, b"a", b"b", opens=0), batch(2, b"c")) == (computed(1, 2), computed(3))
         assert replica.apply(batch(1, b"a", b"b")) == (computed(1, 2),)
@@ -93,16 +97,16 @@ class TestARetryGetsTheFirstAnswer:
         assert replica.journal.commands == [b"a", b"b", b"2"]
 
 
-def test_what_cannot_be_read_is_told_so_and_its_neighbours_are_applied() -> None:
+def test_an_unreadable_batch_is_rejected_and_the_rest_of_its_entry_applied() -> None:
     """Schedule 17."""
     replica = Replica()
     assert replica.apply(batch(1, opens=0), None, batch(2)) == (computed(1), Unreadable(), computed(2))
 
 
-class TestWhatTheClientNoLongerWaitsForIsNeverApplied:
-    """Schedule 3."""
+class TestRetiredSequences:
+    """A batch that its client no longer waits for is never applied (schedule 3)."""
 
-    def test_a_copy_held_until_after_the_acknowledgement_is_fenced(self) -> None:
+    def test_a_duplicate_after_the_acknowledgement_is_retired(self) -> None:
         replica = Replica()
         held = batch(5, opens=0)
         replica.apply(held)
@@ -110,7 +114,7 @@ class TestWhatTheClientNoLongerWaitsForIsNeverApplied:
         assert replica.apply(held) == (Retired(),)
         assert replica.journal.commands == [b"5", b"6"]
 
-    def test_an_operation_given_up_as_unknown_is_fenced_by_passing_it(self) -> None:
+    def test_an_abandoned_batch_is_retired_by_a_later_acknowledgement(self) -> None:
         replica = Replica()
         given_up = batch(1, opens=0)
         replica.apply(batch(2, opens=0, acked_below=2))
@@ -122,17 +126,17 @@ class TestWhatTheClientNoLongerWaitsForIsNeverApplied:
         replica.apply(batch(9, opens=0, acked_below=9))
         assert replica.apply(batch(8, acked_below=0)) == (Retired(),)
 
-    def test_a_batch_that_acknowledges_itself_is_fenced(self) -> None:
+    def test_a_batch_that_acknowledges_itself_is_retired(self) -> None:
         assert Replica().apply(batch(1, opens=0, acked_below=2)) == (Retired(),)
 
-    def test_giving_up_without_end_does_not_close_the_window(self) -> None:
+    def test_abandoned_batches_do_not_fill_the_window(self) -> None:
         replica = Replica(SessionLimits(commands_max=4))
         for sequence in range(50):
             assert replica.apply(batch(sequence, opens=0, acked_below=sequence)) == (computed(sequence + 1),)
         assert result_count(replica.sessions) == 1
 
-    def test_a_batch_without_commands_carries_the_fence(self) -> None:
-        """Schedule 15: what was given up is fenced though the client has nothing else to send."""
+    def test_an_empty_batch_can_retire_others(self) -> None:
+        """For a client that has nothing else to send (schedule 15)."""
         replica = Replica()
         given_up = batch(1, opens=0)
         assert replica.apply(fence(2, acked_below=2, opens=0)) == (Computed(results=join_fragments([])),)
@@ -147,7 +151,7 @@ class TestWhatTheClientNoLongerWaitsForIsNeverApplied:
         replica.apply(batch(0, acked_below=2**62))
         assert result_count(replica.sessions) == 0
 
-    def test_acknowledging_costs_what_it_forgets_not_what_it_passes_or_leaves(self) -> None:
+    def test_the_cost_of_an_acknowledgement_depends_only_on_the_results_it_frees(self) -> None:
         """Whatever numbers a client draws: 5,000 steps over gaps, each below 5,000 results that stay."""
         replica = Replica()
         replica.apply(*(batch(2**40 + sequence, opens=0) for sequence in range(5_000)))
@@ -168,26 +172,26 @@ class TestWhatTheClientNoLongerWaitsForIsNeverApplied:
 
 
 class TestTheWindow:
-    """Schedule 16."""
+    """The window limits the unacknowledged results that are kept for one session (schedule 16)."""
 
-    def test_counts_commands_and_what_is_rejected_is_applied_once_the_client_has_acknowledged(self) -> None:
+    def test_a_batch_beyond_the_window_is_rejected_until_the_client_acknowledges(self) -> None:
         replica = Replica(SessionLimits(commands_max=4))
         assert replica.apply(batch(0, b"a", b"b", b"c", opens=0)) == (computed(1, 2, 3),)
         assert replica.apply(batch(1, b"d", b"e"), batch(2, b"f")) == (WindowExceeded(), computed(4))
         assert replica.apply(batch(1, b"d", b"e", acked_below=1)) == (computed(5, 6),)
         assert replica.journal.commands == [b"a", b"b", b"c", b"f", b"d", b"e"], "whole, or not at all"
 
-    def test_is_judged_after_the_batchs_own_acknowledgement(self) -> None:
+    def test_a_batchs_own_acknowledgement_frees_the_window_first(self) -> None:
         replica = Replica(SessionLimits(commands_max=1))
         assert replica.apply(batch(0, opens=0), batch(1, acked_below=1)) == (computed(1), computed(2))
 
-    def test_does_not_hold_up_a_retry_or_what_only_acknowledges(self) -> None:
+    def test_a_full_window_admits_retries_and_empty_batches(self) -> None:
         replica = Replica(SessionLimits(commands_max=1))
         replica.apply(batch(0, opens=0))
         assert replica.apply(batch(0), fence(1)) == (computed(1), Computed(results=join_fragments([])))
         assert result_count(replica.sessions) == 1
 
-    def test_counts_the_bytes_of_results_and_lets_the_one_pass_that_is_waited_for_longest(self) -> None:
+    def test_the_byte_limit_always_admits_the_oldest_unacknowledged_batch(self) -> None:
         """Else the session stands still for ever: only an answer to it lets the client acknowledge more."""
         replica = Replica(SessionLimits(result_bytes_max=6))
         assert replica.apply(batch(2, opens=0), batch(3), batch(4)) == (computed(1), computed(2), WindowExceeded())
@@ -196,7 +200,7 @@ class TestTheWindow:
         assert replica.apply(batch(4)) == (WindowExceeded(),)
         assert replica.apply(batch(4, acked_below=4)) == (computed(4),)
 
-    def test_of_commands_lets_that_one_pass_too_in_a_group_that_keeps_less_than_a_client_sends_at_once(self) -> None:
+    def test_the_command_limit_always_admits_the_oldest_unacknowledged_batch(self) -> None:
         replica = Replica(SessionLimits(commands_max=2))
         assert replica.apply(batch(1, b"a", b"b", opens=0), batch(0, b"c", b"d", b"e")) == (
             computed(1, 2),
@@ -206,31 +210,31 @@ class TestTheWindow:
         reader = FieldReader([memoryview(b"".join(pack_fields(replica.sessions.fields())))])
         assert result_count(Sessions.read(replica.sessions.limits, reader, applied_index=2)) == 5
 
-    def test_its_size_is_what_the_genesis_record_says(self) -> None:
+    def test_the_default_limits(self) -> None:
         limits = SessionLimits()
         assert (limits.commands_max, limits.result_bytes_max) == (32_768, 8 * 1024 * 1024)
         assert (limits.sessions_max, limits.idle_ms_max) == (100_000, HOUR_MS)
 
     @pytest.mark.parametrize("name", ["commands_max", "result_bytes_max", "sessions_max", "idle_ms_max"])
-    def test_a_limit_of_nothing_is_rejected(self, name: str) -> None:
+    def test_a_limit_of_zero_is_rejected(self, name: str) -> None:
         with pytest.raises(ConfigError, match=name):
             SessionLimits(**{name: 0})
 
 
 class TestAnUnknownSession:
-    def test_is_not_opened_by_a_command_that_does_not_open(self) -> None:
+    def test_a_batch_without_opens_is_rejected(self) -> None:
         replica = Replica()
         assert replica.apply(batch(1)) == (SessionExpired(applied_index=1),)
         assert replica.journal.commands == []
 
-    def test_is_opened_by_whichever_pipelined_command_comes_first(self) -> None:
+    def test_whichever_pipelined_batch_comes_first_opens_the_session(self) -> None:
         replica = Replica()
         assert replica.apply(batch(2, opens=0), batch(1, opens=0)) == (computed(1), computed(2))
 
-    def test_is_opened_by_a_client_that_met_an_empty_log(self) -> None:
+    def test_a_session_opens_at_index_zero(self) -> None:
         assert Replica().apply(batch(1, opens=0)) == (computed(1),)
 
-    def test_a_late_copy_of_the_opening_command_does_not_open_it_again(self) -> None:
+    def test_a_late_duplicate_of_the_opening_batch_does_not_reopen_the_session(self) -> None:
         """Schedule 2: dropped by many short-lived clients, then a held copy arrives, and later ones."""
         replica = Replica(SessionLimits(sessions_max=2))
         replica.apply(raw(b"-"))
@@ -245,7 +249,7 @@ class TestAnUnknownSession:
         assert late == (SessionExpired(applied_index=6),) * 3
         assert replica.journal.commands == [b"-", b"1", b"2", b"", b""]
 
-    def test_opens_above_the_index_that_the_rejection_told(self) -> None:
+    def test_a_session_opens_with_the_index_from_the_rejection(self) -> None:
         replica = Replica(SessionLimits(sessions_max=1))
         replica.apply(batch(1, opens=0, by="a"))
         replica.apply(batch(1, opens=0, by="b"))
@@ -254,20 +258,20 @@ class TestAnUnknownSession:
 
 
 class TestIdleSessions:
-    def test_end_after_an_hour_of_log_carried_time(self) -> None:
+    def test_a_session_expires_after_an_hour_of_log_time(self) -> None:
         replica = Replica()
         replica.apply(batch(1, opens=0), stamp_ms=1_000)
         assert replica.apply(batch(2), stamp_ms=1_000 + HOUR_MS - 1) == (computed(2),)
         assert replica.apply(batch(3), stamp_ms=1_000 + 2 * HOUR_MS - 1) == (SessionExpired(applied_index=3),)
 
-    def test_end_at_entries_that_carry_no_command_too(self) -> None:
+    def test_an_entry_without_commands_also_expires_sessions(self) -> None:
         replica = Replica()
         replica.apply(batch(1, opens=0))
         replica.apply(stamp_ms=HOUR_MS)
         assert clients_of(replica.sessions) == []
         assert replica.sessions.dropped_to == 1
 
-    def test_a_retry_or_a_fenced_copy_counts_as_use(self) -> None:
+    def test_a_retry_or_a_retired_batch_counts_as_use(self) -> None:
         replica = Replica()
         replica.apply(batch(1, opens=0))
         replica.apply(batch(1, acked_below=1), stamp_ms=HOUR_MS - 1)
@@ -275,11 +279,11 @@ class TestIdleSessions:
         assert replica.apply(batch(2), stamp_ms=3 * HOUR_MS - 3) == (computed(2),)
 
 
-class TestWhichSessionsAreDropped:
-    """Schedule 11."""
+class TestEviction:
+    """All members must evict the same sessions (schedule 11)."""
 
     @pytest.mark.parametrize("seed", range(5))
-    def test_does_not_depend_on_the_order_within_an_entry(self, seed: int) -> None:
+    def test_eviction_does_not_depend_on_the_order_within_an_entry(self, seed: int) -> None:
         names = [f"c{number}" for number in range(20)]
         random.Random(seed).shuffle(names)
         replica = Replica(SessionLimits(sessions_max=20))
@@ -290,7 +294,7 @@ class TestWhichSessionsAreDropped:
             client(name) for name in [*survivors, *sorted(f"d{n}" for n in range(15))]
         ]
 
-    def test_the_longest_unused_first_then_the_lowest_client_id(self) -> None:
+    def test_the_least_recently_used_session_goes_first_then_the_lowest_id(self) -> None:
         replica = Replica(SessionLimits(sessions_max=3))
         replica.apply(batch(1, opens=0, by="b"), batch(1, opens=0, by="a"), batch(1, opens=0, by="z"))
         replica.apply(batch(2, by="a"))
@@ -298,14 +302,14 @@ class TestWhichSessionsAreDropped:
         assert clients_of(replica.sessions) == [client("z"), client("a"), client("n")]
         assert replica.sessions.dropped_to == 1
 
-    def test_a_single_entry_beyond_the_limit_leaves_the_limit(self) -> None:
+    def test_the_limit_holds_even_if_one_entry_opens_more_sessions(self) -> None:
         replica = Replica(SessionLimits(sessions_max=3))
         assert replica.apply(*(batch(1, opens=0, by=name) for name in "edcba")) == tuple(map(computed, range(1, 6)))
         assert clients_of(replica.sessions) == [client(name) for name in "cde"]
 
     @pytest.mark.long
     @pytest.mark.slow
-    def test_does_not_depend_on_the_interpreters_hash_seed(self) -> None:
+    def test_eviction_does_not_depend_on_the_hash_seed(self) -> None:
         said = {_hash_of_a_history(hash_seed) for hash_seed in ("0", "1", "4242")}
         assert len(said) == 1
 

@@ -1,8 +1,7 @@
-"""Dumb twins of all sessions together: the rules of sessions.py, read off the whole history at every batch.
+"""A differential test: on random logs, `Sessions` must give the same outcomes as `Twin`, a naive reference model.
 
-Here:   several clients, sessions that come, go idle, are crowded out and come back; every outcome compared. One twin
-        has the rules of today, one those from before clients sent batches, when each command was a unit.
-Never:  what honest clients may rely on (test_sessions.py): here batches are any.
+The batches are arbitrary, including those that no correct client sends. A second model, `SingleCommandTwin`, has the
+simpler rules for batches of one command.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ from raft_actors.protocol.codec import join_fragments
 from tests.support.application.builders import batch, clients_of, fence, result_count
 
 LIMITS = SessionLimits(commands_max=4, result_bytes_max=12, sessions_max=3, idle_ms_max=20)
-OLD_LIMITS = replace(LIMITS, result_bytes_max=1_000)
-"""Bytes of results were not counted."""
+SINGLE_COMMAND_LIMITS = replace(LIMITS, result_bytes_max=1_000)
+"""The single-command model does not count the bytes of results."""
 
 
 @dataclass
-class Life:
+class SessionHistory:
     """One session from its opening on: every batch that it was given, and when."""
 
     client_id: bytes
@@ -46,7 +45,7 @@ class Life:
 
     @property
     def age(self) -> tuple[int, bytes]:
-        """Who is dropped first: lowest last used index, then lowest client id."""
+        """The eviction order: lowest last used index, then lowest client id."""
         return self.used_at[-1], self.client_id
 
     @property
@@ -59,80 +58,80 @@ class Life:
 
 
 class Twin:
-    """Lists, searched from end to end."""
+    """The reference model, which keeps the whole history in lists."""
 
     def __init__(self) -> None:
-        self.living: list[Life] = []
+        self.living: list[SessionHistory] = []
         self.dropped_to = -1
         self.command_count = 0
 
     def apply_entry(self, index: int, stamp_ms: int, batches: Sequence[Batch]) -> list[Outcome]:
-        for life in [each for each in self.living if stamp_ms - each.stamps_ms[-1] >= LIMITS.idle_ms_max]:
-            self._drop(life)
+        for history in [each for each in self.living if stamp_ms - each.stamps_ms[-1] >= LIMITS.idle_ms_max]:
+            self._drop(history)
         outcomes = [self._apply(index, stamp_ms, given) for given in batches]
         while len(self.living) > LIMITS.sessions_max:
             self._drop(min(self.living, key=lambda each: each.age))
         return outcomes
 
-    def _drop(self, life: Life) -> None:
-        self.living.remove(life)
-        self.dropped_to = max(self.dropped_to, life.used_at[-1])
+    def _drop(self, history: SessionHistory) -> None:
+        self.living.remove(history)
+        self.dropped_to = max(self.dropped_to, history.used_at[-1])
 
     def _apply(self, index: int, stamp_ms: int, given: Batch) -> Outcome:
-        known = [life for life in self.living if life.client_id == given.client_id]
+        known = [history for history in self.living if history.client_id == given.client_id]
         if not known:
             if given.opens is None or given.opens <= self.dropped_to:
                 return SessionExpired(applied_index=index)
-            known = [Life(given.client_id)]
+            known = [SessionHistory(given.client_id)]
             self.living += known
-        (life,) = known
-        life.batches.append(given)
-        life.used_at.append(index)
-        life.stamps_ms.append(stamp_ms)
-        return Retired() if given.sequence < life.acked_below else self.outcome(life, given)
+        (history,) = known
+        history.batches.append(given)
+        history.used_at.append(index)
+        history.stamps_ms.append(stamp_ms)
+        return Retired() if given.sequence < history.acked_below else self.outcome(history, given)
 
-    def outcome(self, life: Life, given: Batch) -> Outcome:
-        """Of a batch that is not fenced, in a session that is there."""
-        if given.sequence in life.applied:
-            commands, results = life.applied[given.sequence]
+    def outcome(self, history: SessionHistory, given: Batch) -> Outcome:
+        """Returns the outcome of a batch that is not retired, in an open session."""
+        if given.sequence in history.applied:
+            commands, results = history.applied[given.sequence]
             return Computed(results=results) if commands == given.commands else SequenceTaken()
         if not given.commands:
             return Computed(results=join_fragments([]))
         is_full = (
-            sum(len(commands) for commands, _ in life.kept) + len(given.commands) > LIMITS.commands_max
-            or sum(len(results) for _, results in life.kept) >= LIMITS.result_bytes_max
+            sum(len(commands) for commands, _ in history.kept) + len(given.commands) > LIMITS.commands_max
+            or sum(len(results) for _, results in history.kept) >= LIMITS.result_bytes_max
         )
-        return WindowExceeded() if is_full and given.sequence > life.acked_below else self.run(life, given)
+        return WindowExceeded() if is_full and given.sequence > history.acked_below else self.run(history, given)
 
-    def run(self, life: Life, given: Batch) -> Computed:
+    def run(self, history: SessionHistory, given: Batch) -> Computed:
         """The machine counts its commands."""
         first, self.command_count = self.command_count + 1, self.command_count + len(given.commands)
         results = join_fragments([b"%d" % number for number in range(first, self.command_count + 1)])
-        life.applied[given.sequence] = (given.commands, results)
+        history.applied[given.sequence] = (given.commands, results)
         return Computed(results=results)
 
     @property
     def clients(self) -> list[bytes]:
-        return [life.client_id for life in sorted(self.living, key=lambda each: each.age)]
+        return [history.client_id for history in sorted(self.living, key=lambda each: each.age)]
 
     @property
     def result_count(self) -> int:
-        return sum(len(commands) for life in self.living for commands, _ in life.kept)
+        return sum(len(commands) for history in self.living for commands, _ in history.kept)
 
 
-class TwinOfOldRules(Twin):
-    """What a command of a session got when each had a sequence of its own, and a window was a range of sequences."""
+class SingleCommandTwin(Twin):
+    """A model in which each command has its own sequence number, and the window is a range of those numbers."""
 
-    def outcome(self, life: Life, given: Batch) -> Outcome:
-        if given.sequence - life.acked_below >= LIMITS.commands_max:
+    def outcome(self, history: SessionHistory, given: Batch) -> Outcome:
+        if given.sequence - history.acked_below >= LIMITS.commands_max:
             return WindowExceeded()
-        if given.sequence not in life.applied:
-            return self.run(life, given)
-        return Computed(results=life.applied[given.sequence][1])
+        if given.sequence not in history.applied:
+            return self.run(history, given)
+        return Computed(results=history.applied[given.sequence][1])
 
 
 def compare(log: Sequence[tuple[int, int, list[Batch]]], twin: Twin, limits: SessionLimits) -> None:
-    """Both apply this log: steps of index and stamp, and the batches of an entry."""
+    """Applies the log to `Sessions` and to the twin. An item is (index step, time step, batches)."""
     sessions = Sessions(limits)
     command_count = 0
 
@@ -172,31 +171,33 @@ single_commands = st.builds(batch, **heads)
 @pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(logs(any_batches))
-def test_all_sessions_do_what_their_dumb_twin_does(log: list[tuple[int, int, list[Batch]]]) -> None:
+def test_sessions_agree_with_the_twin(log: list[tuple[int, int, list[Batch]]]) -> None:
     compare(log, Twin(), LIMITS)
 
 
-class TestBatchesOfOneCommandGetWhatSingleCommandsGot:
-    """But for where the window ends: a range of sequences then, what is kept now."""
+class TestBatchesOfOneCommand:
+    """The models differ only at the window's end: `Sessions` limits kept results, and not a range of numbers."""
 
     @pytest.mark.long
     @pytest.mark.slow
     @settings(max_examples=200, deadline=None)
     @given(logs(single_commands))
-    def test_within_the_window(self, log: list[tuple[int, int, list[Batch]]]) -> None:
+    def test_the_models_agree_within_the_window(self, log: list[tuple[int, int, list[Batch]]]) -> None:
         within = [
             (further, later_ms, [each for each in batches if each.sequence < LIMITS.commands_max])
             for further, later_ms, batches in log
         ]
-        compare(within, TwinOfOldRules(), OLD_LIMITS)
+        compare(within, SingleCommandTwin(), SINGLE_COMMAND_LIMITS)
 
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.integers(0, 3), max_size=30))
-    def test_at_its_end_too_for_who_sends_in_order(self, acknowledged: list[int]) -> None:
+    def test_the_models_agree_at_the_windows_end_for_a_client_that_sends_in_order(
+        self, acknowledged: list[int]
+    ) -> None:
         """A sequence that is rejected is sent again until it is applied."""
-        twin, log, sequence, acked_below = TwinOfOldRules(), list[tuple[int, int, list[Batch]]](), 0, 0
+        twin, log, sequence, acked_below = SingleCommandTwin(), list[tuple[int, int, list[Batch]]](), 0, 0
         for more in acknowledged:
             acked_below = min(sequence, acked_below + more)
             log.append((1, 0, [batch(sequence, acked_below=acked_below, opens=0)]))
             sequence += sequence - acked_below < LIMITS.commands_max
-        compare(log, twin, OLD_LIMITS)
+        compare(log, twin, SINGLE_COMMAND_LIMITS)

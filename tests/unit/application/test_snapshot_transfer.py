@@ -1,4 +1,8 @@
-"""Snapshots on the application's loop: its state given to the peer, and taken from there; both are played by a test."""
+"""The application's side of snapshots: sending its state to the peer in slices, and restoring from the peer.
+
+`run_with_actor` (running.py) runs the application without Ray. The test plays the peer, and the `ray` fixture fakes the
+object store. One snapshot is one *job*.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import INLINE_BYTES_MAX, SLICE, STEP_BYTES, Slice, checked
 from tests.support.application.builders import EPOCH, Journal, apply, apply_request, entry
 from tests.support.application.fake_peer import CLUSTER, SETTINGS, Connection, attached, until
-from tests.unit.application.running import Pair, found, story
+from tests.unit.application.running import Pair, found, run_with_actor
 
 pytestmark = pytest.mark.usefixtures("context")
 
@@ -53,7 +57,7 @@ class Actor:
 
 @pytest.fixture(autouse=True)
 def ray(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """The peer is found by its name, the object store has room."""
+    """Fakes the lookup of the peer's actor and the object store. By default both succeed."""
     ray = SimpleNamespace(actor=Actor(), looked_up=0, has_space=True, has_name=True)
 
     def get_actor(name: str, *, namespace: str) -> Actor:
@@ -87,7 +91,7 @@ async def rejected(peer: Connection) -> SliceRejected:
 
 
 async def applied(pair: Pair, *commands: bytes) -> tuple[Connection, application_messages.Attach]:
-    """Attached, and these were applied, one entry each."""
+    """Attaches the actor, and applies each command in its own entry."""
     peer, request = await pair.attached()
     await peer.apply(apply_request(1, *(entry(command) for command in commands), epoch=request.epoch))
     return peer, request
@@ -100,9 +104,9 @@ def state_after(*commands: bytes, provenance: Provenance = BY) -> bytes:
     return b"".join(host.snapshot(provenance))
 
 
-class TestGiving:
-    def test_slice_by_slice_over_the_socket(self) -> None:
-        async def told(pair: Pair) -> None:
+class TestSending:
+    def test_the_state_is_sent_in_slices_over_the_socket(self) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await applied(pair, b"x", b"y")
             state, ends = b"", False
             while not ends:
@@ -110,14 +114,15 @@ class TestGiving:
                 slice_, data = await take(peer)
                 assert (slice_.term, slice_.index, slice_.offset) == (1, 2, len(state))
                 state, ends = state + data, slice_.ends
-                again = apply_request(3, entry(b"later"), epoch=request.epoch)  # what comes meanwhile does not show
+                # entries applied meanwhile must not appear in the snapshot
+                again = apply_request(3, entry(b"later"), epoch=request.epoch)
                 await peer.apply(again)
             assert state == state_after(b"x", b"y")
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_through_the_object_store_where_that_is_asked_for(self, ray: SimpleNamespace) -> None:
-        async def told(pair: Pair) -> None:
+    def test_slices_go_through_the_object_store_on_request(self, ray: SimpleNamespace) -> None:
+        async def scenario(pair: Pair) -> None:
             large = bytes(2 * INLINE_BYTES_MAX)
             peer, _ = await applied(pair, large)
             await ask(peer, 0, INLINE_BYTES_MAX + 1, job=7, by_reference=True)
@@ -129,22 +134,24 @@ class TestGiving:
             assert data + ray.actor.taken[1][2] == state_after(large)
             assert ray.looked_up == 1, "a name is looked up once"
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.parametrize("why", ["small", "no room", "no name"])
-    def test_over_the_socket_where_that_is_not_possible_or_not_worth_it(self, ray: SimpleNamespace, why: str) -> None:
+    def test_the_socket_is_used_for_small_slices_or_without_an_object_store(
+        self, ray: SimpleNamespace, why: str
+    ) -> None:
         ray.has_space, ray.has_name = why != "no room", why != "no name"
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"x" if why == "small" else bytes(2 * INLINE_BYTES_MAX))
             await ask(peer, 0, by_reference=True)
             assert (await take(peer))[0].ends
             assert ray.actor.taken == []
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_what_was_lost_is_given_again_in_smaller_parts(self, ray: SimpleNamespace) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_lost_slice_is_sent_again_in_smaller_parts(self, ray: SimpleNamespace) -> None:
+        async def scenario(pair: Pair) -> None:
             large = bytes(2 * INLINE_BYTES_MAX)
             peer, _ = await applied(pair, large)
             await ask(peer, 0, by_reference=True)
@@ -155,11 +162,11 @@ class TestGiving:
                 state += (await take(peer))[1]
             assert state == state_after(large)
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.parametrize("why", ["no state", "behind", "other job"])
-    def test_what_is_not_there_is_rejected(self, why: str) -> None:
-        async def told(pair: Pair) -> None:
+    def test_a_request_for_an_unavailable_slice_is_rejected(self, why: str) -> None:
+        async def scenario(pair: Pair) -> None:
             if why == "no state":
                 peer = await pair.listening.accept()
                 await peer.take_attach()
@@ -170,10 +177,10 @@ class TestGiving:
             await ask(peer, {"no state": 0, "behind": 11, "other job": 10}[why], job=2 if why == "other job" else 1)
             assert (await rejected(peer)).why == "the application has no such state"
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.parametrize("late", [False, True])
-    def test_a_machine_that_raises_rejects_and_stops_nothing(self, late: bool) -> None:
+    def test_an_exception_in_the_machine_fails_only_that_snapshot(self, late: bool) -> None:
         class Secretive(Journal):
             fails = True
 
@@ -188,9 +195,9 @@ class TestGiving:
                 yield b"x"
                 raise KeyError("secret")
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await applied(pair, b"x")
-            for _ in range(2):  # of the same job there is nothing any more
+            for _ in range(2):  # the failed job is forgotten
                 await ask(peer, 0, job=4)
                 answer = await rejected(peer)
                 assert (answer.job, "secret" in answer.why) == (4, False)
@@ -199,10 +206,10 @@ class TestGiving:
             await ask(peer, 0, job=5)
             assert (await take(peer, job=5))[1] == state_after(b"x", b"y")
 
-        story(told, Secretive)
+        run_with_actor(scenario, Secretive)
 
-    def test_others_are_served_while_a_state_is_read(self) -> None:
-        """C14: thousands of short steps, and between any two of them the loop's turn."""
+    def test_clients_are_served_during_a_snapshot(self) -> None:
+        """The event loop runs between the short steps of a snapshot (bug C14)."""
 
         class Long(Journal):
             asked = False
@@ -218,38 +225,38 @@ class TestGiving:
                     yield bytes(STEP_BYTES)
                 raise AssertionError("nobody was served")
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"x")
             await ask(peer, 0)
             await until(lambda: pair.actor._snapshots._giving is not None)
             assert await pair.query(b"1", consistency="stale") == found(b"1:x", applied_index=1)
             assert (await take(peer))[0].ends
 
-        story(told, Long)
+        run_with_actor(scenario, Long)
 
-    def test_who_asks_again_out_of_impatience_is_answered_once(self) -> None:
+    def test_a_repeated_request_is_answered_once(self) -> None:
         class Long(Journal):
             def snapshot(self) -> Iterator[bytes]:
                 return iter([bytes(STEP_BYTES)] * 3)
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await applied(pair, b"x")
             asked = AskSlice(job=1, offset=0, bytes_max=10**9, by_reference=False, provenance=BY)
             await peer.send(*[(IpcKind.ASK_SLICE, 0, ASK_SLICE.encode(asked))] * 3)
             assert (await take(peer))[0].size > 3 * STEP_BYTES
             await peer.apply(apply_request(2, epoch=request.epoch))  # the next frame is its answer
 
-        story(told, Long)
+        run_with_actor(scenario, Long)
 
-    def test_what_takes_long_to_gather_is_given_in_parts(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Else a loaded application would never give a slice within the peer's patience, and no snapshot be taken."""
+    def test_a_slow_snapshot_is_sent_in_smaller_slices(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Otherwise a busy application would always miss the peer's timeout."""
         monkeypatch.setattr(snapshot_transfer, "SLICE_S_MAX", 0.0)
 
         class Long(Journal):
             def snapshot(self) -> Iterator[bytes]:
                 return iter([bytes(STEP_BYTES)] * 3)
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"x")
             sizes, ends = [], False
             while not ends:
@@ -260,9 +267,9 @@ class TestGiving:
             assert len(sizes) >= 3
             assert sum(sizes) > 3 * STEP_BYTES
 
-        story(told, Long)
+        run_with_actor(scenario, Long)
 
-    def test_a_new_job_takes_the_place_of_one_that_is_being_gathered(self) -> None:
+    def test_a_new_job_replaces_a_running_one(self) -> None:
         class Endless(Journal):
             ends = False
 
@@ -272,19 +279,19 @@ class TestGiving:
                 Endless.ends = True
                 return itertools.repeat(b"x")
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"x")
             await ask(peer, 0, 10**9)
             await until(lambda: pair.actor._snapshots._giving is not None)
             await ask(peer, 0, 10**9, job=2)
             assert (await take(peer, job=2))[1].endswith(b"the end")
 
-        story(told, Endless)
+        run_with_actor(scenario, Endless)
 
-    def test_another_process_of_the_peer_asks_for_another_state(self) -> None:
-        """Its jobs may have the numbers of the one before."""
+    def test_a_restarted_peer_gets_a_fresh_snapshot(self) -> None:
+        """It may reuse the job numbers of its previous process."""
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, request = await applied(pair, b"x")
             await ask(peer, 0, 10)
             await take(peer)
@@ -296,10 +303,10 @@ class TestGiving:
             await ask(peer, 0)
             assert (await take(peer))[1] == state_after(b"x", b"y")
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_state_that_nobody_asks_for_is_let_go(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        async def told(pair: Pair) -> None:
+    def test_an_idle_job_is_dropped(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"x")
             await ask(peer, 0, 10)
             await take(peer)
@@ -308,14 +315,14 @@ class TestGiving:
             await ask(peer, 10)
             await rejected(peer)
 
-        story(told)
+        run_with_actor(scenario)
 
 
-class TestWhatASnapshotSaysOfItself:
-    """Schedule 8: who computed it, and since which agreed point."""
+class TestProvenance:
+    """A snapshot records which member computed its state, and the last agreed state hash (schedule 8)."""
 
     @pytest.mark.parametrize("agreed", [1, 2])
-    def test_whoever_continues_from_it_knows_it(self, agreed: int) -> None:
+    def test_a_restore_keeps_the_provenance(self, agreed: int) -> None:
         provenance = Provenance(
             computed_by=BY.computed_by, agreed=Checkpoint(index=LogIndex(agreed), state_hash=b"c" * 16)
         )
@@ -323,8 +330,8 @@ class TestWhatASnapshotSaysOfItself:
         host.restore([memoryview(state_after(b"x", b"y", provenance=provenance))])
         assert host.provenance == provenance
 
-    def test_an_agreed_point_ahead_of_it_is_left_out(self) -> None:
-        """A peer remembers what it agreed to; an application that died since is not as far again yet."""
+    def test_an_agreed_hash_beyond_the_snapshot_is_omitted(self) -> None:
+        """A restarted application may be behind the agreed hash that its peer remembers."""
         ahead = Provenance(computed_by=BY.computed_by, agreed=Checkpoint(index=LogIndex(3), state_hash=b"c" * 16))
         host = ApplicationHost(Journal(), SessionLimits())
         host.restore([memoryview(state_after(b"x", b"y", provenance=ahead))])
@@ -336,7 +343,7 @@ class TestRestoring:
 
     @pytest.fixture(autouse=True)
     def snapshots(self, monkeypatch: pytest.MonkeyPatch, ray: SimpleNamespace) -> list[Any]:
-        """What reading the peer's snapshot brings, one after the other; a state, or an error."""
+        """The results of successive snapshot reads: each a state or an error."""
         found: list[Any] = []
 
         def read(peer: Actor, restore: Restore) -> Iterator[memoryview]:
@@ -349,10 +356,10 @@ class TestRestoring:
         monkeypatch.setattr(snapshot_transfer, "read_snapshot", read)
         return found
 
-    def test_it_attaches_again_with_the_state_of_the_snapshot(self, snapshots: list[Any]) -> None:
+    def test_the_actor_attaches_again_with_the_restored_state(self, snapshots: list[Any]) -> None:
         snapshots.append(state_after(b"x", b"y"))
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer = await pair.listening.accept()
             first = await peer.answer_attach(RESTORE)
             second = await peer.answer_attach(attached(2))
@@ -363,13 +370,13 @@ class TestRestoring:
             assert await pair.query(b"all", consistency="stale") == found(b"all:x,y,z", applied_index=3)
             assert await pair.error() is None
 
-        story(told)
+        run_with_actor(scenario)
 
     @pytest.mark.long
     @pytest.mark.parametrize(
         "failure", [SnapshotGone("gone", file=""), SnapshotFailed("late"), b"no state at all", "no name"]
     )
-    def test_one_that_cannot_be_read_is_tried_again_without_a_state(
+    def test_after_a_failed_restore_the_actor_attaches_without_state(
         self, snapshots: list[Any], ray: SimpleNamespace, failure: object
     ) -> None:
         ray.has_name = failure != "no name"
@@ -377,7 +384,7 @@ class TestRestoring:
             snapshots.append(failure)
         snapshots.append(state_after(b"x", b"y"))
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer = await pair.listening.accept()
             await peer.answer_attach(RESTORE)
             again = await peer.take_attach()
@@ -388,12 +395,12 @@ class TestRestoring:
             await peer.send((IpcKind.ATTACH_ANSWER, 0, application_messages.ATTACH_ANSWER.encode(RESTORE)))
             assert (await peer.take_attach()).applied_index == 2
 
-        story(told)
+        run_with_actor(scenario)
 
-    def test_a_state_that_is_of_no_use_any_more_is_given_up_and_who_waits_is_told(self, snapshots: list[Any]) -> None:
+    def test_an_outdated_state_is_dropped_and_its_waiting_callers_are_answered(self, snapshots: list[Any]) -> None:
         snapshots.extend([SnapshotFailed("late"), state_after(b"x", b"y")])
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer, _ = await applied(pair, b"other")
             submitted = pair.submit(b"a")
             await peer.take(IpcKind.PROPOSE)
@@ -406,12 +413,12 @@ class TestRestoring:
             await until(lambda: pair.actor._host is not None and pair.actor._host.epoch is not None)
             assert await pair.query(b"all", consistency="stale") == found(b"all:x,y", applied_index=2)
 
-        story(told)
+        run_with_actor(scenario)
 
     def test_clients_are_answered_meanwhile(self, snapshots: list[Any]) -> None:
         snapshots.append(SnapshotFailed("late"))
 
-        async def told(pair: Pair) -> None:
+        async def scenario(pair: Pair) -> None:
             peer = await pair.listening.accept()
             await peer.answer_attach(RESTORE)
             assert await pair.submit(b"a") == application_messages.NotLeader(leader=None)
@@ -420,11 +427,11 @@ class TestRestoring:
             await peer.take_attach()
             await asyncio.sleep(0)
 
-        story(told)
+        run_with_actor(scenario)
 
 
-def test_two_who_want_the_peer_while_it_is_looked_up_both_find_it(ray: SimpleNamespace) -> None:
-    """As where a server begins: it looks the peer up, and the peer has a snapshot for it at once."""
+def test_concurrent_lookups_of_the_peer_share_one_result(ray: SimpleNamespace) -> None:
+    """This happens at startup, if the peer has a snapshot to restore."""
 
     async def look_up() -> None:
         transfer = snapshot_transfer.SnapshotTransfer("g", MemberId(0))

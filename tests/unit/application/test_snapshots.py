@@ -1,4 +1,7 @@
-"""The state of a host as a stream: what continues from it continues as if nothing had happened (C8, schedule 11)."""
+"""`ApplicationHost.snapshot` and `restore`: a restored host behaves exactly like the original.
+
+The snapshot is a stream of bytes with the client sessions, the state hash and the state machine's own state.
+"""
 
 from __future__ import annotations
 
@@ -68,62 +71,61 @@ def _batch(rng: random.Random, index: int) -> Batch:
     )
 
 
-class TestGoingOn:
+class TestRoundTrip:
     @pytest.mark.parametrize("seed", range(40))
-    def test_a_restored_host_answers_and_counts_as_the_one_before(self, seed):
-        """Results, drops of sessions and the state hash: of all that a snapshot left out, something would differ."""
+    def test_a_restored_host_continues_like_the_original(self, seed):
+        """Anything that the snapshot omitted would change a result, an eviction or the state hash."""
         drawn = entries(seed, 120)
         at = random.Random(seed).randrange(1, 100)
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, *drawn[:at])
-        other = restored(one.snapshot(OWN))
-        assert (other.applied_index, other.state_hash) == (at, one.state_hash)
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, *drawn[:at])
+        other = restored(original.snapshot(OWN))
+        assert (other.applied_index, other.state_hash) == (at, original.state_hash)
         other.attach(OTHER_EPOCH)
         for begin in range(at, 120, 7):
-            last = apply(one, begin + 1, *drawn[begin : begin + 7])
+            last = apply(original, begin + 1, *drawn[begin : begin + 7])
             mine = other.apply(apply_request(begin + 1, *drawn[begin : begin + 7], epoch=OTHER_EPOCH))
             assert isinstance(mine, Applied)
             assert (mine.applied_index, mine.state_hash) == (last.applied_index, last.state_hash)
-        assert list(other.snapshot(OWN)) == list(one.snapshot(OWN))
+        assert list(other.snapshot(OWN)) == list(original.snapshot(OWN))
 
     def test_a_retry_gets_its_first_answer(self):
-        """C8: the table of what was answered is part of the state."""
+        """The sessions are part of the state (bug C8)."""
         machine = Journal()
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, entry(batch(1, opens=0)))
-        other = restored(one.snapshot(OWN), machine)
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, entry(batch(1, opens=0)))
+        other = restored(original.snapshot(OWN), machine)
         other.attach(EPOCH)
         apply(other, 2, entry(batch(1)))
         assert machine.commands == [b"1"]
 
-    def test_what_is_applied_meanwhile_does_not_show(self):
-        one = host()
-        one.attach(EPOCH)
+    def test_entries_applied_during_a_snapshot_are_not_in_it(self):
+        original = host()
+        original.attach(EPOCH)
         drawn = entries(5, 40)
-        apply(one, 1, *drawn[:20])
-        expected, chunks = list(one.snapshot(OWN)), one.snapshot(OWN)
-        apply(one, 21, *drawn[20:])
+        apply(original, 1, *drawn[:20])
+        expected, chunks = list(original.snapshot(OWN)), original.snapshot(OWN)
+        apply(original, 21, *drawn[20:])
         fields = FieldReader(map(memoryview, chunks))
         assert (fields.read(str), fields.read(int)) == ("raft-actors state 3", 20)
         assert restored(expected).applied_index == 20
 
-    def test_its_moment_is_the_call_for_a_machine_that_is_a_generator_too(self):
-        """Such a machine looks at its state when its first fragment is asked for; hundreds of fields stand before
-        that."""
+    def test_a_generator_machine_is_also_captured_at_the_call(self):
+        """A generator runs only when its first fragment is requested, which would be after all session fields."""
 
         class Lazy(Journal):
             def snapshot(self) -> Iterator[bytes]:
                 yield b"%d" % len(self.commands)
 
-        one = host(Lazy())
-        one.attach(EPOCH)
-        apply(one, 1, *entries(5, 20))
-        count = len(one._machine.commands)
-        fragments = one.snapshot(OWN)
-        apply(one, 21, *entries(6, 20))
-        assert len(one._machine.commands) > count
+        original = host(Lazy())
+        original.attach(EPOCH)
+        apply(original, 1, *entries(5, 20))
+        count = len(original._machine.commands)
+        fragments = original.snapshot(OWN)
+        apply(original, 21, *entries(6, 20))
+        assert len(original._machine.commands) > count
         assert list(fragments)[-1] == b"%d" % count
 
     def test_equal_states_give_equal_bytes_whatever_the_hash_seed(self):
@@ -147,12 +149,12 @@ class TestGoingOn:
 
 
 class TestTheStream:
-    def test_these_bytes_are_on_disks(self):
+    def test_golden_bytes(self):
         """docs/internals/formats.md; a change needs another format."""
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, entry(batch(1, b"x", opens=0), stamp_ms=7))
-        data = b"".join(one.snapshot(OWN))
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, entry(batch(1, b"x", opens=0), stamp_ms=7))
+        data = b"".join(original.snapshot(OWN))
         assert (
             data.hex()
             == (
@@ -161,7 +163,7 @@ class TestTheStream:
                 + "01"
                 + "01"
                 + "c410"
-                + one.state_hash.hex()
+                + original.state_hash.hex()
                 + "c410"
                 + BY.hex()
                 + "00"  # nothing agreed
@@ -180,20 +182,20 @@ class TestTheStream:
         )
 
     @pytest.mark.parametrize("agreed", [None, Checkpoint(index=LogIndex(4), state_hash=b"a" * 16)])
-    def test_it_says_who_computed_it(self, agreed):
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, *entries(1, 5))
-        assert one.provenance is None
+    def test_the_provenance_round_trips(self, agreed):
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, *entries(1, 5))
+        assert original.provenance is None
         provenance = Provenance(computed_by=DirectoryId(BY), agreed=agreed)
-        assert restored(one.snapshot(provenance)).provenance == provenance
+        assert restored(original.snapshot(provenance)).provenance == provenance
 
     @pytest.mark.parametrize("size", [1, 2, 3, 7, 50])
-    def test_it_may_come_in_any_fragments(self, size):
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, *entries(9, 30))
-        data = b"".join(one.snapshot(OWN))
+    def test_the_stream_may_be_split_anywhere(self, size):
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, *entries(9, 30))
+        data = b"".join(original.snapshot(OWN))
         fragments = [data[at : at + size] for at in range(0, len(data), size)]
         reader = FieldReader(map(memoryview, fragments))
         whole = FieldReader(map(memoryview, [data]))
@@ -201,12 +203,12 @@ class TestTheStream:
             assert reader.read(kind) == whole.read(kind)
         assert b"".join(reader.rest()) == b"".join(whole.rest())
 
-    def test_what_is_changed_or_cut_off_is_rejected_or_another_state(self):
-        """Checksums are the storage's; here nothing but `Malformed` may come out, and nothing half restored be used."""
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, *entries(9, 30))
-        data = b"".join(one.snapshot(OWN))
+    def test_a_damaged_stream_raises_nothing_but_malformed(self):
+        """Detecting all damage is the job of the storage's checksums."""
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, *entries(9, 30))
+        data = b"".join(original.snapshot(OWN))
         rng = random.Random(1)
         for _ in range(600):
             changed = bytearray(data)
@@ -243,49 +245,49 @@ class TestTheStream:
             (*OF_C, 2, 1, 3, 0, join_fragments([b"r"] * 7)),
         ],
     )
-    def test_what_no_host_wrote_is_rejected(self, fields):
+    def test_impossible_fields_are_rejected(self, fields):
         with pytest.raises(Malformed):
             restored(pack_fields(fields))
 
 
-class TestWhoMayBeRestored:
-    def test_a_host_that_applied_something_is_not(self):
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, *entries(1, 3))
-        chunks = list(one.snapshot(OWN))
+class TestPreconditions:
+    def test_a_host_that_has_applied_entries_cannot_be_restored(self):
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, *entries(1, 3))
+        chunks = list(original.snapshot(OWN))
         with pytest.raises(AssertionError):
-            one.restore(map(memoryview, chunks))
+            original.restore(map(memoryview, chunks))
 
     def test_a_stopped_host_gives_no_snapshot(self):
         class Broken(Journal):
             def apply(self, index: int, command: bytes) -> bytes:
                 raise RuntimeError
 
-        one = host(Broken())
-        one.attach(EPOCH)
+        original = host(Broken())
+        original.attach(EPOCH)
         with pytest.raises(ApplicationStopped):
-            apply(one, 1, entry(batch(1, opens=0)))
+            apply(original, 1, entry(batch(1, opens=0)))
         with pytest.raises(ApplicationStopped):
-            one.snapshot(OWN)
+            original.snapshot(OWN)
 
-    def test_a_machine_that_gives_no_bytes_is_told_so(self):
+    def test_a_fragment_that_is_not_bytes_raises_type_error(self):
         class Wrong(Journal):
             def snapshot(self) -> Iterator[bytes]:
                 yield "text"  # type: ignore[misc]
 
-        one = host(Wrong())
-        one.attach(EPOCH)
-        apply(one, 1, entry(batch(1, opens=0)))
+        original = host(Wrong())
+        original.attach(EPOCH)
+        apply(original, 1, entry(batch(1, opens=0)))
         with pytest.raises(TypeError, match="bytes"):
-            list(one.snapshot(OWN))
+            list(original.snapshot(OWN))
 
-    def test_the_state_hashes_of_before_are_not_reported_again(self):
+    def test_state_hashes_from_before_the_snapshot_are_not_reported_again(self):
         """They were compared already, or computed by another (schedule 8 a)."""
-        one = host()
-        one.attach(EPOCH)
-        apply(one, 1, *entries(1, 1_100))
-        assert one.checkpoints()
-        other = restored(one.snapshot(OWN))
+        original = host()
+        original.attach(EPOCH)
+        apply(original, 1, *entries(1, 1_100))
+        assert original.checkpoints()
+        other = restored(original.snapshot(OWN))
         assert other.checkpoints() == ()
         assert other.applied_index == LogIndex(1_100)

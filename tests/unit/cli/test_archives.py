@@ -27,7 +27,7 @@ from tests.support.s3 import S3
 
 
 def write_archive(uri: str, options: dict[str, str] | None = None, *, ended: bool = True) -> rig.Path:
-    """Two owners; the second has a snapshot, and two segments behind it."""
+    """Writes an archive with two owners. The second has a snapshot and two later segments."""
     path = rig.Path()
     path.running(about={"job": "first"}).end()
     leader = path.running(about={"job": "second"})
@@ -71,7 +71,7 @@ def test_the_points_and_the_owners_are_listed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("harm", [lambda file: file.write_bytes(file.read_bytes()[:-1]), Path.unlink])
-def test_verify_names_the_object_and_the_latest_point_without_it(
+def test_verify_names_the_damaged_object_and_the_latest_intact_point(
     tmp_path: Path, harm: Callable[[Path], object]
 ) -> None:
     path = write_archive(str(tmp_path), ended=False)
@@ -117,7 +117,7 @@ def test_the_archive_of_a_running_store_is_not_deleted(tmp_path: Path, monkeypat
     assert all((tmp_path / "jobs" / name).exists() for name in path.bucket.objects)
 
 
-def test_the_same_in_a_bucket(s3: S3) -> None:
+def test_the_commands_work_on_an_s3_bucket(s3: S3) -> None:
     write_archive(s3.uri, s3.options)
     endpoint = f"--storage-option=endpoint={s3.options['endpoint']}"
     assert "is intact" in run("verify", s3.uri, endpoint).stderr
@@ -133,7 +133,7 @@ def test_the_calls_import_no_ray(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", f"{script}; assert 'ray' not in sys.modules", tmp_path], check=True)
 
 
-def test_other_files_change_no_verdict_and_no_reader_touches_the_folder(tmp_path: Path) -> None:
+def test_foreign_files_are_ignored_and_reading_changes_nothing(tmp_path: Path) -> None:
     write_archive(str(tmp_path))
     (tmp_path / "jobs" / "checkpoint_000000").mkdir()
     (tmp_path / "jobs" / "checkpoint_000000" / "model.pt").touch()
@@ -143,7 +143,7 @@ def test_other_files_change_no_verdict_and_no_reader_touches_the_folder(tmp_path
     assert decide(complete(survey(open_bucket(f"{tmp_path}/jobs")))).point is not None
 
 
-def test_an_interrupted_deletion_is_not_called_sound(tmp_path: Path) -> None:
+def test_a_partly_deleted_archive_fails_verification(tmp_path: Path) -> None:
     write_archive(str(tmp_path))
     complete(
         owners.create_owner_marker(

@@ -1,4 +1,7 @@
-"""`raft-kv bench` on a store in this process: what is under way, what a latency counts from, no key left."""
+"""`raft-kv bench`, the load generator, against a fake store: concurrency, latency measurement and replay.
+
+A *closed loop* keeps a fixed number of operations in flight. An *open loop* starts them on a schedule.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +31,7 @@ from tests.support.client.world import FakeGroup, FakeServers
 
 
 class Store(dict[str, Any]):
-    """As much of a client as the command uses; answers at once."""
+    """A dict with the client methods that the command uses. It answers at once."""
 
     put_many = dict.update
 
@@ -54,7 +57,7 @@ def at_once(number: int) -> Iterator[PlannedCall]:
     return (PlannedCall("put", f"{each}", 1) for each in range(number))
 
 
-def test_so_many_operations_are_under_way_and_never_more() -> None:
+def test_the_number_of_operations_in_flight_is_as_requested() -> None:
     under_way, most, lock = 0, 0, threading.Lock()
     together = threading.Barrier(4, timeout=10)
 
@@ -91,8 +94,8 @@ def test_a_store_that_answers_nothing_ends_the_load() -> None:
     assert begun == ["0"]
 
 
-def test_who_waits_behind_a_stall_waits_from_when_he_was_due() -> None:
-    """The store stands still for 0.3 s, and 30 operations were due meanwhile: one slow one is not all."""
+def test_open_loop_latency_counts_from_the_scheduled_time() -> None:
+    """About 30 operations are due during a stall of 0.3 s, and all of them must show the delay."""
     store: Any = Store()
     put = store.submit_put
 
@@ -135,7 +138,7 @@ def test_an_open_loop_records_when_an_operation_was_due() -> None:
     assert closed["t_intended"] is None
 
 
-def test_a_run_is_played_again_on_keys_of_its_own(tmp_path: Path) -> None:
+def test_a_replay_uses_its_own_key_prefix(tmp_path: Path) -> None:
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
         for number, op in enumerate(("put", "append", "get", "scan", "delete")):
             row = {"op_id": f"{number}", "client": "c", "op": op, "status": "ok", "key": None if op == "scan" else "a"}
@@ -153,7 +156,7 @@ def test_a_run_is_played_again_on_keys_of_its_own(tmp_path: Path) -> None:
     assert played.took_s >= 0.01
 
 
-def test_a_run_without_such_operations_is_rejected_and_others_are_counted(
+def test_operations_that_cannot_be_replayed_are_counted_or_rejected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     scan = {"op_id": "1", "client": "c", "op": "scan", "status": "ok", "t_invoke": 0}
@@ -167,7 +170,7 @@ def test_a_run_without_such_operations_is_rejected_and_others_are_counted(
     assert "1 of 2 operations are not replayed" in capsys.readouterr().err
 
 
-def test_a_run_is_played_when_its_operations_were_due(tmp_path: Path) -> None:
+def test_a_replay_follows_the_scheduled_times(tmp_path: Path) -> None:
     """An open loop that fell behind shall not fall behind in the same way again."""
     with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
         for number, began_s in enumerate((5, 9)):
@@ -181,7 +184,7 @@ def test_a_p99_needs_a_hundred_operations() -> None:
     assert (few["p99_ms"], few["max_ms"], enough["p99_ms"]) == (None, 1, 1)
 
 
-def test_it_measures_both_operations_and_leaves_the_store_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bench_measures_puts_and_gets_and_leaves_no_key(monkeypatch: pytest.MonkeyPatch) -> None:
     store = Store(kept=1)
     monkeypatch.setattr(Common, "store", lambda _: nullcontext(store))
     words = ["bench", "--seconds", "0.02", "--outstanding", "2", "--format", "json"]

@@ -1,4 +1,7 @@
-"""`raft-kv load`: what is written and how many at a time, and what is said about it."""
+"""`put_all` writes the items of `raft-kv load` in concurrent batches, and reports how far it got.
+
+The store is a fake.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +20,12 @@ from raft_actors.kv.cli.load import BATCH_BYTES_MAX, BATCH_COUNT_MAX, OPEN_MAX, 
 from raft_actors.kv.errors import BATCH_TOO_LARGE, KEY_TOO_LARGE, QUEUE_FULL
 
 
-class Remembers:
-    """A store that rejects what `end` names. Batches end when somebody waits for one of them, the newest first."""
+class FakeStore:
+    """Fails each key for which `end` returns an error. Batches complete only when one is awaited, the newest first."""
 
     def __init__(self, end: Callable[[str], BaseException | None] = lambda _: None) -> None:
         self.values: dict[str, object] = {}
-        self.open: list[Waited] = []
+        self.open: list[LazyFuture] = []
         self.open_max = self.batches = 0
         self.queues: dict[str, list[list[object]]] = {}
         self._end = end
@@ -41,7 +44,7 @@ class Remembers:
     ) -> Future[dict[str, int]]:
         under_way = {key for each in self.open for key in each.values}
         assert not under_way & values.keys(), "a key is in two batches under way"
-        self.open.append(Waited(self, values))
+        self.open.append(LazyFuture(self, values))
         self.open_max = max(self.open_max, len(self.open))
         self.batches += 1
         return self.open[-1]
@@ -64,10 +67,10 @@ class Remembers:
                 batch.set_exception(failure)
 
 
-class Waited(Future[dict[str, int]]):
-    """Ends when somebody waits, so that nothing ends before it must."""
+class LazyFuture(Future[dict[str, int]]):
+    """Completes only when it is waited for."""
 
-    def __init__(self, store: Remembers, values: Mapping[str, object]) -> None:
+    def __init__(self, store: FakeStore, values: Mapping[str, object]) -> None:
         super().__init__()
         self._store = store
         self.values = values
@@ -94,39 +97,39 @@ TOO_LARGE = KEY_TOO_LARGE.of(size_bytes=9, size_bytes_max=8)
 
 
 class TestWriting:
-    def test_all_are_written_and_their_bytes_told(self) -> None:
-        store, told = Remembers(), list[int]()
+    def test_all_items_are_written_and_their_bytes_reported(self) -> None:
+        store, told = FakeStore(), list[int]()
         assert put_all(store, items("a", "b"), written=told.append) == 2
         assert (store.values, sum(told)) == ({"a": 1, "b": 2}, 20)
 
     def test_batches_are_under_way_together_but_never_more_than_the_bound(self) -> None:
-        store, count = Remembers(), 10 * OPEN_MAX * BATCH_COUNT_MAX
+        store, count = FakeStore(), 10 * OPEN_MAX * BATCH_COUNT_MAX
         assert load(store, items(*map(str, range(count)))) == len(store.values) == count
         assert (store.batches, store.open_max) == (10 * OPEN_MAX, OPEN_MAX)
 
-    def test_items_of_queues_come_behind_all_keys_and_in_their_order(self) -> None:
-        store, half = Remembers(), BATCH_BYTES_MAX // 2
+    def test_queue_items_are_written_after_all_keys_and_in_order(self) -> None:
+        store, half = FakeStore(), BATCH_BYTES_MAX // 2
         assert load(store, items("a", *map(QueueName, "xxxyy"), "b", size_bytes=half)) == 7
         assert store.values == {"a": 1, "b": 7}
         assert store.queues == {"x": [[2, 3], [4]], "y": [[5, 6]]}
 
-    def test_items_that_are_rejected_stop_it(self) -> None:
-        store = Remembers(lambda name: QUEUE_FULL.of(count=1, count_max=1) if name == "x" else None)
+    def test_a_rejected_queue_item_stops_the_load(self) -> None:
+        store = FakeStore(lambda name: QUEUE_FULL.of(count=1, count_max=1) if name == "x" else None)
         with pytest.raises(LoadStopped, match=r"^in:2: the queue has .*\(written: 1, unknown: 0, not written: 2\)"):
             load(store, items("a", *map(QueueName, "xxy")))
 
     def test_a_batch_is_bounded_in_bytes_too(self) -> None:
-        store = Remembers()
+        store = FakeStore()
         assert load(store, items("a", "b", "c", size_bytes=BATCH_BYTES_MAX // 2)) == 3
         assert store.batches == 2
 
-    def test_of_a_key_that_comes_twice_the_last_line_wins_whatever_the_order_of_answers(self) -> None:
-        store = Remembers()
+    def test_the_last_line_of_a_duplicate_key_wins(self) -> None:
+        store = FakeStore()
         assert load(store, items("a", "b", "a", "c", "b", "a")) == 6
         assert store.values == {"a": 6, "b": 5, "c": 4}
 
-    def test_a_rejected_batch_is_put_line_by_line_until_the_one_to_blame(self) -> None:
-        store = Remembers(lambda key: TOO_LARGE if key == "b" else None)
+    def test_a_rejected_batch_is_retried_line_by_line_to_find_the_bad_line(self) -> None:
+        store = FakeStore(lambda key: TOO_LARGE if key == "b" else None)
         with pytest.raises(LoadStopped) as stopped:
             load(store, items("a", "b", "c"))
         assert str(stopped.value).startswith("in:2: the key has 9 bytes")
@@ -134,7 +137,7 @@ class TestWriting:
         assert store.values == {"a": 1}
 
     def test_a_rejection_before_anything_is_sent_names_its_line_too(self) -> None:
-        class Rejects(Remembers):
+        class Rejects(FakeStore):
             def submit_put_many(
                 self, values: Mapping[str, object], *, timeout_s: float | None = None
             ) -> Future[dict[str, int]]:
@@ -144,7 +147,7 @@ class TestWriting:
             load(Rejects(lambda key: TOO_LARGE if key == "c" else None), items("a", "b", "c"))
 
     def test_a_batch_that_only_was_too_large_is_written_line_by_line(self) -> None:
-        class Rejects(Remembers):
+        class Rejects(FakeStore):
             def submit_put_many(
                 self, values: Mapping[str, object], *, timeout_s: float | None = None
             ) -> Future[dict[str, int]]:
@@ -161,18 +164,18 @@ class TestWriting:
             (NoQuorum("no leader"), "written: 0, unknown: 0, not written: 2"),
         ],
     )
-    def test_unknown_is_never_said_to_be_unwritten(self, failure: OperationError, counts: str) -> None:
+    def test_an_unknown_outcome_is_not_reported_as_unwritten(self, failure: OperationError, counts: str) -> None:
         with pytest.raises(LoadStopped, match=rf"^in:1: no .*\({counts}\)"):
-            load(Remembers(lambda _: failure), items("a", "b"))
+            load(FakeStore(lambda _: failure), items("a", "b"))
 
     def test_after_a_failure_nothing_more_is_begun(self) -> None:
-        store = Remembers(lambda _: NoQuorum("no leader"))
+        store = FakeStore(lambda _: NoQuorum("no leader"))
         with pytest.raises(LoadStopped):
             load(store, items(*map(str, range(100 * BATCH_COUNT_MAX))))
         assert store.batches == OPEN_MAX
 
     def test_a_bad_line_ends_the_load_after_all_lines_before_it_were_written(self) -> None:
-        store = Remembers()
+        store = FakeStore()
         source = read(b"a 1\nb 2\nbad\nc 3\n", "words.txt")
         with pytest.raises(LoadStopped, match=r"^words\.txt:3: expected .*\(written: 2, unknown: 0, not written: 0\)"):
             load(store, source)
@@ -181,16 +184,16 @@ class TestWriting:
     def test_a_bad_line_does_not_hide_that_a_put_before_it_failed(self) -> None:
         source = read(b"a 1\nbad\n", "in")
         with pytest.raises(LoadStopped, match=r"^in:2: expected .*; in:1: no leader \("):
-            load(Remembers(lambda _: NoQuorum("no leader")), source)
+            load(FakeStore(lambda _: NoQuorum("no leader")), source)
 
-    def test_ctrl_c_waits_for_nothing_and_says_what_is_not_known(self) -> None:
+    def test_ctrl_c_reports_batches_in_flight_as_unknown(self) -> None:
         def interrupted() -> Iterator[InputItem]:
             yield from items(*map(str, range(BATCH_COUNT_MAX + 1)))
             raise KeyboardInterrupt
 
         with pytest.raises(LoadStopped, match=r"^interrupted \(written: 0, unknown: 500, not written: 0\)"):
-            load(Remembers(), interrupted())
+            load(FakeStore(), interrupted())
 
-    def test_a_fault_of_ours_is_no_rejection(self) -> None:
+    def test_an_unexpected_exception_propagates(self) -> None:
         with pytest.raises(ZeroDivisionError):
-            load(Remembers(lambda _: ZeroDivisionError()), items("a"))
+            load(FakeStore(lambda _: ZeroDivisionError()), items("a"))

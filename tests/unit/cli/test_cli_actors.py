@@ -1,4 +1,4 @@
-"""`raft-kv actors` and `raft-kv actor`, on a store in memory."""
+"""`raft-kv actors` and `raft-kv actor` inspect the stored state of durable actors. The store is in memory."""
 
 from __future__ import annotations
 
@@ -41,6 +41,6 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
 
 
 @pytest.mark.parametrize(("tickets", "stored"), [([1, 2, 2], 3), ([1, 2, 4], 4), ([1, 2, 3], 4)])
-def test_the_demo_takes_a_ticket_that_is_missing_or_given_twice_for_a_fault(tickets: list[int], stored: int) -> None:
+def test_the_demo_reports_a_missing_or_duplicate_ticket_as_a_fault(tickets: list[int], stored: int) -> None:
     assert list(TicketsOutcome(tickets=tickets, stored=stored, killed_after=1).faults())
     assert not list(TicketsOutcome(tickets=[2, 1, 3], stored=3, killed_after=1).faults())

@@ -1,4 +1,4 @@
-"""`raft-kv doctor`: what is a problem, and that secrets are not shown."""
+"""The checks behind `raft-kv doctor`, called directly with sample rows: problems, the verdict, and security risks."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raft_actors.kv.cli.doctor import (
 )
 from raft_actors.network import ray_internals
 
-WELL: dict[str, Any] = {
+HEALTHY: dict[str, Any] = {
     "member": 1,
     "state": "running",
     "error": None,
@@ -33,28 +33,30 @@ NODE = RayNode(node_id="n", address="10.0.0.1", labels={})
 
 
 class TestProblems:
-    def test_a_healthy_member_is_none(self) -> None:
-        assert member_problems(WELL) == []
+    def test_a_healthy_member_has_no_problem(self) -> None:
+        assert member_problems(HEALTHY) == []
 
-    def test_each_thing_that_is_wrong_with_a_member_is_a_sentence(self) -> None:
-        assert member_problems(WELL | {"state": "failed", "error": "damage"}) == [
+    def test_each_problem_of_a_member_is_one_sentence(self) -> None:
+        assert member_problems(HEALTHY | {"state": "failed", "error": "damage"}) == [
             "member 1: its state is 'failed': damage"
         ]
-        assert member_problems(WELL | {"failure": "its server cannot attach"}) == ["member 1: its server cannot attach"]
-        assert "deleted or moved" in member_problems(WELL | {"data": None})[0]
-        assert "server actor does not respond" in member_problems(WELL | {"server_ms": None})[0]
+        assert member_problems(HEALTHY | {"failure": "its server cannot attach"}) == [
+            "member 1: its server cannot attach"
+        ]
+        assert "deleted or moved" in member_problems(HEALTHY | {"data": None})[0]
+        assert "server actor does not respond" in member_problems(HEALTHY | {"server_ms": None})[0]
         silent = {"state": "unreachable", "error": "its node is gone", "peer_ms": None, "data": None}
         for node, where in ((None, ""), ("10.0.0.7", " on node 10.0.0.7")):
-            (problem,) = member_problems(WELL | silent | {"node": node})
+            (problem,) = member_problems(HEALTHY | silent | {"node": node})
             assert problem == f"member 1: its peer{where} is unreachable: its node is gone"
 
     def test_a_directory_is_not_called_deleted_if_its_node_could_not_be_searched(self) -> None:
-        assert member_problems(WELL | {"data": None}, searched=False) == []
+        assert member_problems(HEALTHY | {"data": None}, searched=False) == []
 
-    def test_a_nodes_version_does_not_matter_to_members_that_bring_their_own(self) -> None:
+    def test_a_nodes_version_is_ignored_if_members_ship_their_own_code(self) -> None:
         assert node_problems(NODE, {"raft_actors": "0.0.9"}, None, version_matters=False) == []
 
-    def test_a_node_with_other_code_or_without_a_place_for_data_is_a_problem(self) -> None:
+    def test_another_version_or_an_unusable_data_directory_is_a_problem(self) -> None:
         assert node_problems(NODE, {}, None) == []
         (version,) = node_problems(NODE, {"raft_actors": "0.0.9"}, None)
         assert version.startswith("node 10.0.0.1: raft-actors 0.0.9 is installed there, but ")
@@ -65,7 +67,7 @@ class TestProblems:
 
 
 class TestVerdict:
-    def test_it_is_never_better_than_what_stands_above_it(self) -> None:
+    def test_the_verdict_reflects_the_problems_and_risks(self) -> None:
         assert Findings(group="g", runs=True).verdict() == "No problems found."
         assert Findings(group="g", runs=True, problems=["t"], risks=["r"]).verdict().startswith("Problems found: 1.")
         assert Findings(group="g", runs=True, risks=["r"]).verdict() == "No problems found. Risks found: 1."
@@ -73,7 +75,7 @@ class TestVerdict:
 
 
 class TestLookingAtANode:
-    def test_the_sync_is_measured_where_the_root_would_be_made_and_leaves_nothing(self, tmp_path: Path) -> None:
+    def test_fsync_is_measured_without_creating_the_data_root(self, tmp_path: Path) -> None:
         row = inspect_node(str(tmp_path / "not" / "yet"))
         assert row["data_root"] == str(tmp_path / "not" / "yet")
         assert row["fsync_ms"] >= 0
@@ -112,7 +114,7 @@ class TestSecurity:
         assert security_risks({}, tmp_path) == []
         assert "can run code" in security_risks({"RAY_AUTH_MODE": "disabled"}, tmp_path)[0]
 
-    def test_without_token_and_tls_it_says_what_that_means(
+    def test_the_risks_of_running_without_token_and_tls_are_explained(
         self, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
     ) -> None:
         monkeypatch.setattr(ray_internals, "is_token_mode", lambda: False)

@@ -1,4 +1,4 @@
-"""`raft-kv` without a Ray: wrong words end in one sentence and an exit code, and nothing is ever started."""
+"""`raft-kv` without a Ray cluster: its help texts, and the message and exit code for each usage error."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ def invoke(*words: str, stdin: str | None = None) -> Result:
 
 
 QUESTIONS = {"actor", "unlock", "get", "delete", "status", "doctor"}
-"""Commands whose exit code 1 is an answer."""
+"""Commands whose exit code 1 means "no", and which therefore fail with code 2."""
 
 
 @pytest.fixture
-def nobody() -> str:
+def unused_address() -> str:
     """An address where nothing listens."""
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
@@ -61,8 +61,8 @@ def nobody() -> str:
 
 
 @pytest.mark.parametrize("command", ["top", "watch"])
-def test_what_continues_until_ctrl_c_ends_well_with_it(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And does not say "Aborted!"."""
+def test_ctrl_c_ends_a_continuous_command_with_code_0(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without Click's message "Aborted!"."""
 
     def interrupted(*_: object) -> Iterator[kv.Change]:
         raise KeyboardInterrupt
@@ -98,16 +98,16 @@ class TestWithoutRay:
         ],
         ids=" ".join,
     )
-    def test_every_command_says_in_one_sentence_how_to_start_one(self, words: list[str], nobody: str) -> None:
-        result = invoke(*words, "--address", nobody)
+    def test_every_command_says_in_one_sentence_how_to_start_ray(self, words: list[str], unused_address: str) -> None:
+        result = invoke(*words, "--address", unused_address)
         assert (result.exit_code, result.stdout) == (2 if words[0] in QUESTIONS else 1, "")
-        assert result.stderr.startswith(f"Error: No Ray head answers at '{nobody}'")
+        assert result.stderr.startswith(f"Error: No Ray head answers at '{unused_address}'")
         assert "`ray start --head`" in result.stderr
         assert result.stderr.count("\n") == 1
 
-    def test_the_environment_names_the_address_and_the_option_wins(self, nobody: str) -> None:
-        runner = CliRunner(env={"RAY_ADDRESS": nobody})
-        assert nobody in runner.invoke(cli, ["status"]).stderr
+    def test_the_environment_names_the_address_and_the_option_wins(self, unused_address: str) -> None:
+        runner = CliRunner(env={"RAY_ADDRESS": unused_address})
+        assert unused_address in runner.invoke(cli, ["status"]).stderr
         assert "'elsewhere'" in runner.invoke(cli, ["status", "--address", "elsewhere"]).stderr
 
     @pytest.mark.parametrize("address", ["local", "ray://127.0.0.1:1"])
@@ -116,8 +116,8 @@ class TestWithoutRay:
         assert result.exit_code == 1
         assert "is not the address of a running cluster" in result.stderr
 
-    def test_an_odd_name_is_rejected_before_anything_is_connected(self, nobody: str) -> None:
-        result = invoke("--name", "a/b", "status", "--address", nobody)
+    def test_an_invalid_name_is_rejected_before_connecting(self, unused_address: str) -> None:
+        result = invoke("--name", "a/b", "status", "--address", unused_address)
         assert result.exit_code == 2
         assert "cannot name a group" in result.stderr
 
@@ -171,7 +171,7 @@ class TestHelp:
 
 
 class TestEvenNumbers:
-    def test_four_members_bear_no_more_losses_than_three(self) -> None:
+    def test_the_tolerance_text_advises_against_an_even_number_of_voters(self) -> None:
         assert losses(3) == "Voters: 3. The store can tolerate the loss of 1 of them."
         assert "loss of 1 of them. That is no better than with 3, so prefer an odd number of voters." in losses(4)
         assert "loss of none of them. That is no better than with 1, so prefer an odd number of voters." in losses(2)
@@ -222,7 +222,7 @@ class TestOptions:
         ],
         ids=" ".join,
     )
-    def test_what_makes_no_sense_is_rejected_as_usage(self, words: list[str]) -> None:
+    def test_invalid_arguments_are_usage_errors(self, words: list[str]) -> None:
         result = invoke(*words)
         assert (result.exit_code, result.stdout) == (2, "")
         assert "Error: " in result.stderr
@@ -234,21 +234,21 @@ class TestOptions:
             assert "Permanently delete the data of store 'default'" in result.stderr
             assert "Aborted" in result.stderr
 
-    def test_a_new_cluster_is_restored_by_those_only_who_say_so(self) -> None:
+    def test_recover_requires_force_new_cluster(self) -> None:
         result = invoke("recover", "--from", "1")
         assert (result.exit_code, result.stdout) == (1, "")
         assert "Acknowledged writes that only the other members hold will be lost" in result.stderr
         assert "add --force-new-cluster" in result.stderr
         assert "`raft-kv member replace`" in result.stderr
 
-    def test_a_file_that_does_not_say_what_it_is(self, tmp_path: Path) -> None:
+    def test_load_asks_for_the_format_of_an_unknown_file_type(self, tmp_path: Path) -> None:
         file = tmp_path / "words.parquet"
         file.write_text("a 1\n")
         result = invoke("load", str(file))
         assert (result.exit_code, result.stdout) == (2, "")
         assert "Give --input-format" in result.stderr
 
-    def test_a_file_that_is_not_there(self, tmp_path: Path) -> None:
+    def test_load_reports_a_missing_file(self, tmp_path: Path) -> None:
         result = invoke("load", str(tmp_path / "none.csv"))
         assert result.exit_code == 1
         assert "No such file" in result.stderr

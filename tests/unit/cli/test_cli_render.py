@@ -1,4 +1,4 @@
-"""Data on stdout: readable as a table, exact as JSON and YAML, and never obeyed by a terminal."""
+"""How `raft-kv` prints values and rows as a table, JSON or YAML. Stored control characters are escaped."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ class TestValues:
         assert parse(text) == value
         assert not str(text).endswith(("\n", "..."))
 
-    def test_a_stored_value_is_exact_where_json_has_no_word_for_it(self) -> None:
+    def test_a_value_without_a_json_type_is_tagged(self) -> None:
         assert value_text((1, b"hi"), "table") == '{"kv:tuple": [1, {"kv:bytes": "aGk="}]}'
         assert json.loads(value_text([math.nan], "json")) == [{"kv:float": "nan"}]
 
-    def test_what_we_say_of_ourselves_is_plain(self) -> None:
+    def test_status_data_is_simplified_without_tags(self) -> None:
         assert plain((1, {"z": 1j})) == [1, {"z": "1j"}]
         assert plain([math.nan, -math.inf]) == ["nan", "-inf"]
 
-    def test_numbers_and_texts_of_other_classes_are_written_as_what_they_are(self) -> None:
+    def test_subclasses_of_int_float_and_str_are_written_as_plain_values(self) -> None:
         """numpy's, for example, which YAML does not know."""
         kinds = [type("Own", (kind,), {})(7) for kind in (int, float, str)]
         assert document_text(kinds, "yaml") == "- 7\n- 7.0\n- '7'"
@@ -44,7 +44,7 @@ class TestValues:
 class TestRows:
     ROWS = ({"id": 0, "role": "leader", "more": 1}, {"id": 11, "role": None, "more": 2})
 
-    def test_a_table_has_the_columns_asked_for_one_below_the_other(self) -> None:
+    def test_a_table_has_the_requested_columns_aligned(self) -> None:
         assert rows_text(self.ROWS, "table", ("id", "role")) == "id  role\n0   leader\n11  -"
 
     def test_json_has_every_column(self) -> None:
@@ -59,12 +59,12 @@ class TestRows:
         assert cell("\x1b[2Jevil\nline") == r"\x1b[2Jevil\nline"
         assert cell("grüße") == "grüße"
 
-    def test_nor_do_they_as_json(self) -> None:
+    def test_control_characters_are_also_escaped_in_json(self) -> None:
         assert document_text("\x9b2J\x7f\u2028é", "json") == r'"\u009b2J\u007f\u2028é"'
 
     @pytest.mark.parametrize("output", ["table", "json", "yaml"])
     @pytest.mark.parametrize("pages", [[], [()], [ROWS], [ROWS[:1], ROWS[1:]], [ROWS, ()]], ids=str)
-    def test_pages_are_one_text(self, output: str, pages: list[tuple[dict[str, Any], ...]]) -> None:
+    def test_several_pages_print_as_one_document(self, output: str, pages: list[tuple[dict[str, Any], ...]]) -> None:
         rows = [row for page in pages for row in page]
         text = "".join(pages_text(pages, output, ("id", "role")))
         assert text.split() == rows_text(rows, output, ("id", "role")).split()

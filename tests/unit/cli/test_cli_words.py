@@ -1,4 +1,7 @@
-"""`raft-kv get`, `put`, `append`, `delete`, `scan`, `load` on a store in this process: in and out of a shell."""
+"""The data commands of `raft-kv`: `get`, `put`, `append`, `delete`, `scan`, `load`, `locks`, `unlock` and `watch`.
+
+Click's `CliRunner` runs them against a fake client on a real state machine.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ from tests.support.kv.waiters import entry
 
 
 class Client(Store):
-    """As much of a client as the commands use; it opens no pickles."""
+    """The client methods that the commands use. It never unpickles."""
 
     def get(self, key: str, default: Any = None, *, consistency: str = "linearizable") -> Any:
         page = self.page(key, limit=1).items
@@ -59,9 +62,9 @@ class Client(Store):
     def submit_put_many(
         self, values: Mapping[str, object], *, timeout_s: float | None = None
     ) -> Future[dict[str, int]]:
-        done: Future[dict[str, int]] = Future()
-        done.set_result(self.put_many(values))
-        return done
+        run_ok: Future[dict[str, int]] = Future()
+        run_ok.set_result(self.put_many(values))
+        return run_ok
 
 
 @pytest.fixture
@@ -82,7 +85,7 @@ def run(*words: str, stdin: str | bytes | None = None) -> Result:
     return result
 
 
-def done(*words: str, stdin: str | bytes | None = None) -> Result:
+def run_ok(*words: str, stdin: str | bytes | None = None) -> Result:
     result = run(*words, stdin=stdin)
     assert result.exit_code == 0, result.output
     return result
@@ -90,27 +93,27 @@ def done(*words: str, stdin: str | bytes | None = None) -> Result:
 
 class TestADashIsStdin:
     @pytest.mark.parametrize("text", ["-----BEGIN\r\nx\n", "", "\n", "-", "x" * 1_000_000, "7", "ü"])
-    def test_as_text_to_its_last_byte_and_back(self, store: Client, text: str) -> None:
-        done("put", "k", "-", stdin=text.encode())
+    def test_text_from_stdin_round_trips_exactly(self, store: Client, text: str) -> None:
+        run_ok("put", "k", "-", stdin=text.encode())
         assert store.get("k") == text
-        assert done("get", "k", "--raw").stdout_bytes == text.encode()
+        assert run_ok("get", "k", "--raw").stdout_bytes == text.encode()
 
     @pytest.mark.parametrize("data", [b"\x00\xff\n", b"", b"text"])
-    def test_as_bytes(self, store: Client, data: bytes) -> None:
-        done("put", "k", "-", "--bytes", stdin=data)
-        done("append", "k", "-", "--bytes", stdin=data)
+    def test_bytes_from_stdin_round_trip(self, store: Client, data: bytes) -> None:
+        run_ok("put", "k", "-", "--bytes", stdin=data)
+        run_ok("append", "k", "-", "--bytes", stdin=data)
         assert store.get("k") == 2 * data
-        assert done("get", "k", "--raw").stdout_bytes == 2 * data
+        assert run_ok("get", "k", "--raw").stdout_bytes == 2 * data
 
-    def test_as_json_and_behind_what_is_there(self, store: Client) -> None:
-        done("put", "k", "-", "--json", stdin='[1,\n{"kv:tuple": []}]\n')
-        done("append", "k", "-", "--json", stdin="[2]")
+    def test_json_from_stdin_can_be_put_and_appended(self, store: Client) -> None:
+        run_ok("put", "k", "-", "--json", stdin='[1,\n{"kv:tuple": []}]\n')
+        run_ok("append", "k", "-", "--json", stdin="[2]")
         assert store.get("k") == [1, (), 2]
 
-    def test_a_dash_itself_is_json(self, store: Client) -> None:
-        done("put", "k", '"-"', "--json")
+    def test_a_literal_dash_can_be_given_as_json(self, store: Client) -> None:
+        run_ok("put", "k", '"-"', "--json")
         assert store.get("k") == "-"
-        assert done("get", "k").stdout == "-\n"
+        assert run_ok("get", "k").stdout == "-\n"
 
     @pytest.mark.parametrize(
         ("words", "stdin", "why"),
@@ -121,7 +124,7 @@ class TestADashIsStdin:
             (["--json", "--bytes"], b"1", "--json and --bytes cannot be combined"),
         ],
     )
-    def test_what_it_is_not_is_rejected_and_nothing_is_stored(
+    def test_invalid_input_is_rejected_and_nothing_is_stored(
         self, store: Client, words: list[str], stdin: bytes, why: str
     ) -> None:
         result = run("put", "k", "-", *words, stdin=stdin)
@@ -130,73 +133,73 @@ class TestADashIsStdin:
         assert not len(store.machine)
 
 
-class TestWordsThatBeginWithADash:
+class TestArgumentsThatBeginWithADash:
     @pytest.mark.parametrize("word", ["-100", "-5h", "-.5", "-x", "-x=1", "-h1"])
-    def test_are_keys_and_values(self, store: Client, word: str) -> None:
-        done("put", word, word, "--if-version", "0")
+    def test_one_dash_begins_an_ordinary_key_or_value(self, store: Client, word: str) -> None:
+        run_ok("put", word, word, "--if-version", "0")
         assert store.get(word) == word
-        assert done("get", word).stdout == f"{word}\n"
-        assert done("scan", word, "--format", "json").stdout.count(word) == 2
-        done("append", word, word)
-        done("delete", word)
+        assert run_ok("get", word).stdout == f"{word}\n"
+        assert run_ok("scan", word, "--format", "json").stdout.count(word) == 2
+        run_ok("append", word, word)
+        run_ok("delete", word)
         assert not len(store.machine)
 
     @pytest.mark.parametrize(
         "words", [["put", "k", "--jsn"], ["put", "k", "v", "--jsn"], ["scan", "--limt=5"], ["get", "--stael"]]
     )
-    def test_but_two_dashes_are_a_mistyped_option(self, store: Client, words: list[str]) -> None:
+    def test_two_dashes_begin_an_unknown_option(self, store: Client, words: list[str]) -> None:
         result = run(*words)
         assert (result.exit_code, result.stdout) == (2, "")
         assert "No such option" in result.stderr
         assert "Did you mean" in result.stderr
         assert not len(store.machine)
 
-    def test_unless_they_stand_behind_two_of_their_own(self, store: Client) -> None:
-        done("put", "--", "--k", "--json")
+    def test_anything_after_the_separator_is_a_key_or_value(self, store: Client) -> None:
+        run_ok("put", "--", "--k", "--json")
         assert store.get("--k") == "--json"
-        assert done("get", "--", "--k").stdout == "--json\n"
+        assert run_ok("get", "--", "--k").stdout == "--json\n"
 
     def test_h_alone_asks_for_help(self, store: Client) -> None:
-        assert done("put", "-h").stdout == done("put", "--help").stdout
+        assert run_ok("put", "-h").stdout == run_ok("put", "--help").stdout
 
 
 class TestScan:
-    def test_ends_with_the_last_key_and_not_before(self, store: Client) -> None:
+    def test_scan_prints_all_keys_across_pages(self, store: Client) -> None:
         for begin in range(0, 12_000, 4_000):
             store.put_many({f"{number:05}": number for number in range(begin, begin + 4_000)})
-        result = done("scan", "--format", "json")
+        result = run_ok("scan", "--format", "json")
         assert [row["value"] for row in json.loads(result.stdout)] == list(range(12_000))
         assert result.stderr == ""
 
-    def test_says_that_there_is_more_only_if_there_is(self, store: Client) -> None:
+    def test_scan_mentions_more_keys_only_if_there_are_any(self, store: Client) -> None:
         store.put_many({"a": 1, "b": 2, "c": 3})
-        assert "Stopped at 2 keys. To continue, pass --start-after 'b'" in done("scan", "--limit", "2").stderr
+        assert "Stopped at 2 keys. To continue, pass --start-after 'b'" in run_ok("scan", "--limit", "2").stderr
         for words in (["--limit", "3"], ["--limit", "1", "--start-after", "b"], ["x", "--limit", "1"]):
-            assert done("scan", *words).stderr == ""
+            assert run_ok("scan", *words).stderr == ""
 
-    def test_its_json_is_what_load_takes(self, store: Client) -> None:
+    def test_load_accepts_the_json_of_scan(self, store: Client) -> None:
         values = {"b": (b"\xff", -0.0), "f": float("inf"), "t": "\x9b"}
         store.put_many(values)
-        rows = json.loads(done("scan", "--format", "json").stdout)
+        rows = json.loads(run_ok("scan", "--format", "json").stdout)
         for key in values:
             store.delete(key)
         lines = "\n".join(map(json.dumps, rows))
-        assert done("load", "-", "--input-format", "jsonl", stdin=lines).stderr == "stdin: JSON lines\n"
+        assert run_ok("load", "-", "--input-format", "jsonl", stdin=lines).stderr == "stdin: JSON lines\n"
         assert {key: to_encoded(store.get(key)) for key in values} == {
             key: to_encoded(value) for key, value in values.items()
         }
 
 
 class TestLoad:
-    def test_counts_keys_and_says_so_when_lines_are_more(self, store: Client) -> None:
-        result = done("load", "-", "--input-format", "text", "--format", "json", stdin="a 1\na 2\nb 3\n")
+    def test_load_reports_duplicate_keys(self, store: Client) -> None:
+        result = run_ok("load", "-", "--input-format", "text", "--format", "json", stdin="a 1\na 2\nb 3\n")
         assert json.loads(result.stdout) == {"file": "-", "written": 2}
         assert "3 values for 2 keys. The last value of each key wins." in result.stderr
         assert store.get("a") == "2"
 
     def test_a_dry_run_shows_what_is_understood_and_writes_nothing(self, store: Client) -> None:
         words = ["load", "-", "--input-format", "csv", "--dry-run", "--format", "json"]
-        result = done(*words, stdin="value;key\n1,5;price\n" + "".join(f"{n};{n}\n" for n in range(20)))
+        result = run_ok(*words, stdin="value;key\n1,5;price\n" + "".join(f"{n};{n}\n" for n in range(20)))
         assert json.loads(result.stdout)[0] == {"key": "price", "value": "1,5"}
         assert result.stderr == "stdin: CSV, separated by ';'; the first line names the columns\n" + (
             "Only the first 10 are shown.\nKeys: 21. This was a dry run, so nothing was written.\n"
@@ -209,63 +212,63 @@ class TestLoad:
         assert "stdin:1: a key or value has blanks around it" in run(*words, stdin=line).stderr
         assert not len(store.machine)
         for blanks, value in (("strip", "hello"), ("keep", ' "hello"')):
-            done(*words, "--blanks", blanks, stdin=line)
+            run_ok(*words, "--blanks", blanks, stdin=line)
             assert store.get("k1") == value
 
     @pytest.mark.parametrize("end", ["", "bad\n"])
-    def test_warns_of_what_it_wrote_even_if_it_stops_later(self, store: Client, end: str) -> None:
+    def test_warnings_are_printed_even_if_the_load_fails_later(self, store: Client, end: str) -> None:
         result = run("load", "-", "--input-format", "text", stdin=f'a "x"\n{end}')
         assert "stdin:1: a value keeps its quotes" in result.stderr
         assert store.get("a") == '"x"'
 
-    def test_what_the_caller_says_has_to_make_sense(self, store: Client) -> None:
+    def test_invalid_layout_options_are_rejected(self, store: Client) -> None:
         for words in (["--delimiter", ";;"], ["--delimiter", '"'], ["--columns", "a", "b", "--no-header"]):
             assert run("load", "-", "--input-format", "csv", *words, stdin="a,1\n").exit_code == 2
         assert run("load", "-", "--input-format", "text", "--delimiter", ";", stdin="a;1\n").exit_code == 2
-        done("load", "-", "--input-format", "csv", "--delimiter", "tab", stdin="a\t1,5\n")
+        run_ok("load", "-", "--input-format", "csv", "--delimiter", "tab", stdin="a\t1,5\n")
         assert store.get("a") == "1,5"
 
 
 class TestLocks:
-    """Who holds what, and how to take it from him."""
+    """`raft-kv locks` and `raft-kv unlock`."""
 
-    def test_are_shown_in_their_order_and_taken(self, store: Client) -> None:
-        assert done("locks").stdout.startswith("name")
+    def test_locks_lists_contenders_in_order_and_unlock_removes_them(self, store: Client) -> None:
+        assert run_ok("locks").stdout.startswith("name")
         for process in (1, 2):
             store.enter("weights", pack("host", process, "trainer", 10**15))
         store.grant(10_000, b"of another client")
-        rows = json.loads(done("locks", "--format", "json").stdout)
+        rows = json.loads(run_ok("locks", "--format", "json").stdout)
         assert [(row["name"], row["state"], row["process"]) for row in rows] == [
             ("weights", "holding", 1),
             ("weights", "waiting (1 ahead)", 2),
             (None, "lease", None),
         ]
-        assert "Released 'weights' from trainer, process 1 on host" in done("unlock", "weights").stderr
-        assert "holding" in done("locks", "wei").stdout.splitlines()[1]
-        done("unlock", "weights", "--id", str(rows[1]["id"]))
+        assert "Released 'weights' from trainer, process 1 on host" in run_ok("unlock", "weights").stderr
+        assert "holding" in run_ok("locks", "wei").stdout.splitlines()[1]
+        run_ok("unlock", "weights", "--id", str(rows[1]["id"]))
         assert run("unlock", "weights").exit_code == 1
 
-    def test_come_before_any_number_of_leases(self, store: Client) -> None:
+    def test_locks_are_listed_before_plain_leases(self, store: Client) -> None:
         """A registry of a thousand workers would hide them all."""
         for _ in range(CONTENDERS_MAX):
             store.grant()
         store.enter("weights", pack("host", 1, "trainer", 10**15))
-        shown = done("locks")
+        shown = run_ok("locks")
         assert "weights" in shown.stdout.splitlines()[1]
         assert "the first 1,000 holders and waiters are shown" in shown.stderr
 
-    def test_a_line_too_long_to_list_loses_its_holder_and_is_not_reported_as_free(self, store: Client) -> None:
+    def test_unlock_works_with_more_contenders_than_can_be_listed(self, store: Client) -> None:
         for process in range(CONTENDERS_MAX + 2):
             store.enter("weights", pack("host", process, "trainer", 10**15))
         last_id = store.contenders("weights", limit=1)[0].lease_id + CONTENDERS_MAX + 1
         unlisted = run("unlock", "weights", "--id", str(last_id))
         assert (unlisted.exit_code, "than the 1,000 that can be listed" in unlisted.stderr) == (2, True)
-        assert "process 0 on host" in done("unlock", "weights").stderr
+        assert "process 0 on host" in run_ok("unlock", "weights").stderr
 
 
 class TestWatch:
-    def test_prints_each_change_as_it_comes(self, store: Client) -> None:
+    def test_watch_prints_each_change(self, store: Client) -> None:
         store.changes = [kv.Change(key="a", kind="put", value=(1,), version=3, previous_version=0)]
-        assert done("watch", "a").stdout == '3  put  a  {"kv:tuple": [1]}\n'
+        assert run_ok("watch", "a").stdout == '3  put  a  {"kv:tuple": [1]}\n'
         row = {"version": 3, "kind": "put", "key": "a", "value": {"kv:tuple": [1]}}
-        assert json.loads(done("watch", "--format", "json").stdout) == row
+        assert json.loads(run_ok("watch", "--format", "json").stdout) == row

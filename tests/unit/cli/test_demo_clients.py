@@ -1,4 +1,7 @@
-"""The demo's clients on a real state machine: they remember what they were told, and what is lost is found."""
+"""The check behind `raft-kv demo`: its clients record their calls, and `faults_of` finds lost or duplicated writes.
+
+A demo client runs against in-memory servers, and each test then tampers with the store or the record.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ OPERATIONS = 40
 
 
 class StopAfter(threading.Event):
-    """Set once it was asked that often."""
+    """An event that becomes set after a fixed number of checks."""
 
     asked = 0
 
@@ -43,54 +46,58 @@ def store() -> Iterator[Client]:
 
 
 @pytest.fixture
-def worked(store: Client) -> DemoClient:
+def finished_client(store: Client) -> DemoClient:
     assert sum(load(store, WORDS)) == len(WORDS)
     client = DemoClient(number=3, store=store, words=WORDS, rng=random.Random(1), stop=StopAfter())
     client.run()
     return client
 
 
-def test_what_was_acknowledged_and_is_there_is_no_fault(store: Client, worked: DemoClient) -> None:
-    assert {call.op for call in worked.calls} == {Op.GET, Op.PUT, Op.APPEND}
-    assert len(worked.calls) == OPERATIONS
-    assert {call.outcome for call in worked.calls} == {Outcome.OK}
-    assert list(faults_of(store, WORDS, [worked])) == []
+def test_an_intact_store_has_no_fault(store: Client, finished_client: DemoClient) -> None:
+    assert {call.op for call in finished_client.calls} == {Op.GET, Op.PUT, Op.APPEND}
+    assert len(finished_client.calls) == OPERATIONS
+    assert {call.outcome for call in finished_client.calls} == {Outcome.OK}
+    assert list(faults_of(store, WORDS, [finished_client])) == []
 
 
-def lost(store: Client, worked: DemoClient) -> set[str]:
-    return {fault.split(": ")[0] for fault in faults_of(store, WORDS, [worked])}
+def faulty_keys(store: Client, finished_client: DemoClient) -> set[str]:
+    return {fault.split(": ")[0] for fault in faults_of(store, WORDS, [finished_client])}
 
 
-def test_each_kind_of_write_is_missed_when_it_is_gone(store: Client, worked: DemoClient) -> None:
-    put, append = (next(call.key for call in worked.calls if call.op is op) for op in (Op.PUT, Op.APPEND))
+def test_each_kind_of_lost_write_is_detected(store: Client, finished_client: DemoClient) -> None:
+    put, append = (next(call.key for call in finished_client.calls if call.op is op) for op in (Op.PUT, Op.APPEND))
     for key in ("a.py:2099", put, append):
         store.delete(key)
-    assert lost(store, worked) == {"a.py:2099", put, append}
+    assert faulty_keys(store, finished_client) == {"a.py:2099", put, append}
 
 
-def test_a_write_that_happened_twice_or_that_nobody_asked_for_is_a_fault(store: Client, worked: DemoClient) -> None:
-    put, append = (next(call for call in worked.calls if call.op is op) for op in (Op.PUT, Op.APPEND))
+def test_a_write_that_happened_twice_or_that_nobody_asked_for_is_a_fault(
+    store: Client, finished_client: DemoClient
+) -> None:
+    put, append = (next(call for call in finished_client.calls if call.op is op) for op in (Op.PUT, Op.APPEND))
     store.put(put.key, put.value)
     store.append(append.key, list(append.value))
-    assert lost(store, worked) == {put.key, append.key}
+    assert faulty_keys(store, finished_client) == {put.key, append.key}
 
 
-def test_what_ended_as_not_done_must_not_be_there(store: Client, worked: DemoClient) -> None:
-    at, call = next((at, call) for at, call in enumerate(worked.calls) if call.op is Op.APPEND)
-    worked.calls[at] = replace(call, outcome=Outcome.UNKNOWN, result=None)
-    assert lost(store, worked) == set()
-    worked.calls[at] = replace(call, outcome=Outcome.NOT_DONE, result=None)
-    assert lost(store, worked) == {call.key}
+def test_a_write_reported_as_not_done_must_be_absent(store: Client, finished_client: DemoClient) -> None:
+    at, call = next((at, call) for at, call in enumerate(finished_client.calls) if call.op is Op.APPEND)
+    finished_client.calls[at] = replace(call, outcome=Outcome.UNKNOWN, result=None)
+    assert faulty_keys(store, finished_client) == set()
+    finished_client.calls[at] = replace(call, outcome=Outcome.NOT_DONE, result=None)
+    assert faulty_keys(store, finished_client) == {call.key}
 
 
-def test_a_read_without_what_was_acknowledged_before_is_stale(store: Client, worked: DemoClient) -> None:
-    """Also where it is there again afterwards."""
+def test_a_stale_read_is_a_fault(store: Client, finished_client: DemoClient) -> None:
+    """Even if the final state is correct."""
     key, value = "demo/put/0", "the value"
-    write = replace(worked.calls[0], op=Op.PUT, key=key, value=value, result=Written(version=store.put(key, value)))
+    write = replace(
+        finished_client.calls[0], op=Op.PUT, key=key, value=value, result=Written(version=store.put(key, value))
+    )
     later = write.returned + 1
     read = replace(write, op=Op.GET, value=UNSEEN, invoked=later, returned=later, result=Found(value=UNSEEN, version=0))
-    worked.calls[:] = [write, read]
-    assert lost(store, worked) == {key}
+    finished_client.calls[:] = [write, read]
+    assert faulty_keys(store, finished_client) == {key}
 
 
 @pytest.mark.parametrize(("faults", "code", "said"), [([], 0, "Nothing lost"), (["k: is lost"], 1, "ERROR k: is lost")])

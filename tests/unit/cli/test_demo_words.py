@@ -1,4 +1,4 @@
-"""The demo's data: words of the standard library, counted and sorted."""
+"""`library_words` makes the demo's sample data by counting the words in a folder of Python files."""
 
 from __future__ import annotations
 
@@ -40,6 +40,6 @@ def test_every_word_of_every_python_file_is_counted_under_its_path(library: Path
 
 
 @pytest.mark.parametrize("count", [0, 1, 3, 7])
-def test_the_first_keys_of_all_sorted_ones_are_taken(library: Path, count: int) -> None:
+def test_the_limit_keeps_the_first_keys_in_sorted_order(library: Path, count: int) -> None:
     everything = sorted(library_words(10**9, library).items())
     assert list(library_words(count, library).items()) == everything[:count]

@@ -1,4 +1,4 @@
-"""`raft-kv dump`: a backup as lines of text, and those as values again, with no store and no Ray."""
+"""`raft-kv dump` converts a backup file to JSON lines, which `raft-kv load` reads back. No Ray is needed."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def read(data: str) -> dict[str, object]:
 
 
 class TestLines:
-    def test_say_what_they_are_and_one_key_each(self, backup: str) -> None:
+    def test_a_dump_has_a_header_one_line_per_key_and_an_end_marker(self, backup: str) -> None:
         header, *keys, end = dump_lines(SavedStore(BackupReader(backup)))
         limits = {name: getattr(LIMITS, name) for name in ("key_bytes_max", "value_bytes_max", "batch_bytes_max")}
         assert json.loads(header) == {
@@ -71,8 +71,8 @@ class TestLines:
         assert keys[1] == r'{"key": "b\n", "version": 3, "value": {"z": 1.0, "a": -0.0}}' + "\n"
         assert json.loads(end) == {"raft-kv dump": "end"}
 
-    def test_have_what_is_in_queues_and_no_key_of_a_lease(self, tmp_path: Path) -> None:
-        """Elsewhere nothing would remove the key of a process that ends, and work would be lost."""
+    def test_a_dump_includes_queue_items_but_no_leased_keys(self, tmp_path: Path) -> None:
+        """In another store, no lease would ever delete such a key."""
         store = QueueStore(LIMITS)
         store.put("engines/3", "address", lease=store.grant())
         store.put("a", 1)
@@ -93,7 +93,7 @@ class TestLines:
         ]
         assert (reading.keys, reading.queued_count) == ({"a"}, 3)
 
-    def test_give_back_what_was_there_and_open_no_pickle(self, backup: str) -> None:
+    def test_values_round_trip_without_being_unpickled(self, backup: str) -> None:
         found = read(run("--backup", backup).stdout)
         assert {key: to_encoded(value) for key, value in found.items()} == {
             key: to_encoded(value) for key, value in VALUES.items()
@@ -110,12 +110,12 @@ class TestLines:
         ],
         ids=["last line", "last bytes", "twice", "newer"],
     )
-    def test_that_are_not_a_whole_dump_are_rejected(self, backup: str, change: object, why: str) -> None:
+    def test_an_incomplete_dump_is_rejected(self, backup: str, change: object, why: str) -> None:
         lines = run("--backup", backup).stdout.splitlines(keepends=True)
         with pytest.raises(BadLine, match=why):
             read("".join(change(lines)))  # type: ignore[operator]
 
-    def test_one_of_them_alone_is_a_json_line_without_a_pickle(self, backup: str) -> None:
+    def test_a_single_line_can_be_loaded_unless_it_holds_a_pickle(self, backup: str) -> None:
         lines = run("--backup", backup).stdout.splitlines(keepends=True)
         first, second, pickle = (
             InputFile(io.BytesIO(line.encode()), FileLayout(input_format="jsonl"), "in") for line in lines[1:4]
@@ -126,7 +126,7 @@ class TestLines:
 
 
 class TestFiles:
-    def test_one_is_for_its_owner_and_replaced_only_if_asked(self, backup: str, tmp_path: Path) -> None:
+    def test_the_file_is_private_and_replaced_only_with_force(self, backup: str, tmp_path: Path) -> None:
         file = tmp_path / "old.jsonl"
         assert run(str(file), "--backup", backup).exit_code == 0
         assert stat.S_IMODE(file.stat().st_mode) == 0o600
@@ -140,7 +140,7 @@ class TestFiles:
         assert file.read_text("utf-8") == whole
         assert {path.name for path in tmp_path.iterdir()} == {"file", "old.jsonl"}
 
-    def test_a_damaged_backup_leaves_none(self, backup: str, tmp_path: Path) -> None:
+    def test_a_damaged_backup_leaves_no_dump_file(self, backup: str, tmp_path: Path) -> None:
         data = bytearray(Path(backup).read_bytes())
         data[-1] ^= 1
         Path(backup).write_bytes(data)
@@ -149,7 +149,7 @@ class TestFiles:
         assert "is damaged" in rejected.stderr
         assert {path.name for path in tmp_path.iterdir()} == {"file"}
 
-    def test_a_disk_that_rejects_is_one_sentence(self, backup: str, tmp_path: Path) -> None:
+    def test_dump_reports_an_unwritable_path(self, backup: str, tmp_path: Path) -> None:
         rejected = run(str(tmp_path / "none" / "old.jsonl"), "--backup", backup)
         assert rejected.exit_code == 1
         assert "No such file or directory. Check the permissions" in rejected.stderr
@@ -167,7 +167,7 @@ class TestAKeyThatExpires:
         return run("--backup", saved(tmp_path, settings_of(encode_settings(LIMITS)), state, stamp_ms=10_000)).stdout
 
     @pytest.mark.parametrize("is_rejected", [False, True], ids=["as a batch", "one by one"])
-    def test_is_loaded_with_the_time_that_was_left(self, text: str, is_rejected: bool) -> None:
+    def test_a_key_is_loaded_with_its_remaining_ttl(self, text: str, is_rejected: bool) -> None:
         assert [json.loads(line).get("ttl_s") for line in text.splitlines()[1:-1]] == [60.5, 0.001, None]
         servers = WatchedServers()
         if is_rejected:
@@ -182,12 +182,12 @@ class TestAKeyThatExpires:
                 assert list(store.scan()) == keys
 
     @pytest.mark.parametrize("ttl_s", ["0", "null", '"60"'])
-    def test_a_bad_time_names_its_line(self, text: str, ttl_s: str) -> None:
+    def test_an_invalid_ttl_names_its_line(self, text: str, ttl_s: str) -> None:
         with pytest.raises(BadLine, match="in:2: ttl_s="):
             read(text.replace("60.5", ttl_s))
 
 
-def test_a_backup_and_a_dump_lie_in_a_bucket_as_in_a_file(backup: str, s3: S3) -> None:
+def test_backup_and_dump_may_be_in_a_bucket(backup: str, s3: S3) -> None:
     bucket, endpoint = open_bucket(s3.uri, s3.options), f"--storage-option=endpoint={s3.options['endpoint']}"
     complete(bucket.put("backup", Path(backup).read_bytes()))
     words = (f"{s3.uri}/dump", "--backup", f"{s3.uri}/backup", endpoint)

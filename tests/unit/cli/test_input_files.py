@@ -1,4 +1,7 @@
-"""What `raft-kv load` takes a file for: its format says it, or its caller, and never a guess; which line is blamed."""
+"""`InputFile` parses the input of `raft-kv load` (CSV, text, JSON lines).
+
+Ambiguous input is rejected instead of guessed, and each error names its line.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,9 @@ class TestFormats:
             ("text", "", []),
         ],
     )
-    def test_a_good_file(self, input_format: str, text: str, expected: list[tuple[str, object]]) -> None:
+    def test_a_valid_file_gives_its_keys_and_values(
+        self, input_format: str, text: str, expected: list[tuple[str, object]]
+    ) -> None:
         assert pairs(text, input_format) == expected
 
     def test_values_in_csv_and_text_can_be_json(self) -> None:
@@ -89,7 +94,7 @@ class TestFormats:
         with pytest.raises(BadLine, match="more than"):
             next(iter(InputFile(Endless(), FileLayout(input_format="text"), "in")))  # type: ignore[arg-type]
 
-    def test_what_nobody_names_is_not_guessed(self) -> None:
+    def test_an_unknown_format_is_not_guessed(self) -> None:
         with pytest.raises(FormatUnknown, match="Give --input-format"):
             read("a,1\n", None)
 
@@ -126,7 +131,7 @@ class TestBlanksAroundACsvField:
             pairs('key, "a,b",value\nk, "x,y",v\n', "csv")
 
 
-class TestWhatIsLoadedAsItStands:
+class TestWarnings:
     @pytest.mark.parametrize(
         ("input_format", "text", "warning"),
         [
@@ -140,13 +145,13 @@ class TestWhatIsLoadedAsItStands:
             ("jsonl", '{"key": "a", "version": 7, "value": 1}', "in:1: the version is not loaded"),
         ],
     )
-    def test_gets_one_warning(self, input_format: str, text: str, warning: str) -> None:
+    def test_suspicious_input_gets_one_warning(self, input_format: str, text: str, warning: str) -> None:
         reading = read(text, input_format)
         list(reading)
         (only,) = reading.warnings
         assert only.startswith(warning)
 
-    def test_json_values_in_text_get_none(self) -> None:
+    def test_json_values_in_text_get_no_warning(self) -> None:
         reading = read('a "x" \n', "text", values_are_json=True)
         assert ([item.value for item in reading], reading.warnings) == (["x"], [])
 
@@ -154,8 +159,8 @@ class TestWhatIsLoadedAsItStands:
         assert "without the columns 'id', 'note'" in read("id,key,note,value\n", "csv").understood
 
 
-class TestWhatTheFirstLinesOfCsvSay:
-    """Input that fits by chance is the worst: nothing fails, and the store holds what nobody meant."""
+class TestCsvHeaderAndDelimiter:
+    """A wrong guess would load wrong data without any error."""
 
     @pytest.mark.parametrize(
         ("text", "expected"),
@@ -179,7 +184,7 @@ class TestWhatTheFirstLinesOfCsvSay:
                 read(text, "csv", columns=("id", "name"))
 
     @pytest.mark.parametrize("text", ["id,name\n17,Ann\n", "Name;Value\na;1\n"])
-    def test_what_looks_like_names_and_may_be_data_is_asked_for(self, text: str) -> None:
+    def test_a_first_line_that_may_be_a_header_needs_a_choice(self, text: str) -> None:
         with pytest.raises(BadLine, match=r"^in:1: .*pass --columns \w+ \w+, or --no-header"):
             read(text, "csv")
 
@@ -188,7 +193,7 @@ class TestWhatTheFirstLinesOfCsvSay:
             assert pairs(text, "csv", first_is_data=True) == [first, ("a", "1")]
 
     @pytest.mark.parametrize("text", ["price;1,5\n", "price;1,5\nsize;2,5\n", "a;1\nb;2\n", "a|b,1\n", "a,b\t1\n"])
-    def test_lines_that_another_delimiter_splits_as_well_are_rejected(self, text: str) -> None:
+    def test_an_ambiguous_delimiter_is_rejected(self, text: str) -> None:
         with pytest.raises(BadLine, match=r"^in:1: .*pass --delimiter '?.+, or --delimiter ','$"):
             read(text, "csv")
 
@@ -198,5 +203,5 @@ class TestWhatTheFirstLinesOfCsvSay:
         assert pairs("key:value\na:1\n", "csv", delimiter=":") == [("a", "1")]
 
     @pytest.mark.parametrize("text", ["a;b,1\nc,2\n", "a;b;c,1\n", 'a;"x\ry",1\nc,2\n', "a b,1\n", 'a;b,"1\n2"\nc,3\n'])
-    def test_a_file_is_not_rejected_for_less(self, text: str) -> None:
+    def test_an_unambiguous_file_is_accepted(self, text: str) -> None:
         read(text, "csv")

@@ -1,4 +1,4 @@
-"""Values as JSON: they come back exactly, a pickle stays closed, and what says no value is rejected."""
+"""The command line's JSON form of stored values. Types that JSON lacks are tagged, as in `{"kv:tuple": [1]}`."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ VALUES = st.recursive(
 class TestEveryValue:
     @pytest.mark.long
     @given(VALUES)
-    def test_comes_back_with_the_same_bytes_in_the_store(self, value: Any) -> None:
+    def test_a_value_round_trips_to_the_same_stored_bytes(self, value: Any) -> None:
         stored = to_encoded(value)
         assert stored.kind is not ValueKind.OPAQUE
         text = json_text(noted(decode(stored)))
@@ -49,18 +49,18 @@ class TestEveryValue:
         assert to_encoded(read_json(text)) == stored
 
     @given(VALUES)
-    def test_says_the_same_in_any_json(self, value: Any) -> None:
-        """So another program's JSON is good, too, and what it passes on comes back."""
+    def test_a_value_survives_reformatting_of_the_json(self, value: Any) -> None:
+        """So the text may pass through other JSON tools."""
         document = noted(value)
         assert to_encoded(read_json(json.dumps(json.loads(json_text(document))))) == to_encoded(value)
         assert to_encoded(read_json(document_text(document, "json"))) == to_encoded(value)
 
-    def test_is_plain_json_where_json_has_a_word(self) -> None:
+    def test_json_types_are_not_tagged(self) -> None:
         value = {"kv:a": 1, "b": [None, True, -0.0, 1.0, 1, "é\n"]}
         assert json_text(noted(value)) == r'{"kv:a": 1, "b": [null, true, -0.0, 1.0, 1, "é\n"]}'
 
-    def test_has_one_of_these_forms_elsewhere(self) -> None:
-        """docs/internals/formats.md says so; a dump of today has to be read in ten years."""
+    def test_other_types_have_their_documented_tags(self) -> None:
+        """Old dumps must stay readable (docs/internals/formats.md)."""
         negative_nan = math.copysign(math.nan, -1.0)
         value = [b"hi", (1, ()), math.inf, -math.inf, math.nan, negative_nan, {"kv:bytes": "x"}]
         forms = [
@@ -75,7 +75,7 @@ class TestEveryValue:
 
 
 class TestPickles:
-    def test_a_closed_one_stays_closed_and_is_taken_where_it_may_be(self) -> None:
+    def test_a_pickle_stays_encoded_and_is_read_only_if_allowed(self) -> None:
         closed = to_encoded({1})
         text = json_text(noted(closed))
         assert text.startswith('{"kv:pickle": "')
@@ -84,14 +84,14 @@ class TestPickles:
             read_json(f'{{"a": [{text}]}}')
 
     @pytest.mark.parametrize("value", [{1}, 1j, {1: 2}, type("Own", (int,), {})(7)], ids=repr)
-    def test_what_an_opened_one_held_is_described_and_the_description_is_no_value(self, value: object) -> None:
+    def test_an_unpickled_object_is_shown_by_a_repr_that_cannot_be_stored(self, value: object) -> None:
         assert noted([value]) == [{"kv:repr": repr(value)}]
         for pickles in (False, True):
             with pytest.raises(ValueError, match="cannot be stored"):
                 read_json(json_text(noted(value)), pickles=pickles)
 
-    def test_a_closed_one_can_be_put_again(self) -> None:
-        """`put_many(get_many(...))` of a client that opens none would have pickled the wrapper."""
+    def test_an_encoded_pickle_can_be_put_again(self) -> None:
+        """So `put_many(get_many(...))` copies pickles even with `allow_pickle=False`."""
         closed = to_encoded({1})
         assert to_encoded(closed) == closed
         assert decode(to_encoded(Encoded(closed.data))) == {1}
@@ -109,9 +109,9 @@ class TestWhatIsRejected:
             *((f'{{"kv:{body}}}', "not a value that this version") for body in ('dict": ["ab"]', 'dict": [[1, 2]]')),
         ],
     )
-    def test_with_a_reason(self, text: str, why: str) -> None:
+    def test_invalid_json_is_rejected_with_a_reason(self, text: str, why: str) -> None:
         with pytest.raises(ValueError, match=why):
             read_json(text)
 
-    def test_but_not_the_names_that_python_writes(self) -> None:
+    def test_nan_and_infinity_are_accepted(self) -> None:
         assert repr(read_json("[NaN, Infinity, -Infinity]")) == "[nan, inf, -inf]"

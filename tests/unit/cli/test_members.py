@@ -1,4 +1,4 @@
-"""A leader that was killed, and when another one has taken its place."""
+"""`Killed.is_replaced`: after the command line kills a leader, it checks the status for a new one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the demo shows of its operations while they last."""
+"""The demo's live table of operations: counts by outcome, with the recent rate and latency."""
 
 from __future__ import annotations
 

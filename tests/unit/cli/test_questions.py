@@ -1,4 +1,4 @@
-"""An exit code that is an answer is given by nothing else."""
+"""Commands such as `raft-kv get` answer yes or no with exit code 0 or 1, so any failure must exit with code 2."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def exit_code(ask: Callable[[], None], kind: type[click.Command] = Question) -> 
 
 
 class TestAQuestion:
-    def test_is_answered_by_zero_and_one(self) -> None:
+    def test_yes_is_0_and_no_is_1(self) -> None:
         assert exit_code(lambda: None) == (0, "")
         assert exit_code(raised(No("no such key"))) == (1, "Error: no such key\n")
 
@@ -63,16 +63,16 @@ class TestAQuestion:
         ],
         ids=lambda value: type(value).__name__,
     )
-    def test_is_not_answered_by_what_goes_wrong(self, failure: BaseException, said: str) -> None:
+    def test_a_failure_exits_with_2(self, failure: BaseException, said: str) -> None:
         code, stderr = exit_code(raised(failure))
         assert code == 2
         assert said in stderr
 
-    def test_other_commands_fail_as_ever(self) -> None:
+    def test_other_commands_fail_with_1(self) -> None:
         assert exit_code(raised(click.ClickException("no Ray")), click.Command)[0] == 1
 
     @pytest.mark.parametrize("failure", [OSError(28, "No space left on device"), MemoryError(), KeyboardInterrupt()])
-    def test_stays_answered_by_no_whatever_runs_out_while_that_is_told(self, failure: BaseException) -> None:
+    def test_a_failure_while_printing_a_no_keeps_the_exit_code(self, failure: BaseException) -> None:
         def ask(code: int) -> None:
             with preserve_exit_code(code):
                 raise failure
@@ -85,8 +85,8 @@ class TestAQuestion:
 @pytest.mark.slow
 @pytest.mark.parametrize(("code", "seen"), [(1, 1), (0, 2)])
 @pytest.mark.parametrize("to", ["| head -c 1", "> /dev/full"])
-def test_a_reader_that_left_and_a_full_disk_change_no_answer(to: str, code: int, seen: int) -> None:
-    """Python itself ends with 120 where it cannot write what is left."""
+def test_a_closed_pipe_or_full_disk_never_gives_a_wrong_answer(to: str, code: int, seen: int) -> None:
+    """Python itself exits with 120 if it cannot flush stdout."""
     shell = f"set -o pipefail; {sys.executable} -c '{PROGRAM}' ask {code} {to}"
     done = subprocess.run(["bash", "-c", shell], cwd=ROOT, capture_output=True, timeout=60, check=False)
     assert done.returncode == seen, done.stderr

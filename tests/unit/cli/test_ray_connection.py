@@ -1,4 +1,7 @@
-"""How a command finds out what a Ray wants: listeners that answer as others do, and a head that rejects."""
+"""`connect_to_ray` explains in one sentence why the command line cannot connect: no head, TLS, token or version.
+
+Loopback sockets imitate what may listen at the address, and Ray's own client is patched.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +25,8 @@ NO_HTTP2 = b"SSH-2.0-OpenSSH_9.2\r\n"
 
 
 @pytest.fixture(autouse=True)
-def surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No Ray's variable, a home without a token, little patience, and no `ray.init` but where a test allows it. Ray
-    sends no token unasked, as before 2.61."""
+def clean_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Clears Ray's variables and token, shortens timeouts, and forbids `ray.init`. Ray acts as before version 2.61."""
     for name in [name for name in os.environ if name.startswith("RAY_")]:
         monkeypatch.delenv(name)
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -35,7 +37,7 @@ def surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 
 @pytest.fixture
 def listener() -> Iterator[Any]:
-    """Listens, and greets with what it is called with; answers its address."""
+    """Yields a function that starts a listener with the given greeting, and returns its address."""
     sockets = []
 
     def listen(greeting: bytes) -> str:
@@ -65,7 +67,7 @@ def rejection(address: str) -> str:
 
 
 def head(monkeypatch: pytest.MonkeyPatch, answer: Any) -> None:
-    """What a head says to whoever asks it."""
+    """Patches Ray's client so that the head gives this answer or error."""
 
     def client(*_: Any) -> Any:
         os.write(2, b"pages of Ray's own\n")
@@ -77,7 +79,7 @@ def head(monkeypatch: pytest.MonkeyPatch, answer: Any) -> None:
 
 
 class TestWhatListens:
-    def test_what_is_no_ray_is_seen_at_once(self, listener: Any) -> None:
+    def test_another_protocol_is_detected_at_once(self, listener: Any) -> None:
         assert "does not speak Ray's protocol" in rejection(listener(NO_HTTP2))
 
     def test_a_frozen_head_accepts_the_connection_and_is_silent(self, listener: Any) -> None:
@@ -93,14 +95,12 @@ class TestWhatListens:
         head(monkeypatch, RaySystemError("unimplemented"))
         assert "is not the head of a Ray cluster" in rejection(listener(GREETING))
 
-    def test_a_cluster_that_is_gone_from_the_environment_is_named_with_its_variable(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_a_dead_address_from_the_environment_names_its_variable(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setenv("RAY_ADDRESS", "127.0.0.1:1")
         assert "'127.0.0.1:1' ($RAY_ADDRESS)" in rejection("auto")
         assert "`unset RAY_ADDRESS`" in rejection("auto")
 
-    def test_an_address_that_the_last_ray_of_this_machine_left_is_no_ray(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_stale_local_address_means_that_no_cluster_runs(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: "127.0.0.1:1")
         assert rejection("auto").startswith("No Ray cluster is running on this machine")
 
@@ -114,7 +114,7 @@ class TestTokens:
             ("token", True, "rejected the token in"),
         ],
     )
-    def test_a_head_that_wants_one_is_told_from_the_others(
+    def test_a_head_that_requires_a_token_gets_specific_advice(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch, capfd: Any, mode: str, file: bool, said: str
     ) -> None:
         if file:
@@ -129,7 +129,7 @@ class TestTokens:
         assert os.environ.get("RAY_AUTH_MODE", "") == mode, "a secret goes only where its owner sends it"
         assert capfd.readouterr().err == ""
 
-    def test_without_one_ray_is_not_asked_for_it_would_end_this_process(
+    def test_a_missing_token_is_reported_without_calling_ray(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(ray_internals, "node_addresses", lambda *_: pytest.fail("asked"))
@@ -139,7 +139,7 @@ class TestTokens:
         monkeypatch.setenv("RAY_AUTH_MODE", "token")
         assert "there is no token" in rejection(listener(GREETING))
 
-    def test_a_token_that_was_sent_unasked_and_rejected_is_the_wrong_one_or_one_too_many(
+    def test_a_rejected_automatic_token_gets_both_possible_remedies(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(ray_internals, "is_token_mode", lambda: True)
@@ -151,7 +151,7 @@ class TestTokens:
             assert "rejected the token in $RAY_AUTH_TOKEN. Copy ~/.ray/auth_token" in sentence
             assert "`export RAY_AUTH_MODE=disabled` if the cluster uses no token" in sentence
 
-    def test_the_ray_of_this_machine_gets_it_from_ray_itself(
+    def test_a_local_cluster_is_joined_once_a_token_is_set(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         joined: list[str] = []
@@ -163,13 +163,13 @@ class TestTokens:
         connect_to_ray("auto")
         assert joined == ["auto"]
 
-    def test_where_one_comes_from(self, tmp_path: Path) -> None:
+    def test_token_source_finds_the_variable_or_the_file(self, tmp_path: Path) -> None:
         assert token_source({}, tmp_path) is None
         assert token_source({"RAY_AUTH_TOKEN": "sesame"}, tmp_path) == "$RAY_AUTH_TOKEN"
         (tmp_path / "other").write_text("sesame")
         assert token_source({"RAY_AUTH_TOKEN_PATH": str(tmp_path / "other")}, tmp_path) == tmp_path / "other"
 
-    def test_in_a_pod_it_may_be_that_of_the_service_account(
+    def test_token_source_finds_a_kubernetes_service_account(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(ray_connection, "OF_THE_POD", tmp_path / "token")
@@ -180,7 +180,7 @@ class TestTokens:
 
 
 class TestJoining:
-    def test_a_machine_without_a_node_is_told_before_ray_looks_for_one(
+    def test_a_machine_without_a_ray_node_gets_a_warning(
         self, listener: Any, monkeypatch: pytest.MonkeyPatch, capfd: Any
     ) -> None:
         monkeypatch.setattr(ray_connection.ray, "init", lambda **_: None)
@@ -189,7 +189,7 @@ class TestJoining:
             connect_to_ray(listener(GREETING))
             assert ("Ray will look for a local node" in capfd.readouterr().err) is told
 
-    def test_other_versions_are_said_on_one_line(self, listener: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_version_mismatch_is_reported_on_one_line(self, listener: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         def differs(**_: Any) -> None:
             try:
                 raise RuntimeError(

@@ -1,4 +1,4 @@
-"""What `raft-kv top` makes of two looks at a store."""
+"""`raft-kv top` computes rates and latencies from two `Sample`s of the members' counters, built by hand here."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ def answers(member: int, times: RequestTimes, pid: int = 7, kind: str = "submit"
     return MemberAnswers(member_id=MemberId(member), peer=said | peer, server=server)
 
 
-def test_rates_and_latencies_are_those_between_the_looks() -> None:
+def test_rates_and_latencies_cover_the_time_between_the_samples() -> None:
     times = RequestTimes()
-    times.add(9.0, 1000)  # before
+    times.add(9.0, 1000)  # before the first sample, so not counted
     before = Sample(10.0, [answers(0, times, role="leader"), answers(1, RequestTimes())])
     for _ in range(100):
         times.add(0.002, 5)
@@ -59,7 +59,7 @@ def test_a_p99_needs_a_hundred_requests() -> None:
     assert head["writes_p99_ms"] is None
 
 
-def test_a_process_that_is_a_new_one_has_no_rates_yet() -> None:
+def test_a_restarted_process_has_no_rates_yet() -> None:
     times = RequestTimes()
     times.add(0.002, 5)
     before = Sample(0.0, [answers(0, times, pid=7)])

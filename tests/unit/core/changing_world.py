@@ -1,8 +1,7 @@
-"""Random worlds (random_world.py) in which the membership changes, leadership is handed over, and disks are replaced.
+"""Extends the random simulation in random_world.py with membership changes, leadership transfers and lost disks.
 
-The administrator is careless about time and careful about one thing alone: no change and no loss of a disk leaves a
-configuration without a majority that has its disks, in any log where that configuration could come into force. So
-once healed, a world has to continue, to make another change, and to hand leadership over.
+The simulated administrator acts at any time, but never leaves a configuration that could take effect without a majority
+of intact disks. So after the faults end, the group must still commit, change members and transfer leadership.
 """
 
 from __future__ import annotations
@@ -49,13 +48,13 @@ class ChangingWorld(CoreWorld):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.answered: dict[int, Effect] = {}
-        """Number -> how it ended."""
+        """The answer to each request, by its number."""
         self.lost: dict[DirectoryId, LogState] = {}
-        """What lost disks held: it was durable when it was acknowledged, and who lost it does not vote."""
+        """The logs of lost disks. Their acknowledged entries still count as having been durable."""
         self.in_force: dict[int, tuple[int, int]] = {}
-        """By member: its start, and the index of what it had in force then."""
+        """For each member: its start count, and the index of its configuration at that start."""
         self.transfers: set[int] = set()
-        """Under way."""
+        """The numbers of the transfers in progress."""
 
     # -- what can happen --------------------------------------------------------------------------------------------
 
@@ -68,12 +67,12 @@ class ChangingWorld(CoreWorld):
         elif chance < 0.065:
             self.lose_a_disk(member)
         elif chance < 0.09:
-            self.ambush()
+            self.change_in_several_partitions()
         else:
             super().something_happens(member)
 
-    def ambush(self) -> None:
-        """Changes on several sides: a few are alone among themselves for a while and make one, then a few others."""
+    def change_in_several_partitions(self) -> None:
+        """Isolates a few members and lets them attempt a change, then repeats that with other members."""
         for _ in range(self.rng.randint(2, 4)):
             ids = self.isolate(self.rng.randint(1, len(self.members) - 1))
             self.now_ms += 1500
@@ -93,14 +92,14 @@ class ChangingWorld(CoreWorld):
                 self.exchange(self.rng.choice([0, 60]))
 
     def isolate(self, count: int, leader: Member | None = None) -> set[int]:
-        """So many hear each other alone, and this leader with them. Who they are."""
+        """Cuts off some members, including the given leader, from the rest. Returns their ids."""
         ids = [member.id for member in self.members]
         side = set(self.rng.sample(ids, k=count)) | ({leader.id} if leader is not None else set())
         self.cut = {(one, other) for one in ids for other in ids if (one in side) != (other in side)}
         return side
 
     def exchange(self, count: int) -> None:
-        """Messages arrive where they can, disks are quick."""
+        """Completes all disk writes, and delivers up to `count` messages."""
         for _ in range(count):
             for member in self.members:
                 self.sync(member, len(member.writes))
@@ -142,7 +141,7 @@ class ChangingWorld(CoreWorld):
         return number
 
     def changes(self, configuration: Configuration) -> list[Change]:
-        """What an administrator may want: nothing that leaves too few disks. Some of it is rejected."""
+        """Returns changes that leave enough intact disks. The leader will reject some of them."""
         wanted: list[Change] = [
             RemoveMember(directory_id=listed.directory_id, keep_slot=keep)
             for listed in configuration.served()
@@ -160,7 +159,7 @@ class ChangingWorld(CoreWorld):
         return [change for change, then in after if isinstance(then, ChangeRejection) or self.has_disks(then)]
 
     def ask_for_a_transfer(self, member: Member) -> int:
-        """To anybody, or to the best."""
+        """Requests a transfer to a random member, or to the leader's choice."""
         to = self.rng.choice([None, self.rng.choice(self.members).state.directory_id])
         return self.transfer(member, to)
 
@@ -182,7 +181,7 @@ class ChangingWorld(CoreWorld):
         super().leave(member, sent)
 
     def check_promoted(self, leader: Member, directory_id: DirectoryId) -> None:
-        """Who becomes a voter has the log, but for a few entries, on its disk (bug D8)."""
+        """A promoted member must have all but a few entries on its disk (bug D8)."""
         for member in self.members:
             if member.state.directory_id == directory_id and member.state.current_term == leader.state.current_term:
                 lag = leader.state.commit_index - member.log.last.index
@@ -233,11 +232,11 @@ class ChangingWorld(CoreWorld):
         return sum(voter.directory_id in there for voter in voters) >= majority(len(voters))
 
     def newest(self) -> Configuration:
-        """The newest that is committed."""
+        """Returns the newest committed configuration."""
         return newest_configuration(self.committed, GENESIS_ID, self.configuration)[1]
 
     def could_be_in_force(self) -> list[Configuration]:
-        """The newest committed one, and whatever stands behind it in a log or on a disk."""
+        """Returns the newest committed configuration, and all later ones in any log or on any disk."""
         place, newest = newest_configuration(self.committed, GENESIS_ID, self.configuration)
         entries = {
             entry

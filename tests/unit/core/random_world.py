@@ -1,9 +1,10 @@
-"""Several cores, a network and disks that misbehave, from a seed: nothing bad happens; once healed, something good.
+"""`CoreWorld`: a seeded random simulation of several Raft cores, run by test_random_worlds.py.
 
-The network drops, doubles, delays, reorders and cuts; disks are slow, a crash keeps what was durable and perhaps a bit
-more; timers fire when they like; snapshots are taken every few entries, and fetched slowly. After every event: Election
-Safety, Leader Completeness, Log Matching, State Machine Safety (Raft Fig. 3), committed entries durable on a majority
-of the voters' disks, and reads that are new enough.
+The network drops, duplicates, delays and reorders messages. Disks are slow, members crash, timers fire at any time, and
+snapshots are frequent.
+
+After every event it checks the safety properties of Raft Fig. 3, that committed entries are durable on a majority, and
+that reads are not stale. After the faults end, the group must make progress.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ from tests.unit.core.world_parts import NOWHERE, Checked, Member, Message, newes
 
 
 class CoreWorld(Checked):
-    """`play` makes things happen, `heal_and_demand_progress` ends well or says why not."""
+    """`play` runs random events. `heal_and_demand_progress` then ends the faults and checks liveness."""
 
     SPARE_SLOTS = 0
     """Peers that the first configuration does not list."""
@@ -87,7 +88,7 @@ class CoreWorld(Checked):
     # -- what can happen ------------------------------------------------------------------------------------------
 
     def start(self, member: Member) -> None:
-        """Bring a peer up from its disk, nothing else left of it."""
+        """Starts a peer from the contents of its disk."""
         member.start += 1
         member.writes, member.outbox, member.waiting = deque(), Outbox(), {}
         member.fetching, member.stored = None, []
@@ -114,7 +115,7 @@ class CoreWorld(Checked):
                 self.network.append(Message(to=other.id, content=hello, caller=NOWHERE, sender=member.id))
 
     def crash(self, member: Member) -> None:
-        """What the disk had finished without saying so may be there or not; calls that it had not answered fail."""
+        """Crashes and restarts a member. Its pending writes may or may not survive, and its unanswered calls fail."""
         self.counts["crash"] += 1
         self.finish_writes(member, self.rng.randint(0, len(member.writes)))
         unanswered = list(member.waiting.values())
@@ -160,7 +161,7 @@ class CoreWorld(Checked):
             member.stored.append(snapshot)
 
     def hear_of_snapshots(self, member: Member) -> None:
-        """What was fetched is there; or the core hears of the files that are."""
+        """Completes a snapshot fetch, or tells the core about a stored snapshot."""
         fetching = member.fetching
         if fetching is not None and fetching.after <= member.state.durable_seq:
             member.fetching = None
@@ -170,7 +171,7 @@ class CoreWorld(Checked):
             self.do(member, SnapshotStored(now_ms=self.now_ms, snapshot=member.stored.pop(0)))
 
     def deliver(self, message: Message) -> None:
-        """Take a message where it goes; if the link is cut, the caller learns nothing but that."""
+        """Delivers a message. If its link is cut, the call fails instead."""
         member, content = self.members[message.to], message.content
         if (message.sender, message.to) in self.cut:
             self.lose(message)
@@ -253,7 +254,7 @@ class CoreWorld(Checked):
         self.network.append(Message(to=sent.envelope.to, content=sent, caller=caller, sender=member.id))
 
     def administrator_hears(self, member: Member, effect: Effect) -> None:
-        """Nobody changes the membership here."""
+        """A hook for `ChangingWorld`."""
 
     # -- faults, then none ----------------------------------------------------------------------------------------
 
@@ -296,7 +297,7 @@ class CoreWorld(Checked):
             self.cut_some_links()
 
     def a_leader_or(self, member: Member) -> Member:
-        """Often one that leads or believes so, for that is where things happen."""
+        """Usually returns a member that believes it is the leader, and otherwise `member`."""
         leaders = [one for one in self.members if one.state.leading is not None]
         return self.rng.choice(leaders) if leaders and self.rng.random() < 0.8 else member
 
@@ -318,7 +319,7 @@ class CoreWorld(Checked):
         )
 
     def something_arrives(self, position: int) -> None:
-        """Any message, not the oldest; sometimes never, sometimes twice."""
+        """Delivers a message out of order, and sometimes loses or duplicates it."""
         message = self.network[position]
         chance = self.rng.random()
         if chance > 0.05:
@@ -357,7 +358,7 @@ class CoreWorld(Checked):
         raise AssertionError(f"no progress in 10 s without faults: {[member.state.role for member in self.members]}")
 
     def time_passes(self) -> Member:
-        """One heartbeat without faults; returns who leads, or would soonest."""
+        """Runs one heartbeat interval without faults. Returns the leader, or the member with the highest term."""
         self.now_ms += 60
         for member in self.members:
             self.do(member, HeartbeatDue(now_ms=self.now_ms, served_ms=self.now_ms))
@@ -367,7 +368,7 @@ class CoreWorld(Checked):
         return max(self.members, key=lambda member: (member.state.leading is not None, member.state.current_term))
 
     def must_follow(self, leader: Member) -> list[Member]:
-        """Whom a leader brings everything, sooner or later."""
+        """Returns the members that must eventually hold the leader's whole log."""
         return self.members
 
     def until_quiet(self) -> None:
@@ -383,7 +384,7 @@ class CoreWorld(Checked):
 
 
 class NewsWorld(CoreWorld):
-    """Servers tell the others when the process of their peer is gone, and now and then when it is not."""
+    """Adds reports that a peer's process has ended, some of which are false."""
 
     def crash(self, member: Member) -> None:
         self.report_end(member)

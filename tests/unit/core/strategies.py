@@ -1,7 +1,6 @@
-"""Random input that is possible: logs as a real group could have left them.
+"""Hypothesis strategies for logs that a real Raft group could have produced.
 
-Here:   hypothesis strategies shared by several files.
-Never:  random lists of terms in two logs of one group: equal (term, index) with unequal prefixes cannot happen.
+Independent random logs would not do: two logs that share an entry must also share all entries before it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Every message waits for the write that it depends on; nothing counts before it is durable.
+"""The Raft core sends no promise, and counts no vote or entry of its own, before the write behind it is durable.
 
-"Every `Send` and `Reply` carries `after`, set to the newest write issued so far, except a leader's AppendEntries,
-heartbeats, pre-vote requests and read-index beats, which carry the seq of the (term, vote) that made them legal."
+Each outgoing message has `after`, the number of the write that it waits for. That is the newest write, except for a
+leader's requests and for pre-votes, which wait only for the term and vote. The tests feed events to one core and check
+its effects; `peer.sync()` reports that writes are durable.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class TestRepliesWaitForTheNewestWrite:
         ],
         ids=["heartbeat", "entries", "gap", "earlier term", "vote", "no vote", "pre-vote"],
     )
-    def test_with_a_write_on_its_way(self, message: object) -> None:
+    def test_every_reply_waits_for_a_pending_write(self, message: object) -> None:
         peer = follower(log=LOG)
         peer.ask(append(1, EntryId(1, 2), log_of(1, after=2)))
         effects = peer.ask(message)  # type: ignore[arg-type]
@@ -54,7 +55,7 @@ class TestRepliesWaitForTheNewestWrite:
         assert only(effects, SendReply).after == peer.state.write_seq
 
     def test_a_duplicate_whose_entries_are_still_on_their_way_is_not_answered_at_once(self) -> None:
-        """The classic hole: the copy produces no write of its own, and its success relies on the first one's."""
+        """The duplicate causes no write of its own, but its success relies on the original's write."""
         peer = follower(log=LOG)
         request = append(1, EntryId(1, 2), log_of(1, 1, after=2))
         first = peer.ask(request)
@@ -85,9 +86,9 @@ class TestRepliesWaitForTheNewestWrite:
 class TestRequests:
     """A candidate's wait for everything; a leader's and a pre-candidate's for the write that made them legal."""
 
-    def test_a_vote_request_waits_for_the_candidates_vote_and_for_the_log_that_it_boasts_of(self) -> None:
+    def test_a_vote_request_waits_for_the_own_vote_and_the_log_that_it_advertises(self) -> None:
         peer = follower(log=LOG)
-        peer.ask(append(1, EntryId(1, 2), log_of(1, after=2)))  # on its way
+        peer.ask(append(1, EntryId(1, 2), log_of(1, after=2)))  # this write is not durable yet
         sent = some(candidate(peer).sent, SendRequest)
         asks = [one for one in sent if isinstance(one.envelope.message, RequestVote)]
         assert {one.after for one in asks} == {peer.state.write_seq}
@@ -102,7 +103,7 @@ class TestRequests:
         assert {one.after for one in peer.sent} == {term_seq}
         assert peer.state.write_seq == term_seq + 1
 
-    def test_a_leaders_disk_runs_beside_its_followers(self) -> None:
+    def test_a_leader_sends_entries_before_they_are_durable_on_its_own_disk(self) -> None:
         """Dissertation §10.2.1: entries leave before they are durable here; heartbeats never wait for them."""
         peer = leader_of_all(log=LOG)
         done = peer.state.durable_seq
@@ -114,8 +115,8 @@ class TestRequests:
 class TestOwnPromises:
     """ "A candidate's own vote and a leader's own copy count only once durable." """
 
-    def test_others_votes_without_the_own_one_may_suffice(self) -> None:
-        """They cannot come before it: the requests wait for the write of term and vote."""
+    def test_vote_requests_wait_for_the_write_of_term_and_vote(self) -> None:
+        """So no other member's vote can arrive before the candidate's own vote is durable."""
         peer = candidate(restored(5))
         assert all(
             one.after == peer.state.hard_state_seq for one in peer.sent if isinstance(one.envelope.message, RequestVote)
@@ -130,7 +131,7 @@ class TestOwnPromises:
         peer.sync(2)
         assert peer.state.role is Role.LEADER
 
-    def test_a_leader_without_a_disk_commits_with_the_others_copies(self) -> None:
+    def test_a_leader_with_a_stuck_disk_commits_by_its_followers_copies(self) -> None:
         peer = leader_of_all(5)
         peer.propose()
         peer.accepted(1)
@@ -140,7 +141,7 @@ class TestOwnPromises:
         assert peer.state.commit_index == 1
 
 
-class TestTheABAOfAsynchronousAppends:
+class TestAnIndexThatIsRewrittenDuringASlowWrite:
     """Bug B10: entry 3 is written, cut off, and written again with other content while the disk is slow."""
 
     def test_a_completion_of_the_first_does_not_make_the_second_durable(self) -> None:
@@ -189,7 +190,7 @@ class TestAfterACrash:
     """What a message promised holds for the state that comes back from the disk."""
 
     @pytest.mark.parametrize("crash_after", [0, 1, 2])
-    def test_a_vote_that_left_is_remembered_and_one_that_is_not_remembered_has_not_left(self, crash_after: int) -> None:
+    def test_a_vote_is_sent_only_if_it_survives_a_crash(self, crash_after: int) -> None:
         """Bug A1, at every point: nothing written, the term written, the vote written."""
         peer = follower(log=LOG)
         base = peer.state.write_seq

@@ -1,4 +1,7 @@
-"""Members without room (docs/internals/adr/0030): what a follower declines, and what its leader makes of that."""
+"""The Raft core with nearly full disks (ADR 30): a follower declines entries, and a leader rejects writes.
+
+The write's class (ordinary, exempt or urgent) decides how full a disk may be. The tests feed events to one core.
+"""
 
 from __future__ import annotations
 
@@ -28,49 +31,49 @@ NONE = FreeSpace(ordinary_bytes=0, exempt_bytes=0, urgent_bytes=0, is_disk=True,
 SHORT = replace(NONE, exempt_bytes=1_000, urgent_bytes=2_000, cause="short")
 
 
-def with_room(peer: Peer, room: FreeSpace | None) -> Peer:
-    peer.do(FreeSpaceMeasured(now_ms=peer.now_ms, free_space=room))
+def with_free_space(peer: Peer, free: FreeSpace | None) -> Peer:
+    peer.do(FreeSpaceMeasured(now_ms=peer.now_ms, free_space=free))
     return peer
 
 
-def report(leader: Peer, member: int, room: FreeSpace | None) -> list[object]:
+def report(leader: Peer, member: int, free: FreeSpace | None) -> list[object]:
     request = leader.newest(member)
-    return [*leader.answer(replace(success(request), free_space=room), member, to=request)]
+    return [*leader.answer(replace(success(request), free_space=free), member, to=request)]
 
 
-def causes(leader: Peer, write_class: WriteClass, size_bytes: int = 100) -> list[str]:
+def rejection_causes(leader: Peer, write_class: WriteClass, size_bytes: int = 100) -> list[str]:
     assert leader.state.leading is not None
-    return [room.cause for room in shortage(leader.state, leader.state.leading, write_class, size_bytes, leader.now_ms)]
+    return [free.cause for free in shortage(leader.state, leader.state.leading, write_class, size_bytes, leader.now_ms)]
 
 
-class TestAFollowerWithoutRoom:
-    def test_acknowledges_and_commits_only_what_it_held(self) -> None:
-        peer = with_room(follower(log=log_of(1, 1)), NONE)
+class TestAFollowerWithAFullDisk:
+    def test_a_follower_acknowledges_and_commits_only_entries_that_it_already_has(self) -> None:
+        peer = with_free_space(follower(log=log_of(1, 1)), NONE)
         effects = peer.ask(append(1, EntryId(1, 1), log_of(1, 1, after=1), commit=3))
         answer = reply(effects, AppendEntriesReply)
         assert (answer.success, answer.declined, answer.match_index, answer.free_space) == (True, True, 2, NONE)
         assert peer.state.commit_index == 2
         assert not some(effects, Persist)
 
-    def test_truncates_nothing_and_acknowledges_no_conflicting_entry(self) -> None:
-        peer = with_room(follower(log=log_of(1, 1), term=2), NONE)
+    def test_a_follower_neither_truncates_nor_acknowledges_a_conflicting_entry(self) -> None:
+        peer = with_free_space(follower(log=log_of(1, 1), term=2), NONE)
         answer = reply(peer.ask(append(2, EntryId(1, 1), [entry(2, 2)], commit=2)), AppendEntriesReply)
         assert (answer.match_index, peer.state.commit_index, peer.state.log.last) == (1, 1, EntryId(1, 2))
 
-    def test_takes_the_empty_entry_that_opens_a_term_and_no_other(self) -> None:
-        peer = with_room(follower(log=log_of(1), term=2), NONE)
+    def test_a_follower_accepts_only_the_no_op_that_opens_a_term(self) -> None:
+        peer = with_free_space(follower(log=log_of(1), term=2), NONE)
         peer.ask(append(2, EntryId(1, 1), [entry(2, 2, Noop())]))
         peer.ask(append(2, EntryId(2, 2), [entry(2, 3, Noop())]))
         assert peer.state.log.last == EntryId(2, 2)
 
-    def test_counts_what_it_takes_until_the_next_measurement(self) -> None:
-        peer = with_room(follower(), replace(NONE, urgent_bytes=entry(1, 1).size_bytes))
+    def test_accepted_entries_reduce_the_free_space_until_the_next_measurement(self) -> None:
+        peer = with_free_space(follower(), replace(NONE, urgent_bytes=entry(1, 1).size_bytes))
         peer.ask(append(1, entries=log_of(1)))
         assert reply(peer.ask(append(1, EntryId(1, 1), [entry(1, 2)])), AppendEntriesReply).declined
 
 
 class TestALeader:
-    def test_sends_no_entries_after_they_were_declined_until_there_is_room(self) -> None:
+    def test_declined_entries_are_resent_only_when_space_is_free(self) -> None:
         peer = leader_of_all(log=log_of(1))
         held = peer.state.log.last.index
         peer.propose()
@@ -86,26 +89,26 @@ class TestALeader:
         report(peer, 1, None)
         assert [each.index for each in peer.newest_append(1).entries] == [held + 1]
 
-    def test_rejects_only_the_classes_for_which_no_majority_has_room(self) -> None:
-        peer = with_room(leader_of_all(), SHORT)
-        assert causes(peer, WriteClass.ORDINARY) == []
+    def test_a_write_class_is_rejected_only_if_no_majority_has_space(self) -> None:
+        peer = with_free_space(leader_of_all(), SHORT)
+        assert rejection_causes(peer, WriteClass.ORDINARY) == []
         report(peer, 1, NONE)
-        assert causes(peer, WriteClass.ORDINARY) == ["short", "full"]
-        assert causes(peer, WriteClass.EXEMPT) == []
-        assert causes(peer, WriteClass.EXEMPT, 1_500) == ["short", "full"]
-        assert causes(peer, WriteClass.URGENT, 1_500) == []
+        assert rejection_causes(peer, WriteClass.ORDINARY) == ["short", "full"]
+        assert rejection_causes(peer, WriteClass.EXEMPT) == []
+        assert rejection_causes(peer, WriteClass.EXEMPT, 1_500) == ["short", "full"]
+        assert rejection_causes(peer, WriteClass.URGENT, 1_500) == []
 
-    def test_counts_no_silent_voter_as_having_room(self) -> None:
+    def test_a_silent_voter_does_not_count_as_having_space(self) -> None:
         peer = leader_of_all()
         peer.wait(peer.state.settings.check_quorum_ms + 1)
         report(peer, 1, SHORT)
-        assert causes(peer, WriteClass.ORDINARY) == ["short"]
+        assert rejection_causes(peer, WriteClass.ORDINARY) == ["short"]
 
-    def test_counts_what_a_follower_has_yet_to_receive(self) -> None:
+    def test_entries_that_a_follower_still_lacks_count_against_its_space(self) -> None:
         peer = leader_of_all()
         for member in (1, 2):
             report(peer, member, SHORT)
         peer.propose(bytes(900))
-        assert causes(peer, WriteClass.EXEMPT) == ["short", "short"]
+        assert rejection_causes(peer, WriteClass.EXEMPT) == ["short", "short"]
         assert peer.state.leading is not None
         assert peer.state.leading.progress[directory(1)].free_space == SHORT

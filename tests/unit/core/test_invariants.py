@@ -1,7 +1,4 @@
-"""Each invariant of invariants.py, broken on purpose: it must see it, and say it in a sentence.
-
-Here alone a test pokes into fields: breaking is the point. Each starts from a state that passes.
-"""
+"""The checks in core/invariants.py detect each violation. A test corrupts a valid state and expects the message."""
 
 from __future__ import annotations
 

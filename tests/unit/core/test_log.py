@@ -1,6 +1,6 @@
-"""The log in memory: bounds of every lookup, appends without gaps, truncation, and the search of the conflict hint.
+"""`Log`, the Raft core's in-memory log: lookups, reads, appends, truncation and the search for conflicts.
 
-Ruaft's log_array tests one array; the same bounds are asked here of `Log`. Its shift and reset belong to compaction.
+The *base* is the last compacted entry. `log_after_base(2, 3)` is a log with entries 11 and 12, of terms 2 and 3.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class TestBounds:
 class TestRead:
     """Entries for one message: cut off at the limits, never empty because of them."""
 
-    def test_everything_within_the_limits(self) -> None:
+    def test_read_returns_all_entries_within_the_limits(self) -> None:
         assert log_after_base(2, 3, 4).read(11, 13, bytes_max=10**6, entries_max=9) == log_of(2, 3, 4, after=10)
 
     def test_from_the_middle_to_before_the_end(self) -> None:
@@ -84,7 +84,7 @@ class TestRead:
 
 
 class TestAppend:
-    """Entries go behind the end, without a gap, with terms and times that never fall."""
+    """Entries are appended without a gap, and their terms and times never decrease."""
 
     def test_appending_moves_the_end(self) -> None:
         log = log_after_base(2)
@@ -108,7 +108,7 @@ class TestAppend:
         with pytest.raises(AssertionError, match="log time went back"):
             Log([entry(1, 1, stamp_ms=9), entry(1, 2, stamp_ms=8)])
 
-    def test_nothing_cannot_be_appended(self) -> None:
+    def test_an_empty_append_is_rejected(self) -> None:
         with pytest.raises(AssertionError, match="append of nothing"):
             Log().append([])
 
@@ -123,7 +123,7 @@ class TestTruncate:
         assert log.last == last
 
     @pytest.mark.parametrize("index", [9, 10, 14])
-    def test_outside_is_rejected(self, index: int) -> None:
+    def test_truncation_outside_the_log_is_rejected(self, index: int) -> None:
         with pytest.raises(AssertionError, match="truncation"):
             log_after_base(2, 3, 4).truncate_from(index)
 
@@ -154,10 +154,10 @@ class TestConflict:
 
     @pytest.mark.slow
     @given(logs=two_logs(), first=st.integers(1, 40), count=st.integers(0, 12))
-    def test_what_is_held_already_is_what_comparing_one_by_one_says(
+    def test_first_conflict_agrees_with_a_naive_comparison(
         self, logs: tuple[list[int], list[int]], first: int, count: int
     ) -> None:
-        """The dumb twin, on two logs that one group can have: entries first.. of the leader's, as one message."""
+        """On random pairs of logs that one group can have."""
         held, leaders = logs
         sent = list(enumerate(leaders, 1))[first - 1 : first - 1 + count]
         slow = 0
@@ -201,10 +201,10 @@ class TestConflict:
                 assert log.last_at_or_before(index, term).index == max(below, default=0)
 
 
-class TestLettingGo:
-    """What is forgotten is freed in portions: half a million objects at once would hold up every thread."""
+class TestFreeingDiscardedEntries:
+    """Discarded entries are freed in portions: freeing half a million objects at once would block every thread."""
 
-    def test_forgetting_holds_on_to_the_entries_and_letting_go_frees_so_many(self) -> None:
+    def test_discarded_entries_are_freed_in_bounded_portions(self) -> None:
         ours = [entry(1, index) for index in range(1, 11)]
         alone = sys.getrefcount(ours[0])
         log = Log(ours)
@@ -216,7 +216,7 @@ class TestLettingGo:
             log.free_discarded(3)
             assert sum(sys.getrefcount(ours[at]) > alone for at in range(10)) == left
 
-    def test_sizes_are_those_of_what_is_held(self) -> None:
+    def test_sizes_count_only_the_entries_still_in_the_log(self) -> None:
         log = Log([entry(1, index, Command(data=b"x" * index)) for index in range(1, 11)])
         sizes = {index: log.entry_at(LogIndex(index)).size_bytes for index in range(1, 11)}
         log.compact(LogIndex(3))

@@ -1,4 +1,8 @@
-"""Log time: who makes it pass, who continues from where, and what a stand-still costs (schedules 11, 23 and 26)."""
+"""Log time in the Raft core: the clock that leaders stamp on entries, and by which leases expire.
+
+Log time must never run faster than real time, must continue across leader changes, and must stop while clients cannot
+renew their leases. The tests feed events to one core, or to `Several` cores, with a manual clock.
+"""
 
 from __future__ import annotations
 
@@ -47,34 +51,34 @@ def beats(peer: Peer, count: int, *, answered: bool = True) -> int:
 
 
 class TestFollower:
-    def test_it_remembers_the_highest_that_its_leader_told(self) -> None:
+    def test_a_follower_keeps_the_highest_time_from_its_leader(self) -> None:
         peer = follower()
         peer.ask(append(1, log_time_ms=700))
         peer.ask(append(1, log_time_ms=500))  # a late one
         peer.wait(5_000)
         assert peer.state.log_time_ms == 700
 
-    def test_what_a_leader_says_counts_only_with_its_last_entry(self) -> None:
+    def test_a_leaders_time_counts_only_if_the_last_entries_match(self) -> None:
         """Another leader may have stamped that entry by a lower time."""
         peer = follower(log=(entry(1, 1, stamp_ms=30), entry(1, 2, stamp_ms=40)))
         peer.ask(append(2, EntryId(1, 1), log_time_ms=700), 2)  # it may lack the second entry
-        peer.ask(append(2, EntryId(2, 2), log_time_ms=700), 2)  # it does
+        peer.ask(append(2, EntryId(2, 2), log_time_ms=700), 2)  # now the logs match
         assert peer.state.log_time_ms == 0
         peer.ask(append(2, EntryId(1, 2), log_time_ms=90), 2)
         assert peer.state.log_time_ms == 90
 
-    def test_it_hears_it_from_an_offered_snapshot_too(self) -> None:
-        """Which is all that a member gets while it lags."""
+    def test_a_snapshot_offer_also_carries_the_time(self) -> None:
+        """A lagging member receives nothing but offers."""
         peer = follower()
         peer.ask(offer(1, snapshot(1, 9, stamp_ms=40), log_time_ms=700))
         assert peer.state.log_time_ms == 700
 
-    def test_what_is_said_by_who_does_not_lead_any_more_counts_for_nothing(self) -> None:
+    def test_the_time_of_a_former_leader_is_ignored(self) -> None:
         peer = follower(term=3)
         peer.ask(append(2, log_time_ms=700), 2)
         assert peer.state.log_time_ms == 0
 
-    def test_a_time_that_could_not_be_counted_on_is_malformed(self) -> None:
+    def test_a_time_that_could_overflow_is_malformed(self) -> None:
         peer = follower()
         assert rejection(peer.ask(append(1, log_time_ms=COUNT_MAX + 1))) is DropReason.MALFORMED
         assert rejection(peer.ask(offer(1, snapshot(1, 9), log_time_ms=COUNT_MAX + 1))) is DropReason.MALFORMED
@@ -83,7 +87,7 @@ class TestFollower:
 class TestNewLeader:
     """Schedule 23: time does not stand still in a store where nobody writes and the leader changes."""
 
-    def test_it_continues_from_the_highest_that_it_heard(self) -> None:
+    def test_a_new_leader_continues_from_the_highest_time_that_it_heard(self) -> None:
         peer = follower(log=(entry(1, 1, stamp_ms=30),), commit=1)
         peer.ask(append(1, EntryId(1, 1), log_time_ms=700))
         elected(peer)
@@ -92,30 +96,30 @@ class TestNewLeader:
         peer.wait(50).propose()
         assert peer.state.log.last_stamp_ms == 750
 
-    def test_it_counts_nothing_until_its_server_has_shown_that_it_takes_commands(self) -> None:
+    def test_time_stands_still_until_the_leaders_server_takes_commands(self) -> None:
         peer = leader(log=(entry(1, 1, stamp_ms=30),))
         peer.wait(50).propose()
         peer.wait(50).do(HeartbeatDue(now_ms=peer.now_ms, served_ms=None))
         assert peer.state.log_time_ms == 30
 
-    def test_what_it_heard_with_another_last_entry_counts_for_nothing(self) -> None:
+    def test_a_time_heard_with_another_last_entry_is_ignored(self) -> None:
         peer = follower(log=(entry(1, 1, stamp_ms=30),), commit=1)
         peer.ask(append(1, EntryId(1, 1), log_time_ms=700))
-        peer.ask(offer(1, snapshot(1, 9, stamp_ms=800), log_time_ms=900))  # which is on its way
+        peer.ask(offer(1, snapshot(1, 9, stamp_ms=800), log_time_ms=900))  # the snapshot has not arrived yet
         elected(peer)
         assert peer.newest_append(1).log_time_ms == 30
 
-    def test_after_a_start_it_continues_from_its_last_entry(self) -> None:
+    def test_after_a_restart_time_continues_from_the_last_entry(self) -> None:
         assert leader(log=(entry(1, 1, stamp_ms=30),)).state.log_time_ms == 30
 
 
 class TestLeader:
-    def test_heartbeats_make_time_pass_and_say_so(self) -> None:
+    def test_heartbeats_advance_and_carry_the_time(self) -> None:
         peer = leader_of_all()
         assert beats(peer, 10) == 10 * BEAT_MS
         assert peer.newest_append(1).log_time_ms == peer.state.log_time_ms
 
-    def test_offers_of_a_snapshot_say_so_too(self) -> None:
+    def test_snapshot_offers_carry_the_time(self) -> None:
         peer = compacted_leader()
         peer.hello(2, 2)
         peer.beat()
@@ -124,7 +128,7 @@ class TestLeader:
         message = requests(peer.wait(BEAT_MS).beat(), InstallSnapshot)[2]
         assert message.log_time_ms == peer.state.log_time_ms == BEAT_MS
 
-    def test_an_event_that_waited_takes_nothing_back(self) -> None:
+    def test_a_delayed_event_does_not_turn_time_back(self) -> None:
         peer = leader_of_all()
         beats(peer, 1)
         known_ms = peer.state.log_time_ms
@@ -132,11 +136,11 @@ class TestLeader:
         assert (peer.state.log_time_ms, peer.state.log.last_stamp_ms) == (known_ms, known_ms)
 
 
-class TestStandStill:
-    """Schedule 26: what nobody could renew in does not end what clients hold."""
+class TestPauses:
+    """A period in which no client could renew must not expire leases (schedule 26)."""
 
-    def test_of_all(self) -> None:
-        """The leader wakes first, or reads the answers that lay there before it looks at its clock."""
+    def test_a_pause_of_all_members_adds_at_most_the_maximum_gap(self) -> None:
+        """The leader either resumes first, or handles queued answers before it reads its clock."""
         for answers_first in (False, True):
             peer = leader_of_all()
             peer.wait(BEAT_MS).beat()
@@ -147,12 +151,12 @@ class TestStandStill:
             peer.propose()
             assert peer.state.log.last_stamp_ms <= before_ms + GAP_MAX_MS
 
-    def test_of_a_single_member(self) -> None:
+    def test_a_pause_of_the_only_member_adds_at_most_the_maximum_gap(self) -> None:
         peer = leader(1)
         peer.wait(20_000).beat()
         assert peer.state.log_time_ms == GAP_MAX_MS
 
-    def test_of_the_others(self) -> None:
+    def test_silent_followers_add_at_most_the_maximum_gap(self) -> None:
         """The leader is awake: time passes for a while, then stands, and the wait is not made up for."""
         peer = leader_of_all()
         beats(peer, 1)
@@ -163,9 +167,9 @@ class TestStandStill:
 
 
 class TestAnEntryThatIsDue:
-    """Schedule 23: in a store where nobody writes, what is over ends by an empty entry."""
+    """In an idle store, the leader appends a no-op when a lease or key is due to expire (schedule 23)."""
 
-    def test_comes_with_the_heartbeat_at_which_log_time_gets_there(self) -> None:
+    def test_a_no_op_is_appended_when_log_time_reaches_the_due_time(self) -> None:
         peer = leader_of_all()
         due_ms = peer.state.log_time_ms + 2 * BEAT_MS
         for beat, last_index in ((1, 0), (2, 1)):
@@ -177,7 +181,7 @@ class TestAnEntryThatIsDue:
         made = peer.state.log.entry_at(1)
         assert (made.payload, made.stamp_ms) == (Noop(), due_ms)
 
-    def test_does_not_come_while_no_majority_answers(self) -> None:
+    def test_no_entry_is_appended_while_no_majority_answers(self) -> None:
         """Schedule 26: time stands still for those who could not renew."""
         peer = leader_of_all()
         due_ms = peer.state.log_time_ms + GAP_MAX_MS + 1
@@ -185,13 +189,13 @@ class TestAnEntryThatIsDue:
             peer.wait(BEAT_MS).beat(entry_due_ms=due_ms)
         assert peer.state.log.last.index == 0
 
-    def test_does_not_come_from_a_follower(self) -> None:
+    def test_a_follower_appends_no_entry(self) -> None:
         peer = follower()
         peer.ask(append(1, log_time_ms=700))
         assert not requests(peer.wait(BEAT_MS).beat(entry_due_ms=1), AppendEntries)
         assert peer.state.log.last.index == 0
 
-    def test_comes_now_and_then_before_that_for_who_leads_next(self) -> None:
+    def test_periodic_no_ops_preserve_the_time_for_the_next_leader(self) -> None:
         peer = leader_of_all()
         stamps = []
         for _ in range(2 * KEPT_MS // BEAT_MS + 2):
@@ -205,8 +209,11 @@ class TestAnEntryThatIsDue:
 class TestSeveralLeaders:
     """Between two entries of a log no more time passes than clocks show, and it does pass (schedule 23)."""
 
-    def test_one_without_the_last_entry_says_nothing_of_it(self) -> None:
-        """Member 1 grants a lease by its low time. Member 0 leads after it, has heard nothing of that, and is ahead."""
+    def test_a_leader_that_lacks_the_last_entry_does_not_age_it(self) -> None:
+        """Member 1 grants a lease at a low log time.
+
+        The next leader, member 0, lacks that entry and has a higher time.
+        """
         group = Several(configuration(range(3)))
         assert group.campaign(0, 1, 2)
         lead_for(group, 0, 40, 2)  # member 1 is cut off
@@ -223,7 +230,7 @@ class TestSeveralLeaders:
         log = group[1].state.log
         assert log.stamp_at(LogIndex(2)) - log.stamp_at(LogIndex(1)) <= group[1].now_ms - granted_ms
 
-    def test_one_whose_append_is_rejected_says_nothing_of_it(self) -> None:
+    def test_a_leader_whose_append_is_rejected_does_not_age_the_last_entry(self) -> None:
         """As above, where the leader in between writes its no-op."""
         group = Several(configuration(range(3)), (entry(1, 1),))
         assert group.campaign(0, 1, 2)
@@ -246,7 +253,7 @@ class TestSeveralLeaders:
 
     @pytest.mark.long
     def test_time_passes_though_each_was_cut_off_while_the_one_before_led(self) -> None:
-        """Nobody writes, and a lease of somebody who died is to end."""
+        """The store is idle, and a dead client's lease must still expire."""
         group = Several(configuration(range(3)))
         assert group.campaign(0, 1, 2)
         began_ms = group[0].now_ms
@@ -262,7 +269,7 @@ class TestSeveralLeaders:
 
 
 def lead_for(group: Several, leader: int, beats_count: int, *to: int, entry_due_ms: int | None = None) -> None:
-    """So many heartbeats, which only these hear."""
+    """Runs the given number of heartbeats, delivered only to the members in `to`."""
     for _ in range(beats_count):
         group.wait(BEAT_MS)
         group[leader].beat(entry_due_ms=entry_due_ms)

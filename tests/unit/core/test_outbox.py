@@ -1,4 +1,4 @@
-"""The queue that keeps the durability promise: nothing leaves before the write that it waits for."""
+"""`Outbox` holds each outgoing Raft message until the write that it depends on is durable."""
 
 from __future__ import annotations
 
@@ -26,10 +26,10 @@ def message(after: int, request_id: int = 1) -> SendReply:
 class TestOutbox:
     """Every `Send` and `Reply` carries `after`, and nothing leaves before that is durable."""
 
-    def test_what_waits_for_nothing_leaves_at_once(self) -> None:
+    def test_a_message_without_a_pending_write_leaves_at_once(self) -> None:
         assert Outbox().push(message(after=0)) == [message(after=0)]
 
-    def test_what_waits_for_a_write_leaves_with_it(self) -> None:
+    def test_a_message_leaves_when_its_write_is_durable(self) -> None:
         outbox = Outbox()
         assert outbox.push(message(after=2)) == []
         assert outbox.durable(1) == []
@@ -44,7 +44,7 @@ class TestOutbox:
         assert [freed.request_id for freed in outbox.durable(3)] == [1, 2, 3]
 
     def test_a_message_may_overtake_one_that_waits_for_more(self) -> None:
-        """A leader's heartbeat does not wait behind its own vote of a later write."""
+        """For example, a heartbeat must not wait behind a reply that needs a later write."""
         outbox = Outbox()
         outbox.push(message(after=5))
         assert outbox.push(message(after=0)) == [message(after=0)]

@@ -1,4 +1,4 @@
-"""Majorities against the obvious slow version. "Two majorities of one set share a member" is all that Raft rests on."""
+"""Quorum arithmetic (`majority` and `majority_reached`), compared with brute force."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class TestMajority:
     """More than half, for even sizes too (Ruaft's fault RF1 was half)."""
 
     @pytest.mark.parametrize(("voters", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)])
-    def test_more_than_half(self, voters: int, needed: int) -> None:
+    def test_a_majority_is_more_than_half(self, voters: int, needed: int) -> None:
         assert majority(voters) == needed
 
     @pytest.mark.parametrize("voters", range(1, 8))
@@ -25,14 +25,14 @@ class TestMajority:
         smaller = [set(group) for group in combinations(range(voters), majority(voters) - 1)]
         assert any(not one & other for one in smaller for other in smaller)
 
-    def test_nobody_has_no_majority(self) -> None:
+    def test_zero_voters_have_no_majority(self) -> None:
         with pytest.raises(AssertionError, match="no voter"):
             majority(0)
 
 
 @pytest.mark.slow
 @given(st.lists(st.integers(0, 8), min_size=1, max_size=9))
-def test_what_a_majority_has_reached_is_what_counting_says(values: list[int]) -> None:
-    """The dumb twin (bug B8): try every value, count who has it, keep the highest that enough have."""
+def test_majority_reached_agrees_with_brute_force(values: list[int]) -> None:
+    """Tries every value, and keeps the highest that a majority has reached (bug B8)."""
     slow = max(value for value in values if 2 * sum(other >= value for other in values) > len(values))
     assert majority_reached(values) == slow

@@ -1,4 +1,7 @@
-"""Worlds from seeds: nothing bad happens, once healed something good does, and enough happened to mean anything."""
+"""Runs the random simulations of the Raft core (random_world.py, changing_world.py) over many seeds.
+
+The simulations check safety and liveness themselves. The tests add that every kind of event occurred often enough.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from tests.unit.core.random_world import CoreWorld, NewsWorld, run
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_a_hundred_and_fifty_worlds() -> None:
+def test_safety_and_liveness_under_random_faults() -> None:
     happened: Counter[str] = Counter()
     for seed in range(150):
         happened += run(seed, events=1000).counts
@@ -27,7 +30,7 @@ def test_a_hundred_and_fifty_worlds() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_two_hundred_worlds_whose_members_come_and_go() -> None:
+def test_safety_and_liveness_with_membership_changes() -> None:
     happened: Counter[str] = Counter()
     for seed in range(200):
         happened += run(seed, events=600, kind=ChangingWorld).counts
@@ -44,14 +47,13 @@ def test_two_hundred_worlds_whose_members_come_and_go() -> None:
 
 @pytest.mark.long
 @pytest.mark.slow
-def test_thirty_worlds_in_which_ends_are_told_rightly_and_wrongly() -> None:
+def test_safety_and_liveness_with_true_and_false_reports_of_dead_peers() -> None:
     happened: Counter[str] = Counter()
     for seed in range(30):
         happened += run(seed, events=600, kind=NewsWorld).counts
     assert min(happened[what] for what in ("news of an end", "crash", "election", "commit")) >= 30, happened
 
 
-def test_a_seed_is_a_story() -> None:
-    """The same seed plays the same events, so a failure can be looked at as often as one likes."""
+def test_the_same_seed_gives_the_same_events() -> None:
     for kind in (CoreWorld, ChangingWorld):
         assert run(3, events=100, kind=kind).story == run(3, events=100, kind=kind).story

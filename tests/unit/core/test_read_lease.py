@@ -1,4 +1,8 @@
-"""Read leases (docs/internals/adr/0034): the grant, who outwaits it, and who may learn of a commit meanwhile."""
+"""Read leases in the Raft core (ADR 34). During a lease, the leader's server answers reads without asking a majority.
+
+So a new leader commits nothing until the old lease has run out, and followers learn of a commit only after the lease's
+holder has applied it. The tests feed events to one core, with a manual clock.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +90,7 @@ def announced(peer: Peer) -> int:
 
 
 class TestGrant:
-    def test_it_waits_until_its_entry_is_committed(self) -> None:
+    def test_a_lease_is_granted_when_its_entry_is_committed(self) -> None:
         peer = leader_of_all()
         assert not some(peer.ask_read_lease(7) + peer.sync(), ReadConfirmed)
         assert last_entry(peer).read_lease_ms == READ_LEASE_MS
@@ -107,64 +111,64 @@ class TestGrant:
         peer.do(ReadAbandoned(now_ms=peer.now_ms, read_id=1))
         assert not some(peer.ask_read_lease(3), ReadRejected)
 
-    def test_a_leader_without_room_to_grow_grants_none(self) -> None:
+    def test_a_leader_with_a_full_disk_grants_no_lease(self) -> None:
         peer = leader_of_all()
         peer.do(FreeSpaceMeasured(now_ms=peer.now_ms, free_space=NO_ROOM_TO_GROW))
         assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]
 
-    def test_a_leader_whose_majority_has_no_room_to_grow_grants_none(self) -> None:
+    def test_a_leader_whose_majority_has_full_disks_grants_no_lease(self) -> None:
         peer = leader_of_all()
         for member in (1, 2):
             peer.answer(replace(success(peer.newest(member)), free_space=NO_ROOM_TO_GROW), member)
         assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]
 
-    def test_later_entries_say_what_is_left_and_then_nothing(self) -> None:
+    def test_later_entries_carry_the_remaining_lease_time(self) -> None:
         peer, figures = holding(), []
         for wait_ms in (1, 240, 360):
             peer.wait(wait_ms).propose()
             figures.append(last_entry(peer).read_lease_ms)
         assert figures == [READ_LEASE_MS, 300, 0]
 
-    def test_a_snapshot_repeats_the_figure_of_its_last_entry(self) -> None:
+    def test_a_snapshot_carries_the_lease_time_of_its_last_entry(self) -> None:
         taken = snapshot_of(holding().state, EntryId(1, 1))
         assert taken is not None
         assert taken.read_lease_ms == READ_LEASE_MS
 
 
 class TestNextLeader:
-    def test_without_read_leases_it_commits_at_once(self) -> None:
+    def test_without_read_leases_a_new_leader_commits_at_once(self) -> None:
         peer = restored(log=log_of(1, 1))
         peer.do(PeerStarted(now_ms=peer.now_ms))
         assert replicated(elected_at_once(peer)) == 3
 
-    def test_it_counts_from_the_arrival_of_the_entry(self) -> None:
+    def test_the_wait_counts_from_the_arrival_of_the_entry(self) -> None:
         peer = follower(leader=2)
         peer.ask(append(1, GENESIS_ID, [LEASE_ENTRY]), 2)
         assert_commits_after(elected_at_once(peer.wait(100)), WAIT_MS - 100)
 
-    def test_it_counts_from_its_start(self) -> None:
+    def test_after_a_restart_the_wait_counts_from_the_start(self) -> None:
         peer = restored(log=[LEASE_ENTRY])
         peer.do(PeerStarted(now_ms=peer.now_ms))
         assert_commits_after(elected_at_once(peer), WAIT_MS)
 
-    def test_it_counts_from_its_start_if_only_a_snapshot_is_left(self) -> None:
+    def test_the_wait_counts_from_the_start_if_only_a_snapshot_is_left(self) -> None:
         taken = replace(snapshot(1, 5), read_lease_ms=100)
         peer = restored(term=1, base=taken.last, taken=taken)
         peer.do(PeerStarted(now_ms=peer.now_ms))
         assert_commits_after(elected_at_once(peer), 121)
 
-    def test_it_counts_from_the_arrival_of_a_snapshot(self) -> None:
+    def test_the_wait_counts_from_the_arrival_of_a_snapshot(self) -> None:
         peer, taken = follower(leader=2), replace(snapshot(1, 5), read_lease_ms=READ_LEASE_MS)
         peer.ask(offer(1, taken), 2)
         peer.stored(taken)
         assert_commits_after(elected_at_once(peer), WAIT_MS)
 
-    def test_it_passes_on_what_is_left_of_its_wait(self) -> None:
+    def test_a_new_leaders_entries_carry_its_remaining_wait(self) -> None:
         peer = follower(leader=2)
         peer.ask(append(1, GENESIS_ID, [LEASE_ENTRY]), 2)
         assert last_entry(elected_at_once(peer.wait(241))).read_lease_ms == 300
 
-    def test_the_leases_that_it_grants_do_not_prolong_its_wait(self) -> None:
+    def test_a_leaders_own_leases_do_not_prolong_its_wait(self) -> None:
         peer = follower(leader=2)
         peer.ask(append(1, GENESIS_ID, [LEASE_ENTRY]), 2)
         elected_at_once(peer).wait(300).ask_read_lease()
@@ -186,7 +190,7 @@ class TestHolderLearnsFirst:
         peer.do(HolderApplied(now_ms=peer.now_ms, index=2))
         assert announced(peer) == 2
 
-    def test_a_silent_holder_delays_it_until_the_lease_has_ended(self, peer: Peer) -> None:
+    def test_a_silent_holder_delays_the_announcement_until_the_lease_ends(self, peer: Peer) -> None:
         assert announced(peer.wait(WAIT_MS - 1)) == 1
         peer.wait(1).beat()
         assert announced(peer) == 2
@@ -200,7 +204,7 @@ class TestHolderLearnsFirst:
         assert announced(elected_at_once(peer)) == 1
 
 
-def test_a_hand_over_grants_no_lease_and_takes_writes_until_the_last_one_has_ended() -> None:
+def test_a_transfer_grants_no_lease_and_accepts_writes_until_the_lease_ends() -> None:
     peer = holding()
     assert not requests(peer.do(TransferRequested(now_ms=peer.now_ms, question_id=1, to=None)), TimeoutNow)
     assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]

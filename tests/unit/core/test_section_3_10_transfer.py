@@ -1,4 +1,8 @@
-"""Dissertation §3.10: leadership is handed to a voter that holds the whole log, and is told to campaign at once."""
+"""Leadership transfer in the Raft core (dissertation §3.10).
+
+The leader brings the target's log up to date, and then sends it `TimeoutNow`, on which the target campaigns at once.
+The tests feed events to one core (member 0), or to `Several` cores, and check the effects.
+"""
 
 from __future__ import annotations
 
@@ -53,52 +57,52 @@ LOG = log_of(1, 1)
 END = last_of(LOG)
 
 
-def told(effects: list[Effect]) -> dict[int, TimeoutNow]:
-    """Who was told to campaign."""
+def timeout_nows(effects: list[Effect]) -> dict[int, TimeoutNow]:
+    """Returns the `TimeoutNow` requests among the effects, by recipient."""
     return requests(effects, TimeoutNow)
 
 
-def now(*, term: int = 1, end: EntryId = END) -> TimeoutNow:
+def timeout_now(*, term: int = 1, end: EntryId = END) -> TimeoutNow:
     return TimeoutNow(term=term, last_entry=end)
 
 
 class TestTheLeader:
     """Bug A15: a target that lacks something cannot win."""
 
-    def test_a_voter_that_holds_everything_is_told_at_once(self) -> None:
+    def test_an_up_to_date_target_gets_timeout_now_at_once(self) -> None:
         peer = leader_of_all(log=LOG)
         effects = transfer(peer, directory(2))
-        assert told(effects) == {2: TimeoutNow(term=2, last_entry=EntryId(2, 3))}
+        assert timeout_nows(effects) == {2: TimeoutNow(term=2, last_entry=EntryId(2, 3))}
         assert only(effects, SendRequest).after == peer.state.hard_state_seq
 
-    def test_one_that_lacks_the_end_is_brought_there_first(self) -> None:
+    def test_a_lagging_target_catches_up_first(self) -> None:
         peer = leader_of_all(log=LOG)
         peer.propose()
-        assert not told(transfer(peer, directory(2)))
-        assert not told(peer.accepted(1))
-        assert told(peer.accepted(2)) == {2: TimeoutNow(term=2, last_entry=EntryId(2, 4))}
+        assert not timeout_nows(transfer(peer, directory(2)))
+        assert not timeout_nows(peer.accepted(1))
+        assert timeout_nows(peer.accepted(2)) == {2: TimeoutNow(term=2, last_entry=EntryId(2, 4))}
 
-    def test_one_that_is_probed_is_brought_there_too(self) -> None:
+    def test_a_target_that_is_being_probed_catches_up_first(self) -> None:
         peer = leader(log=LOG)
         peer.sync()
         peer.accepted(1)
         transfer(peer, directory(2))
         peer.rejected(2, EntryId(1, 1))
-        assert set(told(peer.accepted(2))) == {2}
+        assert set(timeout_nows(peer.accepted(2))) == {2}
 
-    def test_of_several_the_one_with_most_of_the_log(self) -> None:
+    def test_the_default_target_is_the_voter_with_the_longest_log(self) -> None:
         peer = leader_of_all(5, log=LOG)
         peer.propose()
         peer.accepted(3)
-        assert set(told(transfer(peer))) == {3}
+        assert set(timeout_nows(transfer(peer))) == {3}
 
-    def test_it_is_told_once(self) -> None:
+    def test_timeout_now_is_sent_once(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
-        assert not told(peer.beat())
-        assert not told(peer.accepted(2))
+        assert not timeout_nows(peer.beat())
+        assert not timeout_nows(peer.accepted(2))
 
-    def test_it_takes_no_commands_meanwhile(self) -> None:
+    def test_proposals_are_rejected_during_a_transfer(self) -> None:
         """ "The prior leader stops accepting new client requests": else the target may never hold everything."""
         peer = leader_of_all(log=LOG)
         peer.propose()
@@ -111,7 +115,7 @@ class TestTheLeader:
         assert some(peer.propose(proposal_id=6), ProposalRejected)
         assert peer.state.log.last == before
 
-    def test_it_continues_committing_and_serving_reads(self) -> None:
+    def test_commits_and_reads_continue_during_a_transfer(self) -> None:
         """Bug E5: a read needs a round that a majority answers in this term: no successor can be missed."""
         peer = leader_of_all(log=LOG)
         peer.propose()
@@ -122,14 +126,14 @@ class TestTheLeader:
         peer.read()
         assert some(peer.accepted(1), ReadConfirmed)
 
-    def test_the_answer_in_a_later_term_ends_it(self) -> None:
+    def test_a_reply_with_a_later_term_completes_the_transfer(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         effects = peer.answer(TimeoutNowReply(term=3, campaigns=True), 2, to=peer.newest(2))
         assert (ended(effects).done, ended(effects).why) == (True, TransferEnd.MOVED)
         assert only(effects, RoleChanged).role is Role.FOLLOWER
 
-    def test_so_does_the_targets_campaign(self) -> None:
+    def test_the_targets_vote_request_completes_the_transfer(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         effects = peer.ask(RequestVote(term=3, last_entry=EntryId(2, 3)), 2)
@@ -137,15 +141,15 @@ class TestTheLeader:
         assert reply(effects, RequestVoteReply).vote_granted
 
     def test_a_rejection_or_no_answer_is_tried_again_with_the_next_heartbeat(self) -> None:
-        """At once would be without end, where no call can be made."""
+        """An immediate retry would loop forever if the target is unreachable."""
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         for end in (
             peer.fail,
             lambda request: peer.answer(TimeoutNowReply(term=2, campaigns=False), 2, to=request),
         ):
-            assert not told(end(peer.newest(2)))
-            assert set(told(peer.beat())) == {2}
+            assert not timeout_nows(end(peer.newest(2)))
+            assert set(timeout_nows(peer.beat())) == {2}
             assert isinstance(peer.newest(2).envelope.message, TimeoutNow)
 
     def test_a_target_that_restarted_is_told_when_it_has_confirmed_its_log_again(self) -> None:
@@ -153,12 +157,12 @@ class TestTheLeader:
         transfer(peer, directory(2))
         peer.fail(peer.newest(2))
         peer.hello(2, 2)
-        assert not told(peer.beat())
+        assert not timeout_nows(peer.beat())
         peer.accepted(2, start=2)
-        assert set(told(peer.beat())) == {2}
+        assert set(timeout_nows(peer.beat())) == {2}
 
 
-class TestWhoCannotBeChosen:
+class TestRejectedTransfers:
     @pytest.mark.parametrize(
         ("make", "to", "why"),
         [
@@ -169,16 +173,16 @@ class TestWhoCannotBeChosen:
             (lambda: leader(1, log=LOG), None, TransferEnd.NO_SUCH_VOTER),
         ],
     )
-    def test_it_ends_at_once(self, make, to, why) -> None:
+    def test_an_impossible_transfer_ends_at_once(self, make, to, why) -> None:
         (end,) = transfer(make(), to)
         assert (end.question_id, end.done, end.why) == (9, False, why)
 
-    def test_a_learner_is_none(self) -> None:
+    def test_a_learner_cannot_be_the_target(self) -> None:
         group = Several(configuration((0, 1), (2,)), LOG)
         assert group.campaign(0, 1)
         assert ended(transfer(group[0], directory(2))).why is TransferEnd.NO_SUCH_VOTER
 
-    def test_one_at_a_time(self) -> None:
+    def test_a_second_transfer_is_rejected_during_the_first(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         assert ended(transfer(peer, directory(1))).why is TransferEnd.ANOTHER_UNDER_WAY
@@ -188,7 +192,7 @@ class TestWhoCannotBeChosen:
 class TestGivingUp:
     """ "If the transfer does not complete after about an election timeout, the prior leader aborts and resumes." """
 
-    def test_commands_are_taken_again(self) -> None:
+    def test_proposals_are_accepted_again_after_the_timeout(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         assert some(peer.wait(SETTINGS.election_timeout_ms_min - 1).beat(), SendRequest)
@@ -197,26 +201,26 @@ class TestGivingUp:
         assert (ended(effects).done, ended(effects).why) == (False, TransferEnd.GIVEN_UP)
         assert some(peer.propose(), ProposalStarted)
 
-    def test_whatever_happens_first_tells_the_time(self) -> None:
+    def test_any_event_after_the_timeout_ends_the_transfer(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         peer.wait(SETTINGS.election_timeout_ms_min)
         assert ended(peer.accepted(1)).why is TransferEnd.GIVEN_UP
 
-    def test_who_steps_down_for_another_reason_says_so(self) -> None:
+    def test_stepping_down_for_another_reason_fails_the_transfer(self) -> None:
         peer = leader_of_all(log=LOG)
         transfer(peer, directory(2))
         end = ended(peer.do(StepDownRequested(now_ms=peer.now_ms, why="test", hold_off_ms=0)))
         assert (end.done, end.why) == (False, TransferEnd.STEPPED_DOWN)
 
-    def test_a_later_term_before_the_target_was_told_is_not_its_doing(self) -> None:
+    def test_a_later_term_before_timeout_now_fails_the_transfer(self) -> None:
         peer = leader_of_all(log=LOG)
         peer.propose()
         transfer(peer, directory(2))
         end = ended(peer.ask(append(9), 1))
         assert (end.done, end.why) == (False, TransferEnd.STEPPED_DOWN)
 
-    def test_a_new_leadership_knows_nothing_of_it(self) -> None:
+    def test_a_transfer_does_not_carry_over_to_a_later_leadership(self) -> None:
         """Bug A15: a flag that is never cleared (hashicorp #696)."""
         group = Several(configuration(range(3)), LOG)
         assert group.campaign(0, 1, 2)
@@ -228,11 +232,11 @@ class TestGivingUp:
 
 
 class TestTheTarget:
-    """It campaigns at once: no silence, no pre-vote; everything else is an election like any other."""
+    """The target skips the election timeout and the pre-vote. The rest is a normal election."""
 
-    def test_it_campaigns(self) -> None:
+    def test_the_target_campaigns_at_once(self) -> None:
         peer = follower(log=LOG)
-        effects = peer.ask(now())
+        effects = peer.ask(timeout_now())
         assert requests(effects, RequestVote) == dict.fromkeys((1, 2), RequestVote(term=2, last_entry=END))
         assert not requests(effects, PreVote)
         assert reply(effects, TimeoutNowReply) == TimeoutNowReply(term=2, campaigns=True)
@@ -240,7 +244,7 @@ class TestTheTarget:
 
     def test_everything_waits_for_its_own_vote(self) -> None:
         peer = follower(log=LOG)
-        effects = peer.ask(now())
+        effects = peer.ask(timeout_now())
         asked = [one for one in some(effects, SendRequest) if isinstance(one.envelope.message, RequestVote)]
         assert {one.after for one in asked} == {peer.state.write_seq}
         peer.answer(RequestVoteReply(term=2, vote_granted=True), 2)
@@ -249,95 +253,97 @@ class TestTheTarget:
         peer.answer(RequestVoteReply(term=2, vote_granted=True), 2)
         assert peer.state.role is Role.LEADER
 
-    def test_a_group_of_one_voter_and_itself(self) -> None:
+    def test_the_target_wins_in_a_group_of_two(self) -> None:
         """The leader removed itself and hands over: its target is the only voter left."""
         peer = follower(2, log=LOG)
-        peer.ask(now())
+        peer.ask(timeout_now())
         peer.sync()
         peer.answer(RequestVoteReply(term=2, vote_granted=True), 1)
         assert peer.state.role is Role.LEADER
 
-    def test_one_that_has_just_asked_for_pre_votes_obeys_too(self) -> None:
+    def test_a_pre_candidate_obeys_timeout_now(self) -> None:
         peer = pre_candidate(follower(log=LOG))
-        assert reply(peer.ask(now()), TimeoutNowReply).campaigns
+        assert reply(peer.ask(timeout_now()), TimeoutNowReply).campaigns
 
-    def test_if_it_wins_nothing_it_asks_first_again(self) -> None:
+    def test_after_a_failed_election_the_target_starts_with_a_pre_vote(self) -> None:
         peer = follower(log=LOG)
-        peer.ask(now())
+        peer.ask(timeout_now())
         effects = peer.wait(5_000).time_out()
         assert peer.state.role is Role.PRE_CANDIDATE
         assert not requests(effects, RequestVote)
 
     @pytest.mark.parametrize("end", [EntryId(1, 1), EntryId(1, 3), EntryId(0, 0)])
-    def test_a_copy_that_names_another_end_deposes_nobody(self, end: EntryId) -> None:
-        """Ray runs a held call after the heal: the leader gave up and continued."""
+    def test_timeout_now_with_another_last_entry_is_declined(self, end: EntryId) -> None:
+        """A delayed request can arrive after the leader has given up the transfer and continued."""
         peer = follower(log=LOG)
-        effects = peer.ask(now(end=end))
+        effects = peer.ask(timeout_now(end=end))
         assert reply(effects, TimeoutNowReply) == TimeoutNowReply(term=1, campaigns=False)
         assert peer.state.role is Role.FOLLOWER
 
     def test_a_leader_of_an_earlier_term_is_told_the_term(self) -> None:
         peer = follower(log=LOG, term=5)
         before = snapshot_of(peer)
-        assert reply(peer.ask(now(term=4)), TimeoutNowReply) == TimeoutNowReply(term=5, campaigns=False)
+        assert reply(peer.ask(timeout_now(term=4)), TimeoutNowReply) == TimeoutNowReply(term=5, campaigns=False)
         assert snapshot_of(peer) == before
 
     def test_a_leader_of_a_later_term_is_followed(self) -> None:
-        """It meant a process that knew its term; this one has to be heard from first."""
+        """The target follows the sender, but does not campaign on a request from a term that it did not know."""
         peer = follower(log=LOG)
-        effects = peer.ask(now(term=3), 2)
+        effects = peer.ask(timeout_now(term=3), 2)
         assert reply(effects, TimeoutNowReply) == TimeoutNowReply(term=3, campaigns=False)
         assert (peer.state.current_term, peer.state.leader_hint) == (3, 2)
 
-    def test_it_is_a_word_of_the_leader(self) -> None:
-        assert some(follower(log=LOG).ask(now(end=EntryId(1, 1))), RestartElectionTimer)
+    def test_timeout_now_restarts_the_election_timer(self) -> None:
+        assert some(follower(log=LOG).ask(timeout_now(end=EntryId(1, 1))), RestartElectionTimer)
 
     @pytest.mark.parametrize(
         "members", [configuration((1, 2), (0,)), configuration((1, 2))], ids=["learner", "not listed"]
     )
-    def test_who_is_no_voter_in_force_does_not(self, members) -> None:
+    def test_a_non_voter_declines(self, members) -> None:
         peer = restored(log=LOG, members=members)
         peer.ask(append(1, END))
         peer.sync()
-        assert not reply(peer.ask(now()), TimeoutNowReply).campaigns
+        assert not reply(peer.ask(timeout_now()), TimeoutNowReply).campaigns
 
-    def test_a_voter_that_its_newest_configuration_removes_does_not(self) -> None:
-        """It might campaign by itself (schedule 7), but it is nobody to hand over to."""
+    def test_a_voter_whose_removal_is_pending_declines(self) -> None:
+        """It may still campaign by itself (schedule 7)."""
         log = (*LOG[:1], replace(LOG[1], payload=configuration((1, 2))))
         peer = restored(log=log)
         peer.ask(append(1, END))
         peer.sync()
-        assert not reply(peer.ask(now()), TimeoutNowReply).campaigns
+        assert not reply(peer.ask(timeout_now()), TimeoutNowReply).campaigns
 
-    def test_who_holds_off_does_not(self) -> None:
+    def test_a_member_declines_during_its_hold_off(self) -> None:
         """Schedule 13: it stepped down because it cannot serve."""
         peer = leader_of_all(log=LOG)
         peer.do(StepDownRequested(now_ms=peer.now_ms, why="test", hold_off_ms=3_000))
         last = peer.state.log.last
         peer.ask(append(3, last))
-        assert not reply(peer.ask(now(term=3, end=last)), TimeoutNowReply).campaigns
-        assert reply(peer.wait(3_000).ask(now(term=3, end=last)), TimeoutNowReply).campaigns
+        assert not reply(peer.ask(timeout_now(term=3, end=last)), TimeoutNowReply).campaigns
+        assert reply(peer.wait(3_000).ask(timeout_now(term=3, end=last)), TimeoutNowReply).campaigns
 
     @pytest.mark.parametrize(
         ("message", "reason"),
         [
-            (now(end=EntryId(2, 2)), DropReason.MALFORMED),
-            (now(end=EntryId(-1, 2)), DropReason.MALFORMED),
-            (now(end=EntryId(1, -1)), DropReason.MALFORMED),
-            (now(end=EntryId(1, 2**63)), DropReason.MALFORMED),
+            (timeout_now(end=EntryId(2, 2)), DropReason.MALFORMED),
+            (timeout_now(end=EntryId(-1, 2)), DropReason.MALFORMED),
+            (timeout_now(end=EntryId(1, -1)), DropReason.MALFORMED),
+            (timeout_now(end=EntryId(1, 2**63)), DropReason.MALFORMED),
         ],
     )
-    def test_what_no_leader_sends(self, message: TimeoutNow, reason: DropReason) -> None:
+    def test_an_impossible_timeout_now_is_dropped(self, message: TimeoutNow, reason: DropReason) -> None:
         assert rejection(follower(log=LOG).ask(message)) is reason
 
     def test_a_second_leader_is_rejected(self) -> None:
-        assert rejection(follower(log=LOG, leader=1).ask(now(), 2)) is DropReason.SECOND_LEADER
-        assert rejection(leader_of_all(log=LOG).ask(now(term=2, end=EntryId(2, 3)), 2)) is DropReason.SECOND_LEADER
+        assert rejection(follower(log=LOG, leader=1).ask(timeout_now(), 2)) is DropReason.SECOND_LEADER
+        assert (
+            rejection(leader_of_all(log=LOG).ask(timeout_now(term=2, end=EntryId(2, 3)), 2)) is DropReason.SECOND_LEADER
+        )
 
 
 class TestTheVoters:
     def test_a_voter_that_hears_the_leader_votes(self) -> None:
-        """§4.2.3: "disrupt the leader if [...] it has permission". Of a pre-vote it would want to hear nothing."""
+        """Leader stickiness (§4.2.3) applies only to pre-votes, which the target skips."""
         peer = follower(log=LOG)
         assert reply(peer.ask(RequestVote(term=2, last_entry=END), 2), RequestVoteReply).vote_granted
 

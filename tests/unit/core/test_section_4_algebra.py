@@ -1,4 +1,8 @@
-"""Dissertation §4.1: what a change makes of a configuration, and why majorities of neighbours always meet."""
+"""`after_change`, the pure function that applies a membership change to a configuration (dissertation §4.1).
+
+The last tests check exhaustively that the majorities before and after any single change overlap. `configuration(voters,
+learners)` builds a configuration from member ids.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,8 @@ from tests.support.core.builders import configuration, directory
 from tests.support.core.several import add, add_empty_slot, promote, remove, remove_slot
 
 
-class TestTheAlgebra:
-    """What a change makes of a configuration: one member more, less, or of another kind."""
+class TestSingleChanges:
+    """A change adds, removes or promotes one member."""
 
     THREE = configuration((0, 1, 2), (3,))
 
@@ -39,7 +43,7 @@ class TestTheAlgebra:
             (RemoveMember(directory_id=directory(1, wiped=1)), ChangeRejection.NOT_MEMBER),
         ],
     )
-    def test_what_follows(self, wanted: Change, expected: object) -> None:
+    def test_each_change_gives_the_expected_configuration_or_rejection(self, wanted: Change, expected: object) -> None:
         assert after_change(self.THREE, wanted) == expected
 
     EMPTY_SLOT_1 = Configuration(
@@ -71,8 +75,8 @@ class TestTheAlgebra:
             (THREE, add_empty_slot(1), ChangeRejection.ALREADY_MEMBER),
         ],
     )
-    def test_a_place_may_be_empty(self, before: Configuration, wanted: Change, expected: object) -> None:
-        """What is missing stands in the log, so that anybody may continue where somebody stopped (ADR 13)."""
+    def test_changes_to_empty_slots(self, before: Configuration, wanted: Change, expected: object) -> None:
+        """An empty slot records a missing member in the log, so that an interrupted repair can continue (ADR 13)."""
         assert after_change(before, wanted) == expected
 
     def test_an_empty_slot_is_no_voter_and_several_may_be_empty(self) -> None:
@@ -83,7 +87,7 @@ class TestTheAlgebra:
         assert [member.member_id for member in two.members if member.is_empty] == [1, 5]
         assert two.find_directory(EMPTY_SLOT) is None
 
-    def test_the_lines_stay_sorted_by_member(self) -> None:
+    def test_members_stay_sorted_by_id(self) -> None:
         assert after_change(configuration((0, 2)), add(1)) == configuration((0, 2), (1,))
 
     def test_the_last_voter_stays(self) -> None:
@@ -96,7 +100,7 @@ class TestTheAlgebra:
         with pytest.raises(ValueError, match="add it as a learner"):
             AddMember(member=Member(member_id=5, directory_id=directory(5), voter=True))
 
-    def test_a_line_that_was_there_is_never_touched(self) -> None:
+    def test_a_change_affects_at_most_one_member(self) -> None:
         """Bug D12: no change demotes, renames or moves another member."""
         for wanted in (add(5), promote(3), remove(1)):
             then = after_change(self.THREE, wanted)
@@ -177,16 +181,16 @@ class TestMovesAndAnnotations:
 
 def changes(members: Configuration, strangers: range) -> Iterator[Change]:
     """Every change that a configuration may meet, sensible or not."""
-    for listed in members.members:
-        yield Promote(directory_id=listed.directory_id)
-        yield RemoveMember(directory_id=listed.directory_id)
-        yield RemoveMember(directory_id=listed.directory_id, keep_slot=True)
-    for member in strangers:
-        yield add(member)
-        yield add_empty_slot(member)
-        yield BeginMove(source=members.members[0].member_id, target=MemberId(member))
-        yield promote(member)
-        yield remove(member)
+    for member in members.members:
+        yield Promote(directory_id=member.directory_id)
+        yield RemoveMember(directory_id=member.directory_id)
+        yield RemoveMember(directory_id=member.directory_id, keep_slot=True)
+    for member_id in strangers:
+        yield add(member_id)
+        yield add_empty_slot(member_id)
+        yield BeginMove(source=members.members[0].member_id, target=MemberId(member_id))
+        yield promote(member_id)
+        yield remove(member_id)
 
 
 def majorities(members: Configuration) -> list[set[DirectoryId]]:
@@ -195,7 +199,7 @@ def majorities(members: Configuration) -> list[set[DirectoryId]]:
     return [set(each) for each in combinations(voters, majority(len(voters)))]
 
 
-class TestNeighbours:
+class TestOverlappingMajorities:
     """Rule 1 of the argument in membership.py, by trying everything."""
 
     @pytest.mark.parametrize("size", range(1, 8))
@@ -213,8 +217,8 @@ class TestNeighbours:
         assert tried >= 3 * size
 
     @pytest.mark.parametrize("size", range(1, 8))
-    def test_there_is_always_a_voter_and_never_a_place_twice(self, size: int) -> None:
-        """Bug D12; `Configuration` refuses to be made with a place or a directory twice."""
+    def test_every_accepted_change_leaves_a_valid_configuration_with_a_voter(self, size: int) -> None:
+        """`Configuration` itself rejects a duplicate slot or directory (bug D12)."""
         for learners in range(3):
             members = configuration(range(size), range(size, size + learners))
             for change in changes(members, range(8, 10)):
@@ -226,7 +230,7 @@ class TestNeighbours:
     @pytest.mark.parametrize(
         ("size", "disjoint"), [(1, False), (2, True), (3, False), (4, True), (5, False), (6, True)]
     )
-    def test_siblings_need_not_meet(self, size: int, disjoint: bool) -> None:
+    def test_majorities_after_two_different_changes_need_not_overlap(self, size: int, disjoint: bool) -> None:
         """Two changes of one configuration: why rules 2 and 3 are there. From an even number of voters, majorities of
         two successors can be apart; Ongaro's three cases have four."""
         members = configuration(range(size), (8, 9))

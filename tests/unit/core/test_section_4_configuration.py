@@ -1,7 +1,7 @@
-"""Dissertation §4.1, §4.2: the configuration is read from the log, and whoever counts, counts its voters by directory.
+"""Which configuration the Raft core uses, and who counts towards a quorum under it (dissertation §4.1, §4.2).
 
-Changing the membership comes later; what a configuration in the log means is decided here (schedules 1 and
-7, and bug A3).
+The configuration *in force* is the newest one in the log. Voters are identified by directory id, so a member with a
+wiped disk does not count. The tests feed events to one core, member 0.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class TestWhichIsInForce:
     """ "A server always uses the latest configuration in its log, regardless of whether the entry is committed." """
 
     @pytest.mark.parametrize(("index", "place"), [(0, 0), (1, 0), (2, 2), (4, 2), (5, 5), (99, 5)])
-    def test_of_an_entry_it_is_the_newest_at_or_before_it(self, index: int, place: int) -> None:
+    def test_an_entrys_configuration_is_the_newest_at_or_before_it(self, index: int, place: int) -> None:
         configurations = Configurations(LogIndex(0), configuration([0]))
         configurations.appended([change(1, 2, 0, 1), *log_of(1, 1, after=2), change(1, 5, 0, 1, 2)])
         voters = {0: [0], 2: [0, 1], 5: [0, 1, 2]}[place]
@@ -70,13 +70,13 @@ class TestWhichIsInForce:
         configurations.truncated(LogIndex(5))
         assert configurations.at(LogIndex(index))[0] == min(place, 2)
 
-    def test_of_an_entry_above_the_logs_base_it_is_known_after_a_compaction(self) -> None:
+    def test_an_entrys_configuration_is_still_known_after_a_compaction(self) -> None:
         configurations = Configurations(LogIndex(0), configuration([0]))
         configurations.appended([change(1, 2, 0, 1), *log_of(1, 1, after=2), change(1, 5, 0, 1, 2)])
         configurations.compacted(LogIndex(3))
         assert [configurations.at(LogIndex(index))[0] for index in (3, 4, 5)] == [2, 2, 5]
 
-    def test_from_the_moment_it_is_appended(self) -> None:
+    def test_a_configuration_is_in_force_as_soon_as_it_is_appended(self) -> None:
         """Bug D2."""
         peer = follower()
         effects = peer.ask(append(1, entries=(change(1, 1, 0, 1),)))
@@ -84,12 +84,12 @@ class TestWhichIsInForce:
         assert in_force(peer) == configuration((0, 1))
         assert peer.state.commit_index == 0
 
-    def test_the_newest_of_several(self) -> None:
+    def test_the_newest_of_several_configurations_is_in_force(self) -> None:
         peer = follower()
         peer.ask(append(1, entries=(change(1, 1, 0, 1), change(1, 2, 0, 1, 3))))
         assert in_force(peer) == configuration((0, 1, 3))
 
-    def test_until_it_is_truncated_then_the_one_before(self) -> None:
+    def test_truncation_restores_the_previous_configuration(self) -> None:
         """Bug D3."""
         peer = follower()
         peer.ask(append(1, entries=(*log_of(1), change(1, 2, 0, 1))))
@@ -97,11 +97,11 @@ class TestWhichIsInForce:
         assert only(effects, ConfigurationChanged) == ConfigurationChanged(index=0)
         assert in_force(peer) == configuration((0, 1, 2))
 
-    def test_after_a_restart_as_before(self) -> None:
+    def test_a_restart_finds_the_configuration_in_the_log(self) -> None:
         assert in_force(restored(log=(*log_of(1), change(1, 2, 0, 1)))) == configuration((0, 1))
 
     @pytest.mark.parametrize("members", [((1, 0), (0, 1)), ((0, 1), (0, 2)), ((0, 1), (1, 1))])
-    def test_unsorted_or_doubled_members_are_no_configuration(self, members: tuple[tuple[int, int], ...]) -> None:
+    def test_unsorted_or_duplicate_members_are_rejected(self, members: tuple[tuple[int, int], ...]) -> None:
         one = configuration((0,)).members[0]
         with pytest.raises(ValueError, match="member"):
             Configuration(members=tuple(replace(one, member_id=who, directory_id=directory(d)) for who, d in members))
@@ -137,14 +137,14 @@ class TestWhoCounts:
         peer.wait(1).beat()
         assert peer.state.role is Role.FOLLOWER
 
-    def test_a_learners_vote_is_none(self) -> None:
+    def test_a_learners_vote_is_dropped(self) -> None:
         peer = candidate(restored(members=configuration((0, 1, 2), (3,))))
         peer.sync()
         effects = peer.answer(RequestVoteReply(term=1, vote_granted=True), 3)
         assert effects == [Dropped(sender=3, reason=DropReason.NOT_A_VOTER)]
         assert peer.state.role is Role.CANDIDATE
 
-    def test_it_is_fed_and_not_asked_for_votes(self) -> None:
+    def test_a_learner_gets_entries_but_no_vote_requests(self) -> None:
         peer = elected(restored(members=configuration((0, 1, 2), (3,))))
         asked = {one.envelope.to for one in peer.sent if not isinstance(one.envelope.message, AppendEntries)}
         fed = {one.envelope.to for one in peer.sent if isinstance(one.envelope.message, AppendEntries)}
@@ -172,20 +172,20 @@ class TestWhoCampaigns:
     def campaigns(self, peer: Peer) -> bool:
         return bool(some(peer.wait(SETTINGS.check_quorum_ms).time_out(), SendRequest))
 
-    def test_a_voter_does(self) -> None:
+    def test_a_voter_campaigns(self) -> None:
         assert self.campaigns(restored())
 
-    def test_a_learner_does_not(self) -> None:
+    def test_a_learner_does_not_campaign(self) -> None:
         assert not self.campaigns(restored(members=configuration((1, 2), (0,))))
 
-    def test_who_is_not_listed_does_not(self) -> None:
+    def test_an_unlisted_member_does_not_campaign(self) -> None:
         assert not self.campaigns(restored(members=configuration((1, 2, 3))))
 
-    def test_who_is_listed_with_another_directory_does_not(self) -> None:
+    def test_a_member_listed_with_another_directory_does_not_campaign(self) -> None:
         """A wiped member with the old data's configuration: it made none of the promises."""
         assert not self.campaigns(restored(wiped=1))
 
-    def test_the_removed_one_does_while_its_removal_is_not_known_to_be_committed(self) -> None:
+    def test_a_removed_member_campaigns_until_its_removal_is_committed(self) -> None:
         """Two members: 0 appended its own removal and was deposed. It has the longer log, so 1 cannot win without it;
         if it did not campaign, nobody ever would."""
         peer = restored(2, log=(change(1, 1, 1),))
@@ -198,18 +198,18 @@ class TestWhoCampaigns:
         peer.answer(RequestVoteReply(term=2, vote_granted=True), 1)
         assert peer.state.role is Role.LEADER
 
-    def test_the_one_that_stays_is_rejected_by_the_longer_log(self) -> None:
-        """The other half of that schedule."""
+    def test_a_removed_member_with_a_longer_log_rejects_the_remaining_member(self) -> None:
+        """This is why the removed member has to campaign."""
         removed = restored(2, log=(change(1, 1, 1),))
         answer = removed.wait(5_000).ask(PreVote(term=1, last_entry=EntryId(0, 0), campaign=1), 1)
         assert not reply(answer, PreVoteReply).vote_granted
 
-    def test_the_removed_one_does_not_when_its_removal_is_committed(self) -> None:
+    def test_a_member_whose_removal_is_committed_does_not_campaign(self) -> None:
         log = (change(1, 1, 1, 2),)
         peer = follower(log=log, commit=1)
         assert not self.campaigns(peer)
 
-    def test_a_voter_again_when_its_removal_is_truncated(self) -> None:
+    def test_a_member_campaigns_again_when_its_removal_is_truncated(self) -> None:
         peer = restored(log=(change(1, 1, 1, 2), change(1, 2, 1)))
         assert not self.campaigns(peer)  # removed two configurations ago
         peer.ask(append(2, entries=log_of(2)))
@@ -217,7 +217,7 @@ class TestWhoCampaigns:
 
 
 class TestWhoIsObeyed:
-    """Dissertation §4.1: requests of any peer of the cluster, listed or not; who answers need not know more."""
+    """A peer serves requests from any peer of its cluster, even one that its configuration does not list (§4.1)."""
 
     def test_a_follower_that_was_away_obeys_a_leader_whose_directory_it_does_not_know(self) -> None:
         peer = follower()
@@ -243,10 +243,10 @@ class TestWhoIsObeyed:
         assert peer.answer(answer, 2, wiped=1) == [Dropped(sender=2, reason=DropReason.NOT_A_VOTER)]
 
 
-class TestWhyRejectingToVoteIsNotEnough:
+class TestAWipedDiskForgetsItsVote:
     """S1 leads term 5, cut off from S2. S3 voted for S2 in term 9, S2 leads; then S3's disk is wiped."""
 
-    def test_the_schedule(self) -> None:
+    def test_an_old_leader_cannot_commit_with_a_wiped_members_answer(self) -> None:
         log = log_of(1)
         s1 = elected(restored(log=log, term=4))
         s1.sync()

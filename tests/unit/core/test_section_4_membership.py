@@ -1,6 +1,7 @@
-"""Dissertation §4.1 to §4.3: the membership changes one member at a time; which change is rejected, and why.
+"""Membership changes at one leader (dissertation §4.1 to §4.3): when they take effect, and which are rejected.
 
-What several leaders do to each other is in test_section_4_membership_across_leaders.py.
+The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
+leader's own disk.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ from tests.support.core.builders import (
 from tests.support.core.several import add, change, ended, promote, rejected, remove, started, transfer
 
 
-def ready(size: int = 3, learners: tuple[int, ...] = ()) -> Peer:
-    """Member 0 leads term 2 of `size` voters; its log |1|2| is everywhere and committed."""
+def ready_leader(size: int = 3, learners: tuple[int, ...] = ()) -> Peer:
+    """Returns member 0 as the leader of `size` voters in term 2. Its two entries are committed on all members."""
     members = configuration(range(size), learners)
     peer = elected(restored(members=members, log=log_of(1)))
     peer.sync()
@@ -64,9 +65,9 @@ def in_force(peer: Peer) -> Configuration:
 class TestInForce:
     """ "The new configuration takes effect on each server as soon as it is added to that server's log" (§4.1)."""
 
-    def test_a_leader_appends_it_as_an_entry_and_lives_by_it_at_once(self) -> None:
+    def test_a_change_is_in_force_as_soon_as_the_leader_appends_it(self) -> None:
         """Bug D2."""
-        peer = ready()
+        peer = ready_leader()
         effects = change(peer, remove(2))
         assert (started(effects).question_id, started(effects).index, started(effects).term) == (7, 3, 2)
         assert only(effects, ConfigurationChanged).index == 3
@@ -74,23 +75,23 @@ class TestInForce:
         assert only(effects, Persist).records[0].entries[0].payload == configuration((0, 1))
         assert peer.state.commit_index == 2
 
-    def test_the_others_get_it_at_once_and_the_removed_one_nothing(self) -> None:
-        sent = requests(change(ready(), remove(2)), AppendEntries)
+    def test_a_removal_is_sent_to_all_but_the_removed_member(self) -> None:
+        sent = requests(change(ready_leader(), remove(2)), AppendEntries)
         assert {to: [entry.payload for entry in message.entries] for to, message in sent.items()} == {
             1: [configuration((0, 1))]
         }
 
-    def test_the_new_majority_commits_it(self) -> None:
+    def test_a_change_is_committed_by_the_new_majority(self) -> None:
         """Of {0, 1} both are needed, where two of three were."""
-        peer = ready()
+        peer = ready_leader()
         change(peer, remove(2))
         peer.sync()
         assert peer.state.commit_index == 2
         assert only(peer.accepted(1), CommitAdvanced).commit_index == 3
 
     def test_a_promoted_voter_is_needed_at_once(self) -> None:
-        """Of two voters one was enough with the leader; of {0, 1, 3} two are, and of four three."""
-        peer = ready(3, (3,))
+        """With four voters, a majority is three."""
+        peer = ready_leader(3, (3,))
         change(peer, promote(3))
         peer.sync()
         peer.accepted(1)
@@ -99,14 +100,14 @@ class TestInForce:
 
     def test_a_deposed_leader_takes_its_change_back(self) -> None:
         """Bug D3: "a server must be prepared to fall back to the previous configuration"."""
-        peer = ready()
+        peer = ready_leader()
         change(peer, remove(2))
         effects = peer.ask(append(3, EntryId(2, 2), log_of(3, after=2)), 1)
         assert only(effects, ConfigurationChanged).index == 0
         assert in_force(peer) == configuration((0, 1, 2))
 
     def test_a_truncated_change_is_not_counted_by_the_next_election(self) -> None:
-        peer = ready()
+        peer = ready_leader()
         change(peer, remove(2))
         peer.sync()
         peer.ask(append(3, EntryId(2, 2), log_of(3, after=2)), 1)
@@ -116,11 +117,11 @@ class TestInForce:
 
 
 class TestOneAtATime:
-    """Bug D4; rule 2 of the argument."""
+    """Rule 2 of the safety argument in core/membership.py (bug D4)."""
 
     @pytest.mark.parametrize("second", [add(5), promote(3), remove(1), remove(0)])
     def test_a_second_change_waits_for_the_first(self, second: Change) -> None:
-        peer = ready(3, (3, 4))
+        peer = ready_leader(3, (3, 4))
         change(peer, remove(4))
         peer.sync()
         before = peer.state.log.last
@@ -130,7 +131,7 @@ class TestOneAtATime:
         started(change(peer, second))
 
     def test_a_change_of_the_leader_before_counts_too(self) -> None:
-        """Not known to be committed here is enough."""
+        """It is enough that this leader does not know the change to be committed."""
         log = (*log_of(1), replace(log_of(1, after=1)[0], payload=configuration((0, 1, 2), (3,))))
         peer = elected(restored(log=log))
         peer.sync()
@@ -141,25 +142,25 @@ class TestOneAtATime:
 
 
 class TestAnEntryOfTheOwnTermFirst:
-    """Bug D1; rule 3 of the argument."""
+    """Rule 3 of the safety argument in core/membership.py (bug D1)."""
 
     def quiet(self) -> Peer:
-        """It knows that its whole log is committed, so it wrote no no-op."""
+        """Returns a new leader that wrote no no-op, because it knows that its whole log is committed."""
         peer = elected(follower(log=log_of(1), commit=1))
         peer.sync()
         assert peer.state.log.last == EntryId(1, 1)
         return peer
 
-    def test_a_quiet_leader_rejects_and_writes_a_no_op(self) -> None:
+    def test_a_leader_without_an_entry_of_its_term_rejects_and_writes_a_no_op(self) -> None:
         peer = self.quiet()
         effects = change(peer, add(5))
         assert rejected(effects).reason is ChangeRejection.TERM_NOT_COMMITTED
         assert peer.state.log.entry_at(2).payload == Noop()
         assert peer.state.log.last == EntryId(2, 2)
 
-    def test_once_that_is_committed_it_agrees(self) -> None:
+    def test_the_change_is_accepted_once_the_no_op_is_committed(self) -> None:
         peer = self.quiet()
-        peer.accepted(1)  # its first word: what it knows of the member from here on is confirmed
+        peer.accepted(1)  # the member's first answer ends the probing
         effects = change(peer, add(5))
         assert [entry.payload for entry in requests(effects, AppendEntries)[1].entries] == [Noop()]
         peer.sync()
@@ -171,7 +172,7 @@ class TestAnEntryOfTheOwnTermFirst:
         change(peer, add(5))
         assert not some(change(peer, add(5)), Persist)
 
-    def test_a_command_on_its_way_will_do(self) -> None:
+    def test_a_pending_command_replaces_the_no_op(self) -> None:
         peer = self.quiet()
         peer.propose()
         effects = change(peer, add(5))
@@ -183,11 +184,11 @@ class TestAnEntryOfTheOwnTermFirst:
 
 
 class TestMadeForOneConfiguration:
-    """Schedule 12: Ray runs a held call after the heal."""
+    """A request names the configuration that it was made for, because it may arrive very late (schedule 12)."""
 
-    def test_a_late_copy_changes_nothing(self) -> None:
+    def test_a_late_duplicate_request_is_rejected(self) -> None:
         """ "Replace member 3": its second copy would remove the new directory, or remove and add for ever."""
-        peer = ready(4)
+        peer = ready_leader(4)
         started(change(peer, remove(3), made_for=0))
         peer.sync()
         peer.accepted(1)
@@ -201,8 +202,8 @@ class TestMadeForOneConfiguration:
         assert in_force(peer).find(3) == Member(member_id=3, directory_id=directory(3, wiped=1), voter=False)
 
     @pytest.mark.parametrize("made_for", [1, 2, 99])
-    def test_no_other_index_will_do(self, made_for: int) -> None:
-        assert rejected(change(ready(), add(5), made_for=made_for)).reason is ChangeRejection.OTHER_CONFIGURATION
+    def test_a_request_for_another_configuration_index_is_rejected(self, made_for: int) -> None:
+        assert rejected(change(ready_leader(), add(5), made_for=made_for)).reason is ChangeRejection.OTHER_CONFIGURATION
 
 
 class TestRejections:
@@ -218,25 +219,24 @@ class TestRejections:
             (promote(1), ChangeRejection.ALREADY_VOTER),
         ],
     )
-    def test_of_what_makes_no_sense(self, wanted: Change, reason: ChangeRejection) -> None:
-        assert change(ready(), wanted) == [rejected(change(ready(), wanted))]
-        assert rejected(change(ready(), wanted)).reason is reason
+    def test_an_inapplicable_change_is_rejected(self, wanted: Change, reason: ChangeRejection) -> None:
+        assert change(ready_leader(), wanted) == [rejected(change(ready_leader(), wanted))]
+        assert rejected(change(ready_leader(), wanted)).reason is reason
 
-    def test_of_the_last_voter(self) -> None:
-        assert rejected(change(ready(1, (3,)), remove(0))).reason is ChangeRejection.LAST_VOTER
+    def test_the_last_voter_cannot_be_removed(self) -> None:
+        assert rejected(change(ready_leader(1, (3,)), remove(0))).reason is ChangeRejection.LAST_VOTER
 
-    def test_of_a_removal_that_too_few_are_left_to_commit(self) -> None:
+    def test_a_removal_that_leaves_no_responsive_majority_is_rejected(self) -> None:
         """Bug D11: with 2 silent, 1 is needed; 2 itself may go."""
         for wanted in (remove(1), remove(1, keep_slot=True)):
-            peer = ready()
+            peer = ready_leader()
             peer.wait(SETTINGS.election_timeout_ms_min).beat()
             peer.accepted(1)
             assert rejected(change(peer, wanted)).reason is ChangeRejection.WOULD_STALL
             started(change(peer, remove(2)))
 
-    def test_of_a_removal_by_a_new_leader_that_has_not_heard_who_is_left(self) -> None:
-        """Leadership moves away from who is to be removed, beside a dead voter. The successor has heard him alone, and
-        would continue with the dead one."""
+    def test_a_new_leader_rejects_a_removal_until_the_remaining_voters_answer(self) -> None:
+        """The new leader has heard only from the member to be removed, and the remaining voter may be dead."""
         peer = elected(restored(log=log_of(1)))
         peer.sync()
         peer.accepted(1)
@@ -250,20 +250,20 @@ class TestRejections:
         peer.accepted(2)
         started(change(peer, remove(1)))
 
-    def test_of_the_own_removal_unless_the_others_are_a_majority_without_us(self) -> None:
-        peer = ready(4)
+    def test_a_leader_removes_itself_only_if_a_majority_of_the_others_answers(self) -> None:
+        peer = ready_leader(4)
         peer.wait(SETTINGS.election_timeout_ms_min).beat()
         peer.accepted(1)
         assert rejected(change(peer, remove(0))).reason is ChangeRejection.WOULD_STALL
         peer.accepted(2)
         started(change(peer, remove(0)))
 
-    def test_of_who_does_not_lead_with_a_hint(self) -> None:
+    def test_a_follower_rejects_a_change_and_names_the_leader(self) -> None:
         answer = rejected(change(follower(leader=2), add(5)))
         assert (answer.question_id, answer.reason, answer.leader) == (7, ChangeRejection.NOT_LEADER, 2)
 
-    def test_while_leadership_moves(self) -> None:
-        peer = ready()
+    def test_a_change_is_rejected_during_a_leadership_transfer(self) -> None:
+        peer = ready_leader()
         peer.propose()
         transfer(peer, directory(1))
         answer = rejected(change(peer, add(5)))
@@ -275,25 +275,25 @@ class TestRejections:
 
 
 class TestProgress:
-    """Bug D9: for exactly the members in force, by directory."""
+    """The leader tracks replication progress for exactly the current members, by directory id (bug D9)."""
 
     def test_a_new_member_starts_from_nothing(self) -> None:
-        peer = ready()
+        peer = ready_leader()
         effects = change(peer, add(5))
         progress = peer.state.leading.progress[directory(5)]
         assert (progress.match_index, progress.next_index, progress.probing) == (0, 3, True)
         assert requests(effects, AppendEntries)[5].prev_entry == EntryId(2, 2)
 
-    def test_it_is_brought_the_whole_log(self) -> None:
-        peer = ready()
+    def test_a_new_member_is_sent_the_whole_log(self) -> None:
+        peer = ready_leader()
         change(peer, add(5))
         effects = peer.rejected(5, GENESIS_ID)
         assert len(requests(effects, AppendEntries)[5].entries) == 3
         peer.accepted(5)
         assert peer.state.leading.progress[directory(5)].match_index == 3
 
-    def test_a_removed_one_is_forgotten_and_its_answers_count_nowhere(self) -> None:
-        peer = ready()
+    def test_a_removed_member_is_forgotten_and_its_answers_are_dropped(self) -> None:
+        peer = ready_leader()
         peer.propose()
         late = peer.newest(2)
         change(peer, remove(2))
@@ -302,7 +302,7 @@ class TestProgress:
 
     def test_a_new_disk_inherits_nothing(self) -> None:
         """Match 4 of the old directory would commit what the new one does not hold."""
-        peer = ready(4)
+        peer = ready_leader(4)
         for wanted in (remove(3), add(3, wiped=1)):
             started(change(peer, wanted))
             peer.sync()
@@ -310,8 +310,8 @@ class TestProgress:
                 peer.accepted(member)
         assert peer.state.leading.progress[directory(3, wiped=1)].match_index == 0
 
-    def test_who_stays_keeps_what_is_known(self) -> None:
-        peer = ready()
+    def test_remaining_members_keep_their_progress(self) -> None:
+        peer = ready_leader()
         before = peer.state.leading.progress[directory(1)]
         change(peer, add(5))
         assert peer.state.leading.progress[directory(1)] is before
@@ -322,7 +322,7 @@ class TestPromotion:
 
     def lagging(self, *, lag: int) -> Peer:
         """Learner 3 confirmed entry 2, and is `lag` committed entries behind."""
-        peer = ready(3, (3,))
+        peer = ready_leader(3, (3,))
         for _ in range(lag):
             peer.propose()
         peer.sync()
@@ -333,33 +333,33 @@ class TestPromotion:
             peer.accepted(1)
         return peer
 
-    def test_within_the_bound(self) -> None:
+    def test_a_learner_within_the_lag_limit_is_promoted(self) -> None:
         peer = self.lagging(lag=SETTINGS.promotion_lag_max)
         started(change(peer, promote(3)))
         assert in_force(peer) == configuration((0, 1, 2, 3))
 
-    def test_one_entry_too_far(self) -> None:
+    def test_a_learner_beyond_the_lag_limit_is_rejected(self) -> None:
         peer = self.lagging(lag=SETTINGS.promotion_lag_max + 1)
         assert rejected(change(peer, promote(3))).reason is ChangeRejection.LAGS
 
     def test_uncommitted_entries_do_not_count(self) -> None:
         """They are bounded in bytes, and a group under load has always some."""
-        peer = ready(3, (3,))
+        peer = ready_leader(3, (3,))
         for _ in range(SETTINGS.promotion_lag_max + 10):
             peer.propose()
         started(change(peer, promote(3)))
 
-    def test_not_heard_of_lately(self) -> None:
-        peer = ready(3, (3,))
+    def test_a_learner_that_has_been_silent_is_rejected(self) -> None:
+        peer = ready_leader(3, (3,))
         peer.wait(SETTINGS.election_timeout_ms_min)
         assert rejected(change(peer, promote(3))).reason is ChangeRejection.LAGS
         peer.beat()
         peer.accepted(3)
         started(change(peer, promote(3)))
 
-    def test_never_heard_of_at_all(self) -> None:
-        """A short log is within the bound of an empty disk that may not even be there."""
-        peer = ready()
+    def test_a_learner_that_never_answered_is_rejected(self) -> None:
+        """With a short log, even an absent learner is within the lag limit."""
+        peer = ready_leader()
         started(change(peer, add(5)))
         peer.sync()
         peer.accepted(1)
@@ -369,9 +369,9 @@ class TestPromotion:
         peer.accepted(5)
         started(change(peer, promote(5)))
 
-    def test_restarted_since(self) -> None:
+    def test_a_learner_that_just_restarted_is_rejected(self) -> None:
         """Its new process has confirmed nothing yet."""
-        peer = ready(3, (3,))
+        peer = ready_leader(3, (3,))
         peer.hello(3, 2)
         assert rejected(change(peer, promote(3))).reason is ChangeRejection.LAGS
 
@@ -379,8 +379,8 @@ class TestPromotion:
 class TestListedIsNotVoter:
     """Schedule 1 (a), across an addition: leader 0 is cut off with the member that it has just added."""
 
-    def test_the_added_one_commits_nothing_and_elects_nobody(self) -> None:
-        peer = ready()
+    def test_a_new_learner_counts_for_neither_commit_nor_check_quorum(self) -> None:
+        peer = ready_leader()
         change(peer, add(3))
         peer.sync()
         peer.rejected(3, GENESIS_ID)
@@ -390,6 +390,6 @@ class TestListedIsNotVoter:
         peer.accepted(3)
         assert only(peer.beat(), RoleChanged).role is Role.FOLLOWER
 
-    def test_a_leader_with_a_log_of_nothing_is_no_exception(self) -> None:
+    def test_a_leader_with_an_empty_log_also_needs_an_entry_of_its_term(self) -> None:
         peer = leader()
         assert rejected(change(peer, add(5))).reason is ChangeRejection.TERM_NOT_COMMITTED

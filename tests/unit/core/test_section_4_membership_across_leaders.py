@@ -1,4 +1,8 @@
-"""Dissertation §4.1 to §4.3 with several leaders: what one appended and another did not see; a leader's own removal."""
+"""Membership changes across leader changes, and a leader that removes itself (dissertation §4.1 to §4.3).
+
+`Several` holds several Raft cores. Messages move only when the test says so: `group.carry(0, 1)` delivers member 0's
+messages to member 1.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +41,7 @@ FOUR = configuration(range(4), (4, 5))
 
 
 def led_by_0(members: Configuration, *, spare: Iterable[int] = ()) -> Several:
-    """0 leads term 2, all hold its whole log |1|2|, all of it is committed, and everybody knows."""
+    """Returns a group that member 0 leads in term 2, with two entries that all members know to be committed."""
     group = Several(members, log_of(1), spare=spare)
     others = [listed.member_id for listed in members.members if listed.member_id]
     assert group.campaign(0, *others)
@@ -63,7 +67,7 @@ class TestOngarosThreeCases:
         ],
     )
     @pytest.mark.parametrize("holds_the_no_op", [3, 0])
-    def test_the_schedule(
+    def test_the_old_leader_cannot_overwrite_the_new_leaders_change(
         self,
         first: Change,
         held_by: tuple[int, ...],
@@ -138,7 +142,7 @@ class TestAcrossLeaders:
         assert group[2].state.configurations.in_force == configuration((0, 2, 3))
         assert group[2].state.leader_hint == 3
 
-    def test_a_new_member_is_brought_everything_and_may_lead(self) -> None:
+    def test_a_new_member_catches_up_and_can_become_the_leader(self) -> None:
         """From nothing to leading: §4.2.1, catching up as a learner."""
         group = led_by_0(configuration(range(3)), spare=(3,))
         assert not some(group[3].time_out(), SendRequest), "who is not listed never campaigns"
@@ -151,7 +155,7 @@ class TestAcrossLeaders:
         group.beat(0, 1, 2, 3)
         assert group.campaign(3, 0, 1)
 
-    def test_a_replacement_from_loss_to_promotion(self) -> None:
+    def test_a_member_with_a_lost_disk_is_replaced_and_promoted(self) -> None:
         """Schedule 12: the old directory goes, by the smaller group; the new one comes, and is promoted."""
         group = led_by_0(configuration(range(3)))
         group.peers[2] = restored(members=configuration(range(3)), member=2, wiped=1)
@@ -169,7 +173,7 @@ class TestALeaderRemovesItself:
     """Bug D6; dissertation §4.2.2; schedules 1 (b) and 7."""
 
     @pytest.mark.parametrize("size", [2, 3, 4, 5])
-    def test_it_leads_until_that_is_committed_by_the_others_then_tells_them_and_leaves(self, size: int) -> None:
+    def test_the_leader_steps_down_once_the_others_commit_its_removal(self, size: int) -> None:
         group = led_by_0(configuration(range(size)))
         others = range(1, size)
         place = started(change(group[0], remove(0))).index
@@ -201,13 +205,12 @@ class TestALeaderRemovesItself:
         group.carry(1, *others)
         assert group.commit(1) == group[1].state.log.last.index
 
-    def test_alone_it_stays(self) -> None:
+    def test_the_only_voter_cannot_remove_itself(self) -> None:
         group = led_by_0(configuration(range(1)))
         assert rejected(change(group[0], remove(0))).reason is ChangeRejection.LAST_VOTER
 
     @pytest.mark.parametrize("size", [2, 3, 4, 5])
-    def test_without_the_others_it_is_no_leader_for_long(self, size: int) -> None:
-        """It is no voter, so its own presence is none of the voters' (check quorum)."""
+    def test_a_removed_leader_does_not_count_itself_for_check_quorum(self, size: int) -> None:
         group = led_by_0(configuration(range(size)))
         change(group[0], remove(0))
         group[0].sync()
@@ -217,7 +220,7 @@ class TestALeaderRemovesItself:
             group[0].accepted(member, first_append(group, member))
         assert only(group[0].beat(), RoleChanged).role is Role.FOLLOWER
 
-    def test_deposed_before_it_is_committed_it_may_hold_the_only_copy_that_can_win(self) -> None:
+    def test_a_leader_deposed_before_its_removal_commits_campaigns_again(self) -> None:
         """Schedule 7: two members. 1 lacks the entry and needs 0, which rejects the shorter log; 0 has to campaign."""
         group = led_by_0(configuration(range(2)))
         change(group[0], remove(0))
@@ -235,7 +238,7 @@ class TestALeaderRemovesItself:
         assert not group.leads(0), "elected, it committed its removal, and left"
         assert group.campaign(1)
 
-    def test_schedule_1_b(self) -> None:
+    def test_a_removed_leaders_own_copy_does_not_count_towards_a_commit(self) -> None:
         """Four voters; 1, 2, 3 hold the removal of 0, which then gets e to 1 only. 0 + 1 must not acknowledge e: 2 and
         3 are a majority of {1, 2, 3} and elect 3 without it."""
         group = led_by_0(configuration(range(4)))
@@ -255,7 +258,7 @@ class TestALeaderRemovesItself:
         assert group.campaign(3, 2)
         assert not group[3].state.log.matches(e)
 
-    def test_schedule_1_a(self) -> None:
+    def test_a_leader_cut_off_with_a_learner_neither_commits_nor_reads(self) -> None:
         """Voters 0, 1, 2 and the learner 3, listed by a change: 0 is cut off with 3, and 1 + 2 elect 1."""
         group = led_by_0(configuration(range(3)), spare=(3,))
         change(group[0], add(3))
@@ -272,7 +275,7 @@ class TestALeaderRemovesItself:
 
 
 def first_append(group: Several, member: int) -> SendRequest:
-    """The one that carries the newest configuration to this member."""
+    """Returns the request that carries the newest configuration to this member."""
     return next(
         sent
         for sent in reversed(group[0].sent)

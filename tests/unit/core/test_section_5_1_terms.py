@@ -1,4 +1,7 @@
-"""Raft §5.1: terms act as a logical clock; who learns of a later one follows, who hears an earlier one says no."""
+"""Terms in the Raft core (Raft §5.1): a later term is adopted, and a request with an earlier term is rejected.
+
+The tests put one core in each role, feed it a message, and check its state and effects.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,7 @@ class TestALaterTerm:
         ],
         ids=lambda message: type(message).__name__,
     )
-    def test_is_adopted_by_everyone_from_every_message_but_a_pre_vote(self, role: Role, message: Message) -> None:
+    def test_every_role_adopts_a_later_term_from_any_message_but_a_pre_vote(self, role: Role, message: Message) -> None:
         peer = ROLES[role]()
         assert peer.state.role is role
         effects = deliver(peer, message)
@@ -76,7 +79,7 @@ class TestALaterTerm:
         assert some(effects, Persist)[0].records == (HardState(term=9, voted_for=None),)
 
     @every_role
-    def test_of_a_pre_vote_changes_nothing(self, role: Role) -> None:
+    def test_a_later_term_in_a_pre_vote_changes_nothing(self, role: Role) -> None:
         """A peer that was away asks with its own term; if that were adopted, pre-vote would be for nothing."""
         peer = ROLES[role]()
         peer.hello(1, start=1)  # so that the start counter is known already
@@ -84,12 +87,12 @@ class TestALaterTerm:
         deliver(peer, PreVote(term=9, last_entry=EntryId(9, 9), campaign=1))
         assert snapshot_of(peer) == before
 
-    def test_does_not_touch_the_log(self) -> None:
+    def test_a_later_term_does_not_change_the_log(self) -> None:
         peer = follower(log=LOG)
         peer.ask(RequestVote(term=9, last_entry=EntryId(0, 0)))
         assert peer.state.log.last == EntryId(1, 2)
 
-    def test_ends_a_leadership_with_all_that_waited_for_it(self) -> None:
+    def test_a_later_term_ends_the_leadership_and_rejects_waiting_reads(self) -> None:
         peer = leader()
         peer.read(read_id=7)
         effects = peer.answer(append_reply(append(1), success=False, term=9))
@@ -120,7 +123,7 @@ class TestAnEarlierTerm:
 
     @every_role
     def test_a_pre_vote_is_rejected_with_our_term(self, role: Role) -> None:
-        """The asker adopts it, and that is what dissolves RF3."""
+        """The sender adopts that term, which prevents an election deadlock (RF3)."""
         peer = ROLES[role]()
         effects = peer.wait(5_000).ask(PreVote(term=1, last_entry=EntryId(1, 9), campaign=3), sender=2)
         assert reply(effects, PreVoteReply) == PreVoteReply(term=2, vote_granted=False, campaign=3)
@@ -140,14 +143,14 @@ class TestTheElectionTimer:
         ],
         ids=["stale append", "stale vote", "denied vote", "later term, denied vote", "pre-vote"],
     )
-    def test_a_stream_of_messages_that_mean_nothing_does_not_keep_it_from_firing(self, message: Message) -> None:
+    def test_other_messages_do_not_restart_the_timer(self, message: Message) -> None:
         peer = follower(log=LOG, term=2)
         timer_id = peer.state.timer_id
         assert not some(peer.ask(message, sender=2), RestartElectionTimer)
         assert peer.state.timer_id == timer_id
 
     @pytest.mark.parametrize("message", [append(2), append(3), RequestVote(term=3, last_entry=EntryId(2, 9))])
-    def test_a_leader_and_a_vote_given_restart_it(self, message: Message) -> None:
+    def test_a_leaders_message_or_a_granted_vote_restarts_the_timer(self, message: Message) -> None:
         peer = follower(log=LOG, term=2)
         effects = peer.ask(message)
         assert only(effects, RestartElectionTimer).timer_id == peer.state.timer_id
@@ -157,7 +160,7 @@ class TestTheTableOfRoles:
     """Raft Fig. 4 with the pre-candidate: a role changes in one function, against one table."""
 
     @pytest.mark.parametrize(("before", "after"), [(a, b) for a in Role for b in Role if a is not b])
-    def test_what_the_table_does_not_list_is_a_bug(self, before: Role, after: Role) -> None:
+    def test_an_unlisted_transition_fails_an_assertion(self, before: Role, after: Role) -> None:
         peer = ROLES[before]()
         if (before, after) in LEGAL_TRANSITIONS:
             change_role(peer.state, after, why="test", out=[])
@@ -170,11 +173,11 @@ class TestTheTableOfRoles:
 class TestAfterARestart:
     """ "Updated on stable storage before responding to RPCs" (Fig. 2): what was said holds after a crash."""
 
-    def test_term_and_vote_are_where_they_were(self) -> None:
+    def test_term_and_vote_are_restored(self) -> None:
         peer = restored(log=LOG, term=5, voted_for=directory(2))
         effects = peer.ask(RequestVote(term=5, last_entry=EntryId(4, 9)), sender=1)
         assert reply(effects, RequestVoteReply) == RequestVoteReply(term=5, vote_granted=False)
 
-    def test_what_was_committed_is_not_known(self) -> None:
+    def test_the_commit_index_starts_at_zero(self) -> None:
         """A commit index is never restored, so it cannot lie above the log (bug B18)."""
         assert restored(log=LOG).state.commit_index == 0

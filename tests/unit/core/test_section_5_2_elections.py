@@ -1,4 +1,8 @@
-"""Raft §5.2: leader election. Who asks, who gives a vote, who counts, and how an election ends."""
+"""Leader election in the Raft core (Raft §5.2).
+
+The tests feed events to one core (member 0), play the other members' messages, and check the effects. `peer.sync()`
+reports that the core's writes are durable.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ def vote(peer: Peer, by: int, *, term: int | None = None, granted: bool = True, 
 class TestBecomingACandidate:
     """ "Increment currentTerm, vote for self, reset election timer, send RequestVote RPCs to all other servers." """
 
-    def test_all_four(self) -> None:
+    def test_a_candidate_raises_its_term_votes_for_itself_and_requests_votes(self) -> None:
         peer = pre_candidate(follower(log=LOG))
         grant = PreVoteReply(term=1, vote_granted=True, campaign=peer.state.campaign)
         effects = peer.answer(grant, 2)
@@ -86,7 +90,7 @@ class TestCountingVotes:
     """ "A candidate wins an election if it receives votes from a majority of the servers in the full cluster." """
 
     @pytest.mark.parametrize("size", range(1, 8))
-    def test_a_majority_and_no_vote_less_for_every_size(self, size: int) -> None:
+    def test_exactly_a_majority_elects_for_every_group_size(self, size: int) -> None:
         """Even sizes too: Ruaft elects with half (RF1)."""
         peer = candidate(restored(size))
         peer.sync()
@@ -141,7 +145,7 @@ class TestAskingAgain:
     """§5.1: "Servers retry RPCs if they do not receive a response in a timely manner", and a vote is soon wanted."""
 
     @pytest.mark.parametrize(("make", "kind"), [(pre_candidate, PreVote), (candidate, RequestVote)])
-    def test_whose_call_failed_is_asked_the_same_again_with_the_next_heartbeat(
+    def test_a_failed_request_is_repeated_with_the_next_heartbeat(
         self, make: Callable[[Peer], Peer], kind: type[PreVote | RequestVote]
     ) -> None:
         peer = make(restored(5, log=LOG))
@@ -154,7 +158,7 @@ class TestAskingAgain:
             assert requests(effects, kind) == {3: first[3]}
             assert peer.beat() == [], "the call is under way"
 
-    def test_a_question_waits_for_the_same_write_each_time(self) -> None:
+    def test_a_repeated_request_waits_for_the_same_write(self) -> None:
         """It must not leave before the candidate's own vote is durable (bug A1)."""
         peer = candidate(restored())
         first = peer.newest(1)
@@ -162,8 +166,8 @@ class TestAskingAgain:
         assert only(peer.beat(), SendRequest).after == first.after == peer.state.hard_state_seq
 
     @pytest.mark.parametrize("answer", [{"granted": True}, {"granted": False}, {"wiped": 1}])
-    def test_who_answered_is_not_asked_again(self, answer: dict[str, int]) -> None:
-        """Whatever its answer is worth."""
+    def test_a_member_that_answered_is_not_asked_again(self, answer: dict[str, int]) -> None:
+        """Even if it rejected the request, or its answer was dropped."""
         peer = candidate(restored(5))
         peer.sync()
         vote(peer, 1, **answer)  # type: ignore[arg-type]
@@ -200,7 +204,7 @@ class TestGivingAVote:
     def ask(self, peer: Peer, sender: int, term: int = 2, *, wiped: int = 0) -> list[object]:
         return list(peer.ask(RequestVote(term=term, last_entry=EntryId(1, 2)), sender, wiped=wiped))
 
-    def test_the_first_gets_it_and_it_is_written_before_it_is_said(self) -> None:
+    def test_the_first_candidate_gets_the_vote_once_it_is_written(self) -> None:
         peer = follower(log=LOG)
         effects = self.ask(peer, 1)
         assert reply(effects, RequestVoteReply) == RequestVoteReply(term=2, vote_granted=True)
@@ -209,14 +213,16 @@ class TestGivingAVote:
         assert only(effects, SendReply).after == writes[-1].seq
         assert only(effects, RestartElectionTimer)
 
-    def test_the_second_does_not(self) -> None:
+    def test_a_second_candidate_is_rejected(self) -> None:
         peer = follower(log=LOG)
         self.ask(peer, 1)
         assert reply(self.ask(peer, 2), RequestVoteReply).vote_granted is False
 
-    def test_a_copy_of_the_first_request_gets_it_again_without_a_write(self) -> None:
-        """And still not before the first write is done: the answer is a promise too. A candidate that asks each
-        heartbeat, and does not hear the answers, keeps nobody from campaigning."""
+    def test_a_duplicate_request_is_granted_again_without_a_write(self) -> None:
+        """The reply still waits for the first write.
+
+        The timer is not restarted, so repeated requests block no election.
+        """
         peer = follower(log=LOG)
         self.ask(peer, 1)
         effects = self.ask(peer, 1)
@@ -236,14 +242,14 @@ class TestGivingAVote:
         assert reply(self.ask(peer, 2, term=3), RequestVoteReply).vote_granted is True
 
     @pytest.mark.parametrize("peer", [candidate(follower(log=LOG)), leader(log=LOG)], ids=["candidate", "leader"])
-    def test_who_voted_for_itself_has_none_to_give(self, peer: Peer) -> None:
+    def test_a_member_that_voted_for_itself_rejects_others(self, peer: Peer) -> None:
         assert reply(self.ask(peer, 1), RequestVoteReply).vote_granted is False
 
 
 class TestWinning:
     """ "Once a candidate wins an election, it becomes leader. It then sends heartbeat messages to all." """
 
-    def test_it_speaks_to_all_at_once_and_has_no_timer(self) -> None:
+    def test_a_new_leader_sends_heartbeats_and_stops_its_election_timer(self) -> None:
         peer = candidate(restored(log=LOG, term=3))
         peer.sync()
         effects = vote(peer, 2)
@@ -251,7 +257,7 @@ class TestWinning:
         assert only(effects, StopElectionTimer).timer_id == peer.state.timer_id
         assert set(requests(effects, AppendEntries)) == {1, 2}
 
-    def test_it_writes_a_no_op_if_anything_may_be_uncommitted(self) -> None:
+    def test_a_new_leader_writes_a_no_op_if_entries_may_be_uncommitted(self) -> None:
         """Raft §8, and §5.4.2: only an entry of its own term lets it commit the older ones (bug B11)."""
         peer = candidate(restored(log=LOG))
         peer.sync()
@@ -269,8 +275,7 @@ class TestWinning:
         peer = elected(follower(log=LOG, commit=2))
         assert peer.state.log.last == EntryId(1, 2)
 
-    def test_alone_it_elects_itself(self) -> None:
-        """Ruaft's fault RF2 begins here; it ends in test_section_5_4_2_commit.py."""
+    def test_a_single_member_elects_itself(self) -> None:
         assert leader(1).state.role is Role.LEADER
 
 
@@ -288,7 +293,7 @@ class TestLosing:
         assert some(effects, RoleChanged)[-1].leader == 2
         assert not peer.state.votes
 
-    def test_an_earlier_leader_does_not(self) -> None:
+    def test_a_leader_of_an_earlier_term_does_not_end_the_campaign(self) -> None:
         """ "If the term in the RPC is smaller [...], the candidate rejects the RPC and continues." """
         peer = candidate(follower(log=LOG))
         peer.ask(append(1, EntryId(1, 2)), sender=2)

@@ -63,21 +63,21 @@ class TestRoundsAreBoundedByTerms:
             pytest.param([1, 1, 1, 4, 4, 5, 5, 6, 6, 6], [1, 1, 1, 2, 2, 2, 3, 3, 3, 3, 3], id="Fig. 7, (f)"),
         ],
     )
-    def test_long_divergence(self, leaders: list[int], followers: list[int]) -> None:
+    def test_long_divergent_logs_converge(self, leaders: list[int], followers: list[int]) -> None:
         rejected, peer, other = exchange(leaders, followers)
         assert terms_of(other) == terms_of(peer)
         assert rejected <= len({*leaders, *followers})
 
     @pytest.mark.slow
     @given(two_logs())
-    def test_any_two_logs_of_one_group(self, logs: tuple[list[int], list[int]]) -> None:
+    def test_any_two_logs_of_one_group_converge(self, logs: tuple[list[int], list[int]]) -> None:
         leaders, followers = logs
         rejected, peer, other = exchange(leaders, followers)
         assert terms_of(other) == terms_of(peer)
         assert rejected <= len({*leaders, *followers}) + 1
 
-    def test_it_ends(self) -> None:
-        """RF4, ping-pong: the follower ends one entry before the leader's end, everything known to be equal."""
+    def test_the_exchange_ends_if_the_follower_is_one_entry_behind(self) -> None:
+        """The leader and follower must not repeat the same messages forever (RF4)."""
         rejected, peer, other = exchange([1, 1, 1, 1], [1, 1, 1])
         assert rejected <= 1
         assert len(peer.sent) < 12

@@ -1,4 +1,7 @@
-"""Raft §5.3, the follower: AppendEntries, receiver implementation 1 to 5 (Fig. 2)."""
+"""How a follower handles AppendEntries (Raft §5.3, and the numbered receiver rules of Fig. 2).
+
+The tests send requests to one core with `peer.ask`, and check its reply, log and writes.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +62,7 @@ class TestTheConsistencyCheck:
         answer = reply(follower(log=LOG, term=3).ask(append(3, prev)), AppendEntriesReply)
         assert (answer.success, answer.conflict, answer.prev_index, answer.match_index) == (False, hint, prev.index, 0)
 
-    def test_even_a_rejected_request_is_a_leader_speaking(self) -> None:
+    def test_a_rejected_request_still_sets_the_leader_and_term(self) -> None:
         peer = restored(log=LOG)
         peer.ask(append(5, EntryId(5, 20)), sender=2)
         assert (peer.state.leader_hint, peer.state.current_term) == (2, 5)
@@ -68,7 +71,7 @@ class TestTheConsistencyCheck:
 class TestTakingEntries:
     """3. and 4. "If an existing entry conflicts with a new one, delete it and all that follow; append any new." """
 
-    def test_new_entries_go_behind_the_end(self) -> None:
+    def test_new_entries_are_appended(self) -> None:
         peer = follower(log=LOG, term=2)
         effects = peer.ask(append(2, EntryId(2, 4), log_of(2, 2, after=4)))
         assert only(effects, Persist).records == (Append(entries=log_of(2, 2, after=4)),)
@@ -83,7 +86,7 @@ class TestTakingEntries:
         ]
         assert peer.state.log.last == EntryId(3, 5)
 
-    def test_a_late_shorter_copy_cuts_nothing_off(self) -> None:
+    def test_a_late_shorter_request_truncates_nothing(self) -> None:
         """Bug B2: 1..4 were acknowledged, then the message of 1..2 arrives."""
         peer = follower(log=LOG, term=2)
         effects = peer.ask(append(2, GENESIS_ID, LOG[:2]))
@@ -96,7 +99,7 @@ class TestTakingEntries:
         assert only(effects, Persist).records == (Append(entries=(entry(2, 5),)),)
 
     def test_match_is_what_the_request_covers_not_our_end(self) -> None:
-        """Bug B6: what lies behind may be another leader's."""
+        """Later entries may be from another leader (bug B6)."""
         peer = follower(log=LOG, term=3)
         assert reply(peer.ask(append(3, EntryId(1, 1), LOG[1:2])), AppendEntriesReply).match_index == 2
 
@@ -124,13 +127,13 @@ class TestTakingEntries:
 class TestTheCommitIndex:
     """5. "If leaderCommit > commitIndex, set commitIndex = min(leaderCommit, index of last new entry)." """
 
-    def test_it_follows_the_leader(self) -> None:
+    def test_the_commit_index_follows_the_leaders(self) -> None:
         peer = follower(log=LOG, term=2)
         effects = peer.ask(append(2, EntryId(2, 4), commit=3))
         assert only(effects, CommitAdvanced) == CommitAdvanced(commit_index=3)
 
     @pytest.mark.parametrize("entries", [(), log_of(1, 1)[1:]], ids=["heartbeat", "with an entry"])
-    def test_it_never_passes_the_last_entry_that_the_request_covers(self, entries: tuple[object, ...]) -> None:
+    def test_the_commit_index_stops_at_the_last_entry_of_the_request(self, entries: tuple[object, ...]) -> None:
         """Bugs B3 and B4: our entries 3 and 4 are of a leader that lost; the new one has committed 7."""
         peer = follower(log=LOG, term=3)
         peer.ask(append(3, EntryId(1, 1), entries, commit=7))
@@ -142,12 +145,12 @@ class TestTheCommitIndex:
         peer.ask(append(3, EntryId(3, 4), commit=4))
         assert peer.state.commit_index == 0
 
-    def test_it_never_goes_back(self) -> None:
+    def test_the_commit_index_never_decreases(self) -> None:
         peer = follower(log=LOG, term=2, commit=3)
         assert not some(peer.ask(append(2, EntryId(1, 1), commit=1)), CommitAdvanced)
         assert peer.state.commit_index == 3
 
-    def test_a_leader_that_would_overwrite_committed_entries_is_no_leader_of_ours(self) -> None:
+    def test_a_request_that_would_overwrite_committed_entries_is_dropped(self) -> None:
         peer = follower(log=LOG, term=2, commit=3)
         assert rejection(peer.ask(append(9, EntryId(1, 2), log_of(9, after=2)))) is DropReason.CONFLICTS_WITH_COMMITTED
         assert peer.state.log.last == EntryId(2, 4)

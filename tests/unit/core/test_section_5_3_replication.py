@@ -1,4 +1,8 @@
-"""Raft §5.3, the leader: what is sent to whom, how much of it, and what an answer means."""
+"""Log replication at the leader (Raft §5.3): proposals, message sizes, pacing, and the handling of replies.
+
+The tests feed events to one core, member 0. `peer.accepted(n)` and `peer.rejected(n, ...)` play member n's reply, and
+`peer.sync()` the leader's own disk.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ def progress_of(peer: Peer, member: int) -> Progress:
 class TestProposing:
     """ "The leader appends the command to its log as a new entry, then issues AppendEntries RPCs in parallel." """
 
-    def test_one_entry_to_the_disk_and_to_all_at_the_same_time(self) -> None:
+    def test_an_entry_is_written_and_sent_in_parallel(self) -> None:
         peer = leader_of_all()
         effects = peer.propose(b"set x", proposal_id=5)
         (record,) = only(effects, Persist).records
@@ -62,7 +66,7 @@ class TestProposing:
         effects = follower(leader=2).propose(proposal_id=5)
         assert effects == [ProposalRejected(proposal_id=5, reason=ProposalRejection.NOT_LEADER, leader=2)]
 
-    def test_what_no_majority_holds_is_bounded_in_bytes(self) -> None:
+    def test_uncommitted_bytes_are_bounded(self) -> None:
         """Bug G12: a leader without a quorum would collect for ever."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         peer = leader_of_all(settings=room_for_two)
@@ -73,8 +77,8 @@ class TestProposing:
         peer.accepted(1)  # the newest append to it carries both
         assert some(peer.propose(), ProposalStarted)
 
-    def test_what_is_urgent_has_room_of_its_own(self) -> None:
-        """Schedule 25: a renewal is not lost because its neighbours wait for a majority."""
+    def test_urgent_proposals_have_their_own_allowance(self) -> None:
+        """A lease renewal must not be rejected because other writes have filled the limit (schedule 25)."""
         full = replace(SETTINGS, uncommitted_bytes_max=ENTRY_OVERHEAD_BYTES + 1)
         peer = leader_of_all(settings=full)
         assert some(peer.propose(), ProposalStarted)
@@ -83,8 +87,8 @@ class TestProposing:
         too_much = bytes(URGENT_BYTES_MAX)
         assert only(peer.propose(too_much, is_urgent=True), ProposalRejected).reason is ProposalRejection.OVERLOADED
 
-    def test_what_the_others_hold_and_the_own_disk_does_not_is_bounded_too(self) -> None:
-        """They commit without it; what it has to write would pile up in memory."""
+    def test_bytes_that_the_leaders_disk_lacks_are_bounded_too(self) -> None:
+        """The followers can commit without the leader's disk, and its pending writes would pile up in memory."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         peer = leader_of_all(settings=room_for_two)
         for _ in range(2):
@@ -164,7 +168,7 @@ class TestPacing:
         assert peer.fail(peer.newest(1)) == []
         assert [one.index for one in requests(peer.beat(), AppendEntries)[1].entries] == [1]
 
-    def test_only_the_loss_of_an_append_counts_as_one(self) -> None:
+    def test_a_lost_heartbeat_does_not_start_probing(self) -> None:
         peer = leader_of_all()
         peer.propose()
         peer.beat()
@@ -191,9 +195,8 @@ class TestPacing:
         peer.accepted(1, start=2)
         assert progress_of(peer, 1).match_index == 4
 
-    def test_what_it_acknowledged_before_stays_committed_though_its_progress_says_less(self) -> None:
-        """A heartbeat of before the restart, held by the network, is answered by the new process: match is 1, commit 2.
-        (Found by a random world: the invariant "committed by a majority" took this for a fault.)"""
+    def test_a_followers_restart_does_not_lower_the_commit_index(self) -> None:
+        """The new process answers a heartbeat from before the restart, so its match index is below the commit index."""
         peer = leader_of_all()
         peer.propose()
         peer.sync()
@@ -220,7 +223,7 @@ class TestAnswers:
         peer.accepted(1, probe)
         assert progress_of(peer, 1).match_index == 3
 
-    def test_a_late_success_takes_nothing_back(self) -> None:
+    def test_a_late_success_does_not_lower_the_match_index(self) -> None:
         peer = leader_of_all()
         peer.propose()
         first = peer.newest(1)
@@ -230,7 +233,7 @@ class TestAnswers:
         peer.accepted(1, first)
         assert progress_of(peer, 1).match_index == 2
 
-    def test_a_late_rejection_takes_nothing_back(self) -> None:
+    def test_a_late_rejection_does_not_change_the_progress(self) -> None:
         """Bug B7: the messages overtook each other, the rejection of the second arrives last."""
         peer = leader_of_all()
         peer.propose()
@@ -241,7 +244,7 @@ class TestAnswers:
         assert peer.rejected(1, GENESIS_ID, second) == []
         assert (progress_of(peer, 1).next_index, progress_of(peer, 1).match_index) == before
 
-    def test_what_overtook_the_append_before_it_is_sent_again(self) -> None:
+    def test_an_append_that_overtook_its_predecessor_is_sent_again(self) -> None:
         """Two appends under way, the second arrives first and is rejected; the answer to the first comes first. The
         rejection says nothing new about the log, but what the second carried is not there: nobody else would send it.
         """
@@ -260,7 +263,7 @@ class TestAnswers:
         )
         assert progress_of(peer, 1).probing
 
-    def test_a_rejection_of_a_probe_that_is_not_the_present_one_sends_nothing(self) -> None:
+    def test_a_rejection_of_an_outdated_probe_sends_nothing(self) -> None:
         """RF4: answering each rejection with the same message again would never end."""
         peer = leader(log=log_of(1, 1, 2, 2))
         probe = peer.newest(1)

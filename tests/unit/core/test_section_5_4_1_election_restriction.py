@@ -26,11 +26,13 @@ class TestElectionRestriction:
     """ "If the logs have last entries with different terms, then the log with the later term is more up-to-date. If the
     logs end with the same term, then whichever log is longer is more up-to-date." """
 
-    def test_a_vote(self, candidate: EntryId, voter: tuple[int, ...], granted: bool) -> None:
+    def test_a_vote_needs_an_up_to_date_log(self, candidate: EntryId, voter: tuple[int, ...], granted: bool) -> None:
         effects = restored(log=log_of(*voter)).ask(RequestVote(term=9, last_entry=candidate))
         assert reply(effects, RequestVoteReply) == RequestVoteReply(term=9, vote_granted=granted)
 
-    def test_a_pre_vote(self, candidate: EntryId, voter: tuple[int, ...], granted: bool) -> None:
+    def test_a_pre_vote_needs_an_up_to_date_log(
+        self, candidate: EntryId, voter: tuple[int, ...], granted: bool
+    ) -> None:
         effects = restored(log=log_of(*voter)).ask(PreVote(term=9, last_entry=candidate, campaign=1))
         assert reply(effects, PreVoteReply).vote_granted is granted
 

@@ -1,4 +1,8 @@
-"""Raft §5.4.2: what is committed, who is counted for it, and what a leader must not conclude from copies."""
+"""When the leader commits an entry (Raft §5.4.2), and why it never counts copies of an earlier term's entry.
+
+The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
+leader's own disk.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ class TestCountingReplicas:
     """ "A log entry is committed once the leader that created the entry has replicated it on a majority." """
 
     @pytest.mark.parametrize("size", range(1, 8))
-    def test_a_majority_and_no_copy_less_for_every_size(self, size: int) -> None:
+    def test_exactly_a_majority_commits_for_every_group_size(self, size: int) -> None:
         """Even sizes too: Ruaft commits with half (RF1)."""
         peer = leader_of_all(size)
         peer.propose()
@@ -40,7 +44,7 @@ class TestCountingReplicas:
             peer.accepted(copies)
         assert peer.state.commit_index == 1
 
-    def test_alone_it_commits_what_is_durable_and_not_before(self) -> None:
+    def test_a_single_member_commits_only_durable_entries(self) -> None:
         """Ruaft's fault RF2 (alone, nothing is ever committed), and bug B16 (acknowledged before the sync)."""
         peer = leader(1)
         assert not some(peer.propose(), CommitAdvanced)
@@ -53,7 +57,7 @@ class TestCountingReplicas:
         assert not some(peer.accepted(1), CommitAdvanced)
         assert only(peer.sync(), CommitAdvanced) == CommitAdvanced(commit_index=1)
 
-    def test_it_may_be_committed_by_others_before_its_own_copy_is_durable(self) -> None:
+    def test_followers_can_commit_an_entry_before_the_leaders_copy_is_durable(self) -> None:
         peer = leader_of_all()
         peer.propose()
         peer.accepted(1)
@@ -68,7 +72,7 @@ class TestCountingReplicas:
         peer.accepted(1, request)
         assert peer.state.commit_index == 0
 
-    def test_followers_learn_it_with_the_next_message(self) -> None:
+    def test_followers_learn_of_a_commit_with_the_next_message(self) -> None:
         peer = leader_of_all()
         peer.propose()
         peer.sync()
@@ -97,7 +101,7 @@ class TestCountingReplicas:
 class TestEntriesOfEarlierTerms:
     """ "Raft never commits log entries from previous terms by counting replicas." """
 
-    def test_copies_on_all_do_not_commit_them(self) -> None:
+    def test_an_old_entry_is_not_committed_even_if_all_members_hold_it(self) -> None:
         """Bug B1."""
         peer = leader(5, log=log_of(1, 2))
         peer.sync()
@@ -107,7 +111,7 @@ class TestEntriesOfEarlierTerms:
             peer.answer(the_reply(copy.ask(old, 0)), member)
         assert peer.state.commit_index == 0
 
-    def test_an_entry_of_its_own_commits_all_before_it(self) -> None:
+    def test_an_entry_of_the_current_term_commits_all_before_it(self) -> None:
         """ "Once an entry from the current term has been committed, then all prior entries are committed." """
         peer = leader(log=log_of(1, 2))
         peer.sync()
@@ -117,7 +121,7 @@ class TestEntriesOfEarlierTerms:
 class TestFigure8:
     """ "A time sequence showing why a leader cannot determine commitment using log entries from older terms." """
 
-    def test_a_to_e(self) -> None:
+    def test_an_old_entry_on_a_majority_can_still_be_overwritten(self) -> None:
         """(a) S1 leads term 2 and copies entry 2 to S2. (b) S5 leads term 3 with another entry 2. (c) S1 leads term 4
         and copies its old entry 2 to S3: on a majority, and not committed. (d) S5 can still win and overwrite it."""
         old, rival = log_of(1, 2), log_of(1, 3)
@@ -137,7 +141,7 @@ class TestFigure8:
         s3.ask(append(5, EntryId(1, 1), rival[1:]), 4)
         assert s3.state.log.last == EntryId(3, 2)
 
-    def test_e_with_an_entry_of_term_4_on_a_majority_s5_cannot_win(self) -> None:
+    def test_with_an_entry_of_term_4_on_a_majority_s5_cannot_win(self) -> None:
         s1 = elected(restored(5, log=log_of(1, 2), term=3))
         s1.sync()
         voters = [restored(5, log=log_of(1), term=3, member=member) for member in (1, 2)]

@@ -1,7 +1,7 @@
-"""Dissertation §6.4: linearizable reads without a log entry (read index; Ruaft's verify authority).
+"""Linearizable reads by read index in the Raft core (dissertation §6.4).
 
-"The leader makes sure it hasn't been superseded by a newer leader of which it is unaware": by a round of messages that
-were sent after the read arrived.
+The leader confirms a read when a majority has answered a *round* of heartbeats sent after the read arrived. The tests
+feed events to one core; `peer.accepted(n)` plays member n's answer.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from tests.support.core.builders import (
 
 
 def confirmed(effects: list[Effect]) -> list[tuple[int, int]]:
+    """Returns (read id, read index) for each read that the effects confirm."""
     return [(read.read_id, read.read_index) for read in some(effects, ReadConfirmed)]
 
 
@@ -43,7 +44,7 @@ class TestARound:
         assert {message.beat for message in beats.values()} == {peer.state.leading.beat}
 
     @pytest.mark.parametrize("size", range(1, 8))
-    def test_a_majority_and_no_answer_less_for_every_size(self, size: int) -> None:
+    def test_exactly_a_majority_confirms_for_every_group_size(self, size: int) -> None:
         peer = leader_of_all(size)
         found = confirmed(peer.read())
         for member in range(1, size // 2 + 1):
@@ -94,7 +95,7 @@ class TestARound:
         peer.read()
         assert confirmed(peer.accepted(1, wiped=1)) == []
 
-    def test_a_lost_round_is_made_up_by_any_later_one(self) -> None:
+    def test_a_later_round_replaces_a_lost_round(self) -> None:
         peer = leader_of_all()
         peer.read()
         peer.beat()
@@ -123,7 +124,7 @@ class TestSharedRounds:
         assert confirmed(peer.accepted(1, first_to_1)) == [(1, 0)]
         assert confirmed(peer.accepted(2, first_to_2)) == []
 
-    def test_who_no_longer_waits_is_forgotten_and_the_next_round_starts(self) -> None:
+    def test_an_abandoned_read_is_forgotten_and_the_next_round_starts(self) -> None:
         peer = leader_of_all()
         peer.read(1)
         peer.read(2)
@@ -131,7 +132,7 @@ class TestSharedRounds:
         assert set(requests(effects, AppendEntries)) == {1, 2}
         assert confirmed(peer.accepted(1)) == [(2, 0)]
 
-    def test_how_many_wait_is_bounded(self) -> None:
+    def test_the_number_of_waiting_reads_is_bounded(self) -> None:
         peer = leader_of_all(settings=replace(SETTINGS, reads_waiting_max=2))
         peer.read(1)
         peer.read(2)
@@ -152,8 +153,7 @@ class TestTheTrueCommitIndex:
         assert only(effects, CommitAdvanced).commit_index == 3
         assert confirmed(effects) == [(1, 3)]
 
-    def test_its_index_is_at_least_the_end_of_the_log_at_the_election(self) -> None:
-        """Ruaft's two edge cases: never a commit index from before the sentinel."""
+    def test_the_read_index_is_at_least_the_end_of_the_log_at_the_election(self) -> None:
         peer = leader(log=log_of(1, 1))
         appends = {to: peer.newest(to) for to in (1, 2)}
         peer.sync()
@@ -169,7 +169,7 @@ class TestTheTrueCommitIndex:
         assert confirmed(peer.accepted(1)) == [(1, 2)]
         assert peer.state.log.last == EntryId(1, 2)
 
-    def test_alone_it_needs_its_disk_and_nobody_else(self) -> None:
+    def test_a_single_member_needs_only_its_own_disk(self) -> None:
         peer = leader(1, log=log_of(1, 1))
         assert confirmed(peer.read()) == []
         assert confirmed(peer.sync()) == [(1, 3)]
@@ -177,12 +177,12 @@ class TestTheTrueCommitIndex:
 
 
 class TestNoAuthority:
-    """Bug E1: a deposed leader serves no read, whether it knows of its fall or not."""
+    """A deposed leader serves no read, even if it does not know that it is deposed (bug E1)."""
 
-    def test_who_does_not_lead_rejects_and_says_who_does(self) -> None:
+    def test_a_follower_rejects_a_read_and_names_the_leader(self) -> None:
         assert follower(leader=2).read() == [ReadRejected(read_id=1, leader=2)]
 
-    def test_a_new_term_rejects_what_waits(self) -> None:
+    def test_a_new_term_rejects_waiting_reads(self) -> None:
         peer = leader_of_all()
         peer.read(1)
         peer.read(2)
@@ -192,13 +192,13 @@ class TestNoAuthority:
             ReadRejected(read_id=2, leader=None),
         ]
 
-    def test_check_quorum_rejects_what_waits(self) -> None:
+    def test_check_quorum_rejects_waiting_reads(self) -> None:
         peer = leader_of_all()
         peer.read()
         effects = peer.wait(SETTINGS.check_quorum_ms + 1).beat()
         assert only(effects, ReadRejected)
 
-    def test_cut_off_it_confirms_nothing_however_long_it_beats(self) -> None:
+    def test_an_isolated_leader_confirms_no_read(self) -> None:
         peer = leader_of_all()
         peer.read()
         assert not any(confirmed(peer.wait(100).beat()) for _ in range(10))

@@ -1,4 +1,8 @@
-"""Snapshots that a leader offers: Raft §7 and Fig. 13, dissertation §5."""
+"""The leader's side of InstallSnapshot (Raft §7, Fig. 13). The tests feed events to one core, member 0.
+
+Here the message is only an *offer*: it names the snapshot, and the follower fetches the bytes itself. The leader's log
+starts after index 4 (its *base*), and its newest snapshot is at index 8.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +35,12 @@ TEN = log_of(*[1] * 10)
 class TestTheLeader:
     """Raft §7: "the leader must occasionally send snapshots to followers that lag behind"."""
 
-    def test_a_member_that_ends_before_the_base_is_offered_the_newest_snapshot(self):
+    def test_a_member_that_needs_compacted_entries_is_offered_the_newest_snapshot(self):
         peer = compacted_leader()
-        assert not requests(self.behind(peer), InstallSnapshot)
+        assert not requests(self.reject_from_old_log(peer), InstallSnapshot)
         assert requests(peer.beat(), InstallSnapshot)[2].snapshot == snapshot(1, 8)
 
-    def test_an_offer_is_repeated_with_every_heartbeat_and_nothing_else(self):
+    def test_an_offer_is_repeated_only_with_heartbeats(self):
         peer = self.offering()
         for _ in range(3):
             request = peer.newest(2)
@@ -46,8 +50,8 @@ class TestTheLeader:
             assert 2 in requests(peer.beat(), InstallSnapshot)
 
     @pytest.mark.parametrize("match", [4, 8, 9])
-    def test_it_continues_behind_what_the_member_has(self, match):
-        """At the base or beyond it, perhaps an older snapshot than the one on offer, the log continues."""
+    def test_replication_resumes_after_the_members_match_index(self, match):
+        """Any match index from the base on will do, even that of an older snapshot."""
         peer = self.offering()
         request = peer.newest(2)
         effects = peer.answer(offer_reply(request.envelope.message, match), 2, to=request, start=2)
@@ -57,8 +61,8 @@ class TestTheLeader:
         progress = peer.state.leading.progress[directory(2)]
         assert (progress.match_index, progress.probing) == (match, False)
 
-    def test_a_member_that_fetches_more_slowly_than_we_take_catches_up(self):
-        """Each snapshot that it installs is where our log begins by then."""
+    def test_a_member_catches_up_even_if_a_newer_snapshot_is_taken_meanwhile(self):
+        """The leader keeps its log from the previous snapshot on, which is the one that the member installs."""
         peer = self.offering()
         slow = restored(log=TEN[:3], member=2)
         first = peer.newest(2).envelope.message
@@ -78,7 +82,7 @@ class TestTheLeader:
         peer.fail(peer.newest(2))
         assert 2 in requests(peer.beat(), InstallSnapshot)
 
-    def test_one_offer_at_a_time_and_heartbeats_beside_it(self):
+    def test_heartbeats_continue_while_an_offer_is_unanswered(self):
         peer = self.offering()
         beats = requests(peer.beat(), AppendEntries)
         assert beats[2].prev_entry == GENESIS_ID, "everybody holds that, whatever we have compacted"
@@ -94,8 +98,8 @@ class TestTheLeader:
         assert progress.acked_beat == request.envelope.message.beat
 
     @pytest.mark.parametrize("lost_first", [True, False], ids=["probed", "fed"])
-    def test_a_member_whose_entries_go_meanwhile_is_offered_it(self, lost_first):
-        """C13."""
+    def test_a_member_whose_entries_are_compacted_meanwhile_gets_an_offer(self, lost_first):
+        """Bug C13."""
         peer = leader_of_all(log=TEN)
         peer.stored(snapshot(1, 10))
         for _ in range(5):
@@ -121,7 +125,7 @@ class TestTheLeader:
         peer.answer(stale, 2, to=peer.newest(2), start=2)
         assert peer.state.leading.progress[directory(2)].match_index == 0
 
-    def test_what_lies_behind_our_end_is_impossible(self):
+    def test_a_match_index_beyond_the_leaders_log_is_ignored(self):
         peer = self.offering()
         far = offer_reply(offer(peer.state.current_term, snapshot(1, 99)), 99)
         peer.answer(far, 2, to=peer.newest(2), start=2)
@@ -130,14 +134,14 @@ class TestTheLeader:
     @staticmethod
     def offering() -> Peer:
         peer = compacted_leader()
-        TestTheLeader.behind(peer)
+        TestTheLeader.reject_from_old_log(peer)
         peer.beat()
         assert isinstance(peer.newest(2).envelope.message, InstallSnapshot)
         return peer
 
     @staticmethod
-    def behind(peer: Peer) -> list[Effect]:
-        """Member 2 comes back from an older disk: what it held counts no more, and it says that it ends at 3."""
+    def reject_from_old_log(peer: Peer) -> list[Effect]:
+        """Restarts member 2 from an older disk, and lets it report that its log ends at index 3."""
         peer.hello(2, 2)
         peer.beat()
         request = peer.newest(2)

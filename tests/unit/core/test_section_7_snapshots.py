@@ -1,4 +1,8 @@
-"""Snapshots: Raft §7 and Fig. 13, dissertation §5, schedule 5 a."""
+"""Snapshots in the Raft core (Raft §7, Fig. 13): compaction, restart, and a follower that installs a snapshot.
+
+The tests feed events to one core. `offer(...)` is a leader's InstallSnapshot message, which only names a snapshot, and
+`peer.stored(...)` reports that a snapshot file is durable. The log's *base* is its last compacted entry.
+"""
 
 from __future__ import annotations
 
@@ -43,25 +47,25 @@ from tests.support.core.builders import (
 TEN = log_of(*[1] * 10)
 
 
-class TestWhatTheLogForgets:
+class TestCompaction:
     """ "Once a server completes writing a snapshot, it may delete all log entries up through the last included index"
     (Raft §7). We keep those since the snapshot before (ADR 10)."""
 
-    def test_the_first_snapshot_costs_the_log_nothing(self):
+    def test_the_first_snapshot_compacts_nothing(self):
         peer = leader_of_all(log=TEN)
         effects = peer.stored(snapshot(1, 5))
         assert not some(effects, Compact)
         assert peer.state.log.base == GENESIS_ID
         assert peer.state.snapshot == snapshot(1, 5)
 
-    def test_the_second_lets_it_begin_at_the_first(self):
+    def test_the_second_snapshot_compacts_up_to_the_first(self):
         peer = leader_of_all(log=TEN)
         peer.stored(snapshot(1, 5))
         assert only(peer.stored(snapshot(1, 9)), Compact).to == 5
         assert peer.state.log.base == EntryId(1, 5)
         assert peer.state.log.entry_at(6) == TEN[5]
 
-    def test_on_request_it_begins_at_the_newest_and_no_later(self):
+    def test_on_request_the_log_is_compacted_up_to_the_newest_snapshot(self):
         peer, request = leader_of_all(log=TEN), CompactionRequested(now_ms=0)
         assert not some(peer.do(request), Compact), "there is no snapshot"
         peer.stored(snapshot(1, 9))
@@ -69,7 +73,7 @@ class TestWhatTheLogForgets:
         assert (peer.state.log.base, peer.state.log.entry_at(10)) == (EntryId(1, 9), TEN[9])
         assert not some(peer.do(request), Compact)
 
-    def test_memory_alone_forgets_what_the_newest_covers(self):
+    def test_a_release_drops_covered_entries_from_memory_only(self):
         peer = compacted_leader()
         assert peer.do(ReleaseRequested(now_ms=0)) == [], "the files stay"
         assert (peer.state.log.base, peer.state.log.entry_at(9)) == (EntryId(1, 8), TEN[8])
@@ -83,12 +87,12 @@ class TestWhatTheLogForgets:
         peer.do(ReleaseRequested(now_ms=0))
         assert (peer.state.snapshot, peer.state.log.base) == (snapshot(1, 8), GENESIS_ID)
 
-    def test_a_member_without_a_leader_keeps_its_log_for_it_may_be_the_next(self):
+    def test_a_member_without_a_leader_keeps_its_log_in_memory(self):
         peer = restored(log=TEN, taken=snapshot(1, 8))
         peer.do(ReleaseRequested(now_ms=0))
         assert peer.state.log.base == GENESIS_ID
 
-    def test_an_older_or_equal_one_changes_nothing(self):
+    def test_an_older_or_equal_snapshot_changes_nothing(self):
         peer = compacted_leader()
         for index in (3, 7, 8):
             assert peer.stored(snapshot(1, index)) == []
@@ -116,8 +120,8 @@ class TestWhatTheLogForgets:
         assert peer.state.configurations.before is None
 
 
-class TestWhatAStateStandsFor:
-    """Everything up to an entry, and the configuration in force there (dissertation §4, C7)."""
+class TestSnapshotMetadata:
+    """`snapshot_of` describes a snapshot at an entry, with the configuration in force there (bug C7)."""
 
     FIRST, SECOND = configuration(range(3), [3]), configuration(range(4))
 
@@ -134,7 +138,7 @@ class TestWhatAStateStandsFor:
         return follower(log=log, term=2, commit=8)
 
     @pytest.mark.parametrize("index", range(1, 9))
-    def test_the_newest_configuration_at_or_before_it(self, index):
+    def test_a_snapshot_has_the_newest_configuration_at_or_before_its_entry(self, index):
         peer = self.changing()
         term, stamp_ms = (1 if index < 5 else 2), (index if index > 6 else 0)
         if index < 2:
@@ -146,10 +150,10 @@ class TestWhatAStateStandsFor:
         assert snapshot_of(peer.state, EntryId(term, index)) == expected
 
     @pytest.mark.parametrize("last", [EntryId(2, 9), EntryId(2, 10), EntryId(1, 8), EntryId(3, 8), GENESIS_ID])
-    def test_nothing_where_that_entry_is_not_known_to_be_committed_or_not_held(self, last):
+    def test_there_is_no_snapshot_of_an_uncommitted_or_missing_entry(self, last):
         assert snapshot_of(self.changing().state, last) is None
 
-    def test_where_the_log_does_not_reach_back_the_newest_snapshot_knows_where_it_stood(self):
+    def test_a_compacted_configuration_comes_from_the_newest_snapshot(self):
         peer = self.changing()
         for index, term in ((6, 2), (7, 2)):
             peer.stored(snapshot_of(peer.state, EntryId(term, index)))
@@ -159,13 +163,13 @@ class TestWhatAStateStandsFor:
         )
         assert snapshot_of(peer.state, EntryId(2, 5)) is None, "below the base nothing is known any more"
 
-    def test_so_it_is_after_a_start(self):
+    def test_after_a_restart_the_configuration_comes_from_the_snapshot(self):
         meta = snapshot(1, 4, members=self.FIRST, placed=EntryId(1, 2))
         peer = restored(taken=meta, base=meta.last, log=log_of(1, 1, after=4))
         peer.ask(append(1, EntryId(1, 6), commit=6))
         assert snapshot_of(peer.state, EntryId(1, 6)) == snapshot(1, 6, members=self.FIRST, placed=EntryId(1, 2))
 
-    def test_without_any_other_it_is_that_of_the_genesis_also_where_the_log_begins_later(self):
+    def test_without_changes_the_configuration_is_that_of_the_genesis(self):
         peer = compacted_leader()
         assert snapshot_of(peer.state, EntryId(1, 10)) == snapshot(1, 10)
 
@@ -173,13 +177,13 @@ class TestWhatAStateStandsFor:
 class TestAStart:
     """Recovery hands over the newest good snapshot and the log that continues it (ADR 10)."""
 
-    def test_what_it_covers_is_committed(self):
+    def test_entries_covered_by_the_snapshot_are_committed(self):
         peer = restored(taken=snapshot(1, 8), base=EntryId(1, 4), log=TEN[4:])
         assert peer.state.commit_index == 8
         assert peer.state.log.base == EntryId(1, 4)
         assert peer.state.durable_index == 10
 
-    def test_its_configuration_is_in_force_unless_the_log_has_a_newer_one(self):
+    def test_the_snapshots_configuration_holds_unless_the_log_has_a_newer_one(self):
         older, newer = configuration(range(4)), configuration(range(5))
         meta = snapshot(1, 3, members=older, placed=EntryId(1, 2))
         log = (entry(1, 2, older), *log_of(1, 1, after=2))
@@ -189,7 +193,7 @@ class TestAStart:
         assert state.configurations.in_force == newer
         assert state.configurations.before == older
 
-    def test_a_log_that_does_not_continue_it_is_a_bug(self):
+    def test_a_log_that_contradicts_the_snapshot_fails_an_assertion(self):
         with pytest.raises(AssertionError, match="a log from"):
             restored(taken=snapshot(2, 4), base=GENESIS_ID, log=log_of(1, 1, 1, 1, 1))
 
@@ -197,7 +201,7 @@ class TestAStart:
 class TestTheReceiver:
     """Raft Fig. 13, InstallSnapshot RPC, receiver implementation."""
 
-    def test_1_a_term_below_ours_is_answered_at_once(self):
+    def test_rule_1_an_offer_with_an_earlier_term_is_rejected(self):
         peer = follower(log=TEN, term=5)
         effects = peer.ask(offer(4, snapshot(1, 20)))
         answer = reply(effects, InstallSnapshotReply)
@@ -209,7 +213,7 @@ class TestTheReceiver:
         peer.ask(offer(7, snapshot(6, 20)), 2)
         assert (peer.state.current_term, peer.state.leader_hint, peer.state.role) == (7, 2, Role.FOLLOWER)
 
-    def test_what_the_log_lacks_is_fetched(self):
+    def test_a_snapshot_beyond_the_log_is_fetched(self):
         peer = follower(log=TEN, commit=7)
         effects = peer.ask(offer(2, snapshot(1, 20), beat=9))
         fetch = only(effects, FetchSnapshot)
@@ -218,7 +222,7 @@ class TestTheReceiver:
         answer = reply(effects, InstallSnapshotReply)
         assert (answer.match_index, answer.beat) == (7, 9)
 
-    def test_6_what_the_log_holds_is_retained_and_known_to_be_committed(self):
+    def test_rule_6_a_matching_log_is_retained_and_committed(self):
         """ "If existing log entry has same index and term as snapshot's last included entry, retain log entries
         following it and reply." """
         peer = follower(log=TEN, commit=2)
@@ -228,14 +232,14 @@ class TestTheReceiver:
         assert not some(effects, FetchSnapshot)
         assert peer.state.log.last.index == 10
 
-    def test_what_is_behind_us_is_there(self):
-        """C1: a late copy rolls nothing back."""
+    def test_an_offer_older_than_the_own_snapshot_changes_nothing(self):
+        """A delayed offer must not roll the state back (bug C1)."""
         peer = restored(taken=snapshot(1, 8), base=EntryId(1, 8), term=1)
         effects = peer.ask(offer(1, snapshot(1, 5)))
         assert reply(effects, InstallSnapshotReply).match_index == 8
         assert peer.state.log.base == EntryId(1, 8)
 
-    def test_7_another_entry_at_its_index_goes_with_all_that_follows(self):
+    def test_rule_7_a_conflicting_log_is_discarded(self):
         """ "Discard the entire log" (C3)."""
         peer = follower(log=(*TEN, *log_of(2, 2, after=10)), term=3, commit=9)
         meta = snapshot(3, 11)
@@ -247,7 +251,7 @@ class TestTheReceiver:
         assert only(effects, Compact).to == 11
         assert peer.state.log.last == EntryId(3, 11)
 
-    def test_8_its_configuration_is_used(self):
+    def test_rule_8_the_snapshots_configuration_is_adopted(self):
         change = configuration(range(4))
         peer = follower(log=TEN)
         meta = snapshot(1, 20, members=change, placed=EntryId(1, 15))
@@ -255,7 +259,7 @@ class TestTheReceiver:
         assert only(peer.stored(meta), ConfigurationChanged).index == 15
         assert peer.state.configurations.in_force == change
 
-    def test_it_is_acknowledged_after_the_reset_is_durable(self):
+    def test_a_snapshot_is_acknowledged_after_the_log_reset_is_durable(self):
         peer = follower(log=TEN)
         meta = snapshot(1, 20)
         peer.ask(offer(1, meta))
@@ -264,7 +268,7 @@ class TestTheReceiver:
         assert reply(effects, InstallSnapshotReply).match_index == 20
         assert only(effects, SendReply).after >= write.seq
 
-    def test_the_log_continues_behind_it(self):
+    def test_the_log_continues_after_the_snapshot(self):
         peer = follower(log=TEN)
         meta = snapshot(1, 20)
         peer.stored(meta)
@@ -311,7 +315,7 @@ class TestTheReceiver:
             ),
         ],
     )
-    def test_what_no_correct_leader_sends_is_dropped(self, request_, reason):
+    def test_an_impossible_offer_is_dropped(self, request_, reason):
         peer = follower(log=TEN, commit=8)
         before = peer.state.log.last
         effects = peer.ask(request_)
@@ -323,14 +327,14 @@ class TestTheReceiver:
         peer = follower(log=log_of(5, 5), term=5, commit=2)
         assert only(peer.ask(offer(5, snapshot(2, 20))), Reject).reason is DropReason.MALFORMED
 
-    def test_a_campaign_ends_with_the_log_that_it_was_for(self):
-        """Its configuration may list somebody else in our place."""
+    def test_installing_a_snapshot_ends_a_campaign(self):
+        """The snapshot's configuration may no longer list this member."""
         peer = pre_candidate(follower(log=TEN))
         peer.stored(snapshot(1, 20))
         assert peer.state.role is Role.FOLLOWER
 
-    def test_the_state_is_replaced_before_anything_behind_it_is_committed(self):
-        """A shell that acts in order would look for entries that are gone."""
+    def test_state_replaced_comes_before_commit_advanced_and_compact(self):
+        """Otherwise the peer, which performs effects in order, would look for entries that are gone."""
         effects = follower(log=TEN).stored(snapshot(1, 20))
         kinds = [type(effect) for effect in effects]
         assert kinds.index(StateReplaced) < kinds.index(CommitAdvanced) < kinds.index(Compact)
@@ -340,11 +344,11 @@ class TestTheReceiver:
         assert only(peer.ask(offer(1, snapshot(1, 20)), 2), Reject).reason is DropReason.SECOND_LEADER
 
 
-class TestWhenItIsThereAtLast:
-    """Schedule 5 a: what it means is decided when it is durable."""
+class TestTheLogChangesDuringAFetch:
+    """What a fetched snapshot does to the log is decided only when the snapshot is durable (schedule 5 a)."""
 
-    def test_what_was_acknowledged_meanwhile_stays(self):
-        """S3 fetches snapshot 200 slowly; a new leader's 11..210 are acknowledged; nothing of them may go (C2)."""
+    def test_entries_acknowledged_during_the_fetch_are_kept(self):
+        """A new leader has sent entries beyond the snapshot in the meantime (bug C2)."""
         peer = follower(log=TEN)
         meta = snapshot(1, 15)
         peer.ask(offer(1, meta))
@@ -355,20 +359,20 @@ class TestWhenItIsThereAtLast:
         assert peer.state.log.last == EntryId(2, 17)
         assert peer.state.snapshot == meta
 
-    def test_what_it_holds_is_committed_though_no_leader_said_so_yet(self):
+    def test_entries_covered_by_the_snapshot_become_committed(self):
         peer = follower(log=TEN)
         peer.ask(append(2, last_of(TEN), log_of(*[1] * 5, after=10)), 2)
         effects = peer.stored(snapshot(1, 15))
         assert only(effects, CommitAdvanced).commit_index == 15
         assert not some(effects, Persist)
 
-    def test_what_differs_from_what_is_committed_is_dropped(self):
+    def test_a_snapshot_that_contradicts_committed_entries_is_ignored(self):
         peer = follower(log=TEN, commit=10, term=3)
         assert peer.stored(snapshot(3, 9)) == []
         assert peer.state.snapshot is None
 
-    def test_a_leader_commits_by_counting(self):
-        """Fetched as a follower, there when it leads: it holds the entry (Leader Completeness)."""
+    def test_a_stored_snapshot_does_not_advance_a_leaders_commit_index(self):
+        """The member began the fetch as a follower, and has been elected since."""
         peer = leader_of_all(log=TEN)
         peer.propose()
         assert peer.stored(snapshot(2, peer.state.log.last.index)) == []
@@ -376,7 +380,7 @@ class TestWhenItIsThereAtLast:
 
 
 class TestAppendEntriesBelowTheBase:
-    """What lies below a follower's base was committed: it has it, whatever the leader begins with."""
+    """Compacted entries were committed, so a follower treats them as matching."""
 
     def compacted(self) -> Peer:
         return restored(taken=snapshot(1, 8), base=EntryId(1, 8), log=log_of(1, 1, after=8))
@@ -385,7 +389,7 @@ class TestAppendEntriesBelowTheBase:
         effects = self.compacted().ask(append(1, GENESIS_ID))
         assert reply(effects, AppendEntriesReply).success is True
 
-    def test_entries_that_it_holds_in_its_snapshot_are_passed_over(self):
+    def test_entries_covered_by_the_snapshot_are_skipped(self):
         peer = self.compacted()
         effects = peer.ask(append(1, EntryId(1, 5), log_of(*[1] * 7, after=5)))
         assert reply(effects, AppendEntriesReply).match_index == 12
@@ -401,7 +405,7 @@ class TestAppendEntriesBelowTheBase:
         effects = self.compacted().ask(append(2, EntryId(1, 7), (entry(2, 8), entry(2, 9))))
         assert only(effects, Reject).reason is DropReason.CONFLICTS_WITH_COMMITTED
 
-    def test_a_leader_that_backs_up_is_told_where_we_begin(self):
+    def test_a_rejection_gives_a_hint_within_the_remaining_log(self):
         peer = self.compacted()
         effects = peer.ask(append(3, EntryId(3, 30)))
         assert reply(effects, AppendEntriesReply).conflict == EntryId(1, 10)

@@ -1,8 +1,8 @@
-"""Dissertation §9.6 (pre-vote), §4.2.3 (stickiness), §6.2 (check quorum), hello, and
-news of an end: who may disturb whom, and when.
+"""The rules that keep elections from disturbing a healthy leader, and that replace a dead one quickly.
 
-They come together: pre-vote keeps a peer that was away from raising the term, stickiness keeps one with a hiccup from
-deposing a healthy leader, check quorum ends a leader that only stickiness protects.
+Pre-vote (dissertation §9.6) keeps a disconnected member from raising the term. Stickiness (§4.2.3) makes voters reject
+pre-votes while they hear a leader. Check quorum (§6.2) makes an isolated leader step down. News of a leader's restart
+or death starts an election early. The tests feed events to one core, and check the effects.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class TestAsking:
     """ "A candidate only increments its term if it first learns from a majority of the cluster that they would be
     willing to grant the candidate their votes." """
 
-    def test_with_the_present_term_and_without_a_write(self) -> None:
+    def test_a_pre_vote_uses_the_current_term_and_needs_no_write(self) -> None:
         peer = follower(log=LOG)
         effects = peer.wait(STICKY_MS).time_out()
         asked = requests(effects, PreVote)
@@ -67,7 +67,7 @@ class TestAsking:
         assert (peer.state.current_term, peer.state.role, peer.state.leader) == (1, Role.PRE_CANDIDATE, None)
 
     @pytest.mark.parametrize("size", range(1, 8))
-    def test_a_majority_and_no_grant_less_for_every_size(self, size: int) -> None:
+    def test_exactly_a_majority_makes_a_candidate_for_every_group_size(self, size: int) -> None:
         peer = pre_candidate(restored(size))
         for voter in range(1, size // 2 + 1):
             assert peer.state.role is Role.PRE_CANDIDATE
@@ -84,7 +84,7 @@ class TestAsking:
         ],
         ids=["rejected", "of an earlier campaign", "of a wiped disk", "a real vote"],
     )
-    def test_what_does_not_count(self, answer: PreVoteReply, wiped: int) -> None:
+    def test_invalid_grants_do_not_count(self, answer: PreVoteReply, wiped: int) -> None:
         peer = pre_candidate(pre_candidate(restored()))
         for voter in (1, 2):
             peer.answer(answer, voter, wiped=wiped)
@@ -101,20 +101,20 @@ class TestAsking:
 
 
 class TestAnswering:
-    """It changes nothing at the voter, and says what it would do (bug A11)."""
+    """A voter says how it would vote, and changes no state (bug A11)."""
 
-    def test_yes_to_an_up_to_date_log_when_no_leader_is_heard(self) -> None:
+    def test_an_up_to_date_log_is_granted_when_no_leader_is_heard(self) -> None:
         effects = follower(log=LOG).wait(STICKY_MS).ask(ASK, 2)
         assert reply(effects, PreVoteReply) == PreVoteReply(term=1, vote_granted=True, campaign=4)
 
-    def test_to_anyone_who_asks_whoever_got_the_real_vote(self) -> None:
+    def test_a_pre_vote_is_granted_even_after_voting_for_another_member(self) -> None:
         peer = follower(log=LOG).wait(STICKY_MS)
         peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 1)
         ask = PreVote(term=2, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
     @pytest.mark.parametrize("make", [pre_candidate, candidate], ids=["pre-candidate", "candidate"])
-    def test_yes_while_campaigning_itself(self, make: type) -> None:
+    def test_a_campaigning_member_grants_pre_votes(self, make: type) -> None:
         peer = make(follower(log=LOG))
         ask = PreVote(term=peer.state.current_term, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
@@ -131,12 +131,12 @@ class TestStickiness:
     """
 
     @pytest.mark.parametrize(("silence_ms", "granted"), [(0, False), (STICKY_MS - 1, False), (STICKY_MS, True)])
-    def test_a_follower_holds_to_the_leader_that_it_heard(self, silence_ms: int, granted: bool) -> None:
+    def test_a_follower_rejects_pre_votes_while_it_hears_the_leader(self, silence_ms: int, granted: bool) -> None:
         ask = PreVote(term=7, last_entry=EntryId(7, 9), campaign=1)
         effects = follower(log=LOG).wait(silence_ms).ask(ask, 2)
         assert reply(effects, PreVoteReply).vote_granted is granted
 
-    def test_a_leader_hears_itself(self) -> None:
+    def test_a_leader_rejects_pre_votes(self) -> None:
         """Schedule 13: otherwise two peers that do not hear each other well elect each other in turn."""
         peer = leader().wait(SETTINGS.check_quorum_ms)
         ask = PreVote(term=9, last_entry=EntryId(9, 9), campaign=1)
@@ -150,21 +150,20 @@ class TestStickiness:
         ask = PreVote(term=2, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
-    def test_a_leader_that_was_deposed_is_not_held_to(self) -> None:
+    def test_stickiness_ends_when_the_leader_is_deposed(self) -> None:
         peer = follower(log=LOG)
         peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 2)
         ask = PreVote(term=2, last_entry=EntryId(1, 2), campaign=1)
         assert reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
-    def test_a_leader_that_has_restarted_is_not_held_to(self) -> None:
-        """Unless the leader's process is another one by now."""
+    def test_stickiness_ends_when_the_leader_restarts(self) -> None:
         peer = follower(log=LOG)
         peer.hello(1, start=2)
         assert reply(peer.ask(ASK, 2), PreVoteReply).vote_granted
 
 
 class TestHello:
-    """A restarted peer says so; whoever took it for the leader need not wait for the silence to be noticed."""
+    """A restarted peer sends a hello. If it was the leader, its followers need not wait for an election timeout."""
 
     def test_followers_of_the_restarted_leader_campaign_soon(self) -> None:
         peer = follower(log=LOG)
@@ -172,12 +171,12 @@ class TestHello:
         assert only(effects, RestartElectionTimer).rank == 1
         assert only(effects, RoleChanged).leader is None
 
-    def test_any_message_of_the_new_incarnation_tells_it_too(self) -> None:
+    def test_any_message_of_the_new_incarnation_acts_as_a_hello(self) -> None:
         effects = follower(log=LOG).ask(ASK, 1, start=2)
         assert only(effects, RestartElectionTimer).rank == 1
 
     @pytest.mark.parametrize(("sender", "start"), [(2, 2), (1, 1)], ids=["another member", "the same incarnation"])
-    def test_nobody_else_and_no_known_incarnation_disturbs(self, sender: int, start: int) -> None:
+    def test_a_hello_from_a_follower_or_a_known_incarnation_changes_nothing(self, sender: int, start: int) -> None:
         """Schedule 13: late hellos after a heal must not depose a healthy leader."""
         peer = follower(log=LOG)
         assert peer.hello(sender, start) == []
@@ -202,7 +201,7 @@ class TestHello:
         assert peer.hello(1, start=2) == []
 
 
-class TestEnd:
+class TestReportOfADeadLeader:
     """The server beside a leader sees its process end, and tells the followers, who need not wait for the silence."""
 
     def test_followers_of_the_leader_campaign_soon(self) -> None:
@@ -212,7 +211,7 @@ class TestEnd:
         assert only(effects, RoleChanged).leader is None
         assert reply(peer.ask(ASK, 2), PreVoteReply).vote_granted
 
-    def test_they_take_turns_and_the_places_behind_the_leaders_come_first(self) -> None:
+    def test_followers_campaign_in_slot_order_after_the_leader(self) -> None:
         def rank(leader: int) -> int | None:
             return only(follower(5, log=LOG, leader=leader).end(leader, start=1), RestartElectionTimer).rank
 
@@ -224,7 +223,7 @@ class TestEnd:
         assert peer.end(member, start) == []
         assert peer.state.leader_hint == 1
 
-    def test_the_end_of_an_earlier_process_takes_no_successor_away(self) -> None:
+    def test_the_end_of_an_earlier_incarnation_is_ignored(self) -> None:
         peer = restored(log=LOG)
         peer.ask(append(1, EntryId(1, 2)), 1, start=3)
         assert peer.end(1, start=2) == []
@@ -241,7 +240,7 @@ class TestEnd:
         assert peer.end(1, 1, cluster=b"another") == [Dropped(sender=1, reason=DropReason.FOREIGN_CLUSTER)]
         assert peer.state.leader_hint == 1
 
-    def test_a_leader_that_lives_is_followed_again_and_not_given_up_twice(self) -> None:
+    def test_a_false_report_is_believed_only_once(self) -> None:
         """The news was wrong: that costs one election at most, however often it comes."""
         peer = follower(log=LOG)
         peer.end(1, start=1)
@@ -260,7 +259,7 @@ class TestEnd:
 class TestCheckQuorum:
     """ "A leader steps down if an election timeout elapses without a successful round of heartbeats to a majority." """
 
-    def test_without_a_majority_it_steps_down(self) -> None:
+    def test_a_leader_without_a_majority_steps_down(self) -> None:
         """Bug A14: it can send, but hears nobody; stickiness alone would keep it for ever (Ruaft's RF11)."""
         peer = leader_of_all()
         peer.wait(SETTINGS.check_quorum_ms).beat()
@@ -272,7 +271,7 @@ class TestCheckQuorum:
         assert peer.state.current_term == 1
 
     @pytest.mark.parametrize(("size", "answering", "stays"), [(3, 1, True), (4, 1, False), (4, 2, True), (5, 2, True)])
-    def test_itself_and_enough_others_for_every_size(self, size: int, answering: int, stays: bool) -> None:
+    def test_the_leader_counts_itself_for_every_group_size(self, size: int, answering: int, stays: bool) -> None:
         peer = leader_of_all(size)
         peer.wait(SETTINGS.check_quorum_ms)
         for member in range(1, answering + 1):
@@ -280,12 +279,12 @@ class TestCheckQuorum:
         peer.wait(1).beat()
         assert (peer.state.role is Role.LEADER) is stays
 
-    def test_alone_it_needs_nobody(self) -> None:
+    def test_a_single_member_never_steps_down(self) -> None:
         peer = leader(1)
         peer.wait(10**6).beat()
         assert peer.state.role is Role.LEADER
 
-    def test_a_rejection_is_an_answer_and_a_wiped_disks_is_not(self) -> None:
+    def test_a_rejection_counts_as_an_answer_but_a_wiped_disk_does_not(self) -> None:
         peer = leader(log=LOG)
         peer.wait(SETTINGS.check_quorum_ms)
         peer.accepted(2, wiped=1)
@@ -297,7 +296,7 @@ class TestCheckQuorum:
         peer.beat()
         assert (peer.state.role, other.state.role) == (Role.FOLLOWER, Role.LEADER)
 
-    def test_a_heartbeat_that_comes_when_it_leads_no_more_is_ignored(self) -> None:
+    def test_a_follower_ignores_the_heartbeat_timer(self) -> None:
         assert follower().beat() == []
 
 
@@ -307,14 +306,14 @@ class TestSteppingDownOnRequest:
     def request(self, peer: Peer, hold_off_ms: int = 3_000) -> list[object]:
         return list(peer.do(StepDownRequested(now_ms=peer.now_ms, why="no application", hold_off_ms=hold_off_ms)))
 
-    def test_it_follows_and_does_not_campaign_until_the_hold_off_is_over(self) -> None:
+    def test_the_leader_steps_down_and_does_not_campaign_during_the_hold_off(self) -> None:
         """Schedule 13: otherwise it wins again and again."""
         peer = leader_of_all()
         assert only(self.request(peer), RoleChanged).why == "no application"
         assert not some(peer.wait(2_999).time_out(), SendRequest)
         assert some(peer.wait(1).time_out(), SendRequest)
 
-    def test_others_ignore_it(self) -> None:
+    def test_a_follower_ignores_the_request(self) -> None:
         assert self.request(follower()) == []
 
 
@@ -337,7 +336,7 @@ class TestRuaftsDeadlock:
     """RF3: A (term 5, longer log) and B (term 6, shorter log) are alive, the third is down. Each rejects the other:
     one for its term, one for its log. Terms are adopted from the *answers*, so one rejection each is enough."""
 
-    def test_it_dissolves_in_two_campaigns(self) -> None:
+    def test_the_deadlock_resolves_in_two_campaigns(self) -> None:
         a = restored(log=log_of(5, 5), term=5)
         b = restored(log=log_of(5), term=6, member=1)
         b.wait(5_000)

@@ -1,7 +1,6 @@
-"""Ruaft's unit tests, row by row, and the tests here that ask the same: a row without an equal is a red test.
+"""Maps the unit tests of Ruaft, the Raft implementation that this project re-creates, to their equivalents here.
 
-Rows are those of the inventory of Ruaft's unit tests that concern the core. Of log_array, `shift` and `reset` belong to
-compaction; of the daemons, only what the core decides is here (their threads are tested with raft_actors/peer).
+`ROWS` lists those that concern the Raft core. The test fails if an equivalent is renamed or deleted.
 """
 
 from __future__ import annotations
@@ -21,11 +20,11 @@ ROWS = {
     "log: truncate": ("test_log", "TestTruncate.test_truncation_forgets_the_suffix"),
     "log: truncate before the start, at the start, after the end": (
         "test_log",
-        "TestTruncate.test_outside_is_rejected",
+        "TestTruncate.test_truncation_outside_the_log_is_rejected",
     ),
     "log: term-change entry": (
         "test_section_5_2_elections",
-        "TestWinning.test_it_writes_a_no_op_if_anything_may_be_uncommitted",
+        "TestWinning.test_a_new_leader_writes_a_no_op_if_entries_may_be_uncommitted",
     ),
     "log: push only at the end": ("test_log", "TestAppend.test_appending_moves_the_end"),
     "log: index gap": ("test_log", "TestAppend.test_a_gap_or_an_overlap_is_rejected"),
@@ -45,12 +44,12 @@ ROWS = {
         "test_section_6_4_reads",
         "TestNoAuthority.test_an_answer_of_a_later_term_deposes_and_does_not_confirm",
     ),
-    "authority: reset cancels": ("test_section_6_4_reads", "TestNoAuthority.test_a_new_term_rejects_what_waits"),
+    "authority: reset cancels": ("test_section_6_4_reads", "TestNoAuthority.test_a_new_term_rejects_waiting_reads"),
     "authority: majority by newest beats": (
         "test_section_6_4_reads",
-        "TestARound.test_a_majority_and_no_answer_less_for_every_size",
+        "TestARound.test_exactly_a_majority_confirms_for_every_group_size",
     ),
-    "authority: lost ticks": ("test_section_6_4_reads", "TestARound.test_a_lost_round_is_made_up_by_any_later_one"),
+    "authority: lost ticks": ("test_section_6_4_reads", "TestARound.test_a_later_round_replaces_a_lost_round"),
     "authority: stale, duplicate and ancient ticks": (
         "test_section_6_4_reads",
         "TestARound.test_an_answer_from_before_the_read_confirms_nothing",
@@ -61,36 +60,36 @@ ROWS = {
     ),
     "authority: leadership lost": (  # Ruaft answers if the ticks are complete; here they were answered in that step
         "test_section_6_4_reads",
-        "TestNoAuthority.test_check_quorum_rejects_what_waits",
+        "TestNoAuthority.test_check_quorum_rejects_waiting_reads",
     ),
     "authority: expiry": (  # the shell gives up by its own deadline
         "test_section_6_4_reads",
-        "TestSharedRounds.test_who_no_longer_waits_is_forgotten_and_the_next_round_starts",
+        "TestSharedRounds.test_an_abandoned_read_is_forgotten_and_the_next_round_starts",
     ),
     "authority: mixed": ("test_section_6_4_reads", "test_reads_are_answered_in_the_order_of_their_rounds"),
     "authority: stale sentinel, stale commit index": (
         "test_section_6_4_reads",
-        "TestTheTrueCommitIndex.test_its_index_is_at_least_the_end_of_the_log_at_the_election",
+        "TestTheTrueCommitIndex.test_the_read_index_is_at_least_the_end_of_the_log_at_the_election",
     ),
     # raft.rs, storage, rpcs
-    "raft: self is not among the peers": ("test_validation", "TestStrangers.test_a_request_is_rejected"),
+    "raft: self is not among the peers": ("test_validation", "TestForeignMessages.test_a_request_is_rejected"),
     "raft: restored from storage": (
         "test_section_5_1_terms",
-        "TestAfterARestart.test_term_and_vote_are_where_they_were",
+        "TestAfterARestart.test_term_and_vote_are_restored",
     ),
     "raft: a vote over the wire": (
         "test_section_5_2_elections",
-        "TestGivingAVote.test_the_first_gets_it_and_it_is_written_before_it_is_said",
+        "TestGivingAVote.test_the_first_candidate_gets_the_vote_once_it_is_written",
     ),
     "raft: an append over the wire": (
         "test_section_5_3_following",
-        "TestTakingEntries.test_new_entries_go_behind_the_end",
+        "TestTakingEntries.test_new_entries_are_appended",
     ),
 }
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_the_row_has_its_equal(row: str) -> None:
+def test_the_equivalent_test_exists(row: str) -> None:
     module, name = ROWS[row]
     found: object = importlib.import_module(f"tests.unit.core.{module}")
     for part in name.split("."):

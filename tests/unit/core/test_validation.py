@@ -1,6 +1,6 @@
-"""What arrives from outside is validated, dropped and counted; never asserted on.
+"""The Raft core drops foreign, malformed and impossible messages, and never fails an assertion on them.
 
-Every test here sends what no correct peer of the cluster sends, or sends it to the wrong place or too late.
+Each test sends one core a message that no correct peer would send it, and checks the reason for the drop.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ STRANGERS = [
 ]
 
 
-class TestStrangers:
+class TestForeignMessages:
     """Not of our cluster, not for us, from ourselves, or from a process that has been replaced: nothing changes."""
 
     def peer(self) -> Peer:
@@ -86,7 +86,7 @@ class TestStrangers:
         assert snapshot_of(peer) == before
 
     @pytest.mark.parametrize(("strange", "reason"), STRANGERS)
-    def test_a_reply_is_counted(self, strange: Envelope, reason: DropReason) -> None:
+    def test_a_reply_is_dropped(self, strange: Envelope, reason: DropReason) -> None:
         peer = self.peer()
         before = snapshot_of(peer)
         answered = replace(strange, message=append_reply(HEARTBEAT, success=False, term=99))
@@ -94,13 +94,13 @@ class TestStrangers:
         assert effects == [Dropped(sender=strange.sender, reason=reason)]
         assert snapshot_of(peer) == before
 
-    def test_a_hello_of_another_cluster_is_counted(self) -> None:
+    def test_a_hello_of_another_cluster_is_dropped(self) -> None:
         peer = self.peer()
         hello = HelloReceived(now_ms=peer.now_ms, cluster_id=b"another", sender=1, incarnation=incarnation(1, 9))
         assert peer.do(hello) == [Dropped(sender=1, reason=DropReason.FOREIGN_CLUSTER)]
         assert peer.state.start_counts[directory(1)] == 3
 
-    def test_strangers_do_not_grow_what_we_remember(self) -> None:
+    def test_unknown_senders_use_no_memory(self) -> None:
         """Nothing is unbounded: start counters are kept for listed directories only."""
         peer = self.peer()
         for wiped in range(1, 50):
@@ -155,7 +155,7 @@ class TestMalformed:
         assert rejection(follower(log=LOG, term=2).ask(message)) is DropReason.MALFORMED
 
     @pytest.mark.parametrize("message", [HEARTBEAT, RequestVote(term=9, last_entry=EntryId(9, 9))])
-    def test_a_request_in_place_of_a_reply_is_counted(self, message: Message) -> None:
+    def test_a_request_in_place_of_a_reply_is_dropped(self, message: Message) -> None:
         effects = follower(log=LOG, term=2).answer(message)
         assert effects == [Dropped(sender=1, reason=DropReason.MALFORMED)]
 
@@ -175,7 +175,9 @@ class TestMalformed:
         [(EntryId(1, 3), ()), (EntryId(1, 1), (entry(2, 2),)), (EntryId(2, 0), ())],
         ids=["prev", "an entry", "the genesis"],
     )
-    def test_what_contradicts_committed_entries_is_rejected(self, prev: EntryId, entries: tuple[Entry, ...]) -> None:
+    def test_a_request_that_contradicts_committed_entries_is_rejected(
+        self, prev: EntryId, entries: tuple[Entry, ...]
+    ) -> None:
         peer = follower(log=LOG, term=2, commit=3)
         before = snapshot_of(peer)
         assert rejection(peer.ask(append(9, prev, entries))) is DropReason.CONFLICTS_WITH_COMMITTED
@@ -185,7 +187,7 @@ class TestMalformed:
 class TestAnswersThatCannotBe:
     """A leader believes no answer that its own log contradicts."""
 
-    def test_a_match_beyond_our_log(self) -> None:
+    def test_a_match_index_beyond_the_log_is_dropped(self) -> None:
         peer = leader(log=LOG)
         peer.sync()
         claim = replace(append_reply(peer.newest_append(1), success=True), match_index=99)
@@ -199,7 +201,7 @@ class TestAnswersThatCannotBe:
         peer.beat()
         assert peer.newest_append(1).entries
 
-    def test_a_round_that_was_not_begun(self) -> None:
+    def test_a_reply_cannot_confirm_a_future_round(self) -> None:
         peer = leader_of_all()
         peer.read()
         early = replace(append_reply(peer.newest_append(1), success=True), beat=10**9)
@@ -207,14 +209,14 @@ class TestAnswersThatCannotBe:
         peer.read(2)
         assert len(peer.state.leading.reads) == 1  # the round under way was confirmed, the next was not
 
-    def test_a_vote_for_a_question_that_has_not_left(self) -> None:
+    def test_a_vote_for_an_unsent_request_does_not_count(self) -> None:
         """The own vote is not durable, so nobody has been asked yet."""
         peer = candidate(restored())
         for voter in (1, 2):
             peer.answer(RequestVoteReply(term=1, vote_granted=True), voter)
         assert peer.state.role is Role.CANDIDATE
 
-    def test_an_answer_when_we_lead_no_more(self) -> None:
+    def test_a_follower_drops_an_append_reply(self) -> None:
         effects = follower(log=LOG, term=2).answer(append_reply(HEARTBEAT, success=True))
         assert effects == [Dropped(sender=1, reason=DropReason.STALE_REPLY)]
 
@@ -288,7 +290,7 @@ STATES = {
 def test_nothing_from_outside_breaks_an_invariant_and_each_request_is_answered_once(
     state: str, arrived: list[tuple[str, Envelope]]
 ) -> None:
-    """Random messages, most of them impossible, in any order and in every role, among what the shell does."""
+    """Random messages, most of them impossible, in every role, mixed with ordinary local events."""
     peer = STATES[state]()
     for number, (kind, message) in enumerate(arrived):
         match kind:

@@ -1,8 +1,4 @@
-"""What a random world is made of, and what must hold in it (Raft Fig. 3).
-
-Here:   messages under way, members with their disks; the checks, which remember the whole history.
-Never:  what happens (random_world.py, changing_world.py).
-"""
+"""The parts of the simulation in random_world.py: messages, members, and the safety checks of Raft Fig. 3."""
 
 from __future__ import annotations
 
@@ -25,7 +21,7 @@ NOWHERE = (-1, -1, -1)  # the caller of a hello: nobody waits
 
 @dataclass(slots=True)
 class Message:
-    """Under way: a request or a hello (caller waits as (member, start, rpc id)), or the reply to one."""
+    """A request, hello or reply in transit. The caller is identified by (member, start count, rpc id)."""
 
     to: int
     content: SendRequest | SendReply | HelloReceived | IncarnationEnded
@@ -35,20 +31,20 @@ class Message:
 
 @dataclass(slots=True)
 class Member:
-    """One peer: its disk, and what a crash takes."""
+    """One peer: its disk, and the volatile state that a crash loses."""
 
     id: int
     start: int = 0
     wiped: int = 0
     """How many disks it had before this one."""
     log: LogState = field(default_factory=LogState)
-    """On the disk; what it rejects, no correct core writes."""
+    """The log on the disk. It rejects records that no correct core would write."""
     file: SnapshotMeta | None = None
     """The newest snapshot on the disk."""
     writes: deque[Persist | Compact] = field(default_factory=deque)
     fetching: FetchSnapshot | None = None
     stored: list[SnapshotMeta] = field(default_factory=list)
-    """Files whose news is under way to the core."""
+    """Stored snapshots of which the core has not been told yet."""
     state: State = None  # type: ignore[assignment]  # World.start sets it
     outbox: Outbox = field(default_factory=Outbox)
     timer: tuple[int, int] | None = None
@@ -60,7 +56,7 @@ class Member:
 def newest_configuration(
     entries: Sequence[Entry], place: EntryId, otherwise: Configuration
 ) -> tuple[EntryId, Configuration]:
-    """The newest one among these entries and where it stands, or else what was before them."""
+    """Returns the id and value of the newest configuration among the entries, or else the given defaults."""
     for entry in reversed(entries):
         if isinstance(entry.payload, Configuration):
             return entry.id, entry.payload
@@ -68,11 +64,11 @@ def newest_configuration(
 
 
 class Checked:
-    """What the checks remember, of the whole history, and the checks."""
+    """The safety checks, and the history that they need."""
 
     def __init__(self, configuration: Configuration) -> None:
         self.configuration = configuration
-        """The first one."""
+        """The initial configuration."""
         self.members: list[Member] = []
         self.counts: Counter[str] = Counter()
         self.leaders: dict[Term, DirectoryId] = {}
@@ -122,7 +118,7 @@ class Checked:
         return newest_configuration(entries, *base)[1]
 
     def holds(self, voter: Line, entry: Entry) -> bool:
-        """Whether this voter's very disk has it."""
+        """Whether the entry is on the disk with this voter's directory id."""
         member = self.members[voter.member_id]
         same = member.state.directory_id == voter.directory_id
         return same and (entry.index <= member.log.base.index or member.log.holds(entry.id))

@@ -1,4 +1,4 @@
-"""A store of servers in memory, with a clock that a test moves."""
+"""Fixtures for the store's tests: a real `kv.Client` whose servers run in this process, without Raft or a network."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from tests.support.kv.watched import WatchedServers
 
 @pytest.fixture
 def servers() -> WatchedServers:
+    """The in-memory servers. A test can hold back calls (`holding`) or stop answering (`answering`)."""
     return WatchedServers()
 
 
 @pytest.fixture
 def clocks(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Clocks:
+    """Manual clocks for the store's log time and for the client's lease renewals."""
     clocks = Clocks(servers)
     monkeypatch.setattr(renewal, "clock_s", lambda: clocks.now_s)
     monkeypatch.setattr(renewal, "_renewer", ManualRenewer())
@@ -39,5 +41,6 @@ def store(servers: WatchedServers, clocks: Clocks) -> Iterator[kv.Client]:
 
 @pytest.fixture(params=["blocking", "aio"])
 def api(request: pytest.FixtureRequest, store: kv.Client) -> Iterator[Api]:
+    """Runs a test twice: with the blocking calls of `store`, and with the coroutines of `store.aio`."""
     with closing(Api(store, is_aio=request.param == "aio")) as given:
         yield given

@@ -1,4 +1,7 @@
-"""The store in coroutines, against real hosts and stores without a network."""
+"""`store.aio`, the asyncio client: it matches the blocking client, and a cancellation says what was sent.
+
+The servers run in this process, without a network.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ from tests.support.kv.rows import Opaque, Rows
 from tests.support.kv.watched import WatchedServers
 
 LONG_S = 30.0
-NOT_WAITING = {
+NOT_OPERATIONS = {
     "encode",
     "transact",
     "transaction",
@@ -53,7 +56,7 @@ NOT_WAITING = {
     "servers",
     "aio",
 }
-"""What of a `Client` is no operation."""
+"""The public names of `Client` that are not simple store operations."""
 
 
 @pytest.fixture
@@ -69,10 +72,10 @@ def store(servers: FakeServers) -> Iterator[Client]:
 
 
 def calls(of: type) -> dict[str, Any]:
-    return {name: call for name, call in vars(of).items() if not name.startswith("_") and name not in NOT_WAITING}
+    return {name: call for name, call in vars(of).items() if not name.startswith("_") and name not in NOT_OPERATIONS}
 
 
-def test_each_call_is_there_three_times_with_the_same_arguments() -> None:
+def test_blocking_aio_and_submit_calls_have_the_same_parameters() -> None:
     blocking = {name: call for name, call in calls(Client).items() if not name.startswith("submit_")}
     awaited = calls(AsyncClient)
     assert len(blocking) > 8
@@ -127,7 +130,7 @@ def test_many_values_come_whole_though_they_are_decoded_in_portions(store: Clien
     asyncio.run(main())
 
 
-def test_a_pickle_is_opened_in_the_thread_of_the_loop(store: Client) -> None:
+def test_a_value_is_unpickled_in_the_event_loops_thread(store: Client) -> None:
     async def main() -> None:
         await store.aio.put("a", Opaque())
         Opaque.opened_in = None
@@ -156,8 +159,8 @@ def test_scan_iter_goes_through_all_pages_and_may_be_broken_off(store: Client, s
     asyncio.run(main())
 
 
-def test_what_was_withdrawn_is_recorded_as_not_done(servers: FakeServers) -> None:
-    """A number that no row has would say that rows are missing."""
+def test_a_withdrawn_call_is_recorded_as_not_done(servers: FakeServers) -> None:
+    """A gap in the operation numbers would look like a lost row."""
     rows = Rows()
     servers.group.elect(None)
 
@@ -180,13 +183,13 @@ def test_what_was_withdrawn_is_recorded_as_not_done(servers: FakeServers) -> Non
         lambda aio: aio.rate_limiter("calls", per_s=1).take(),
     ],
 )
-def test_what_was_not_sent_is_withdrawn_by_a_cancellation(
+def test_a_cancellation_withdraws_an_unsent_call(
     call: Callable[[AsyncClient], Awaitable[object]], store: Client, servers: FakeServers
 ) -> None:
     async def main() -> None:
         await store.aio.put("before", 1)
         servers.group.elect(None)
-        with pytest.raises(OperationError):  # its rejection tells the client
+        with pytest.raises(OperationError):  # the rejection shows the client that there is no leader
             await store.aio.put("lost", 1, timeout_s=0.1)
         with pytest.raises(TimeoutError) as late:
             async with asyncio.timeout(0.05):
@@ -201,7 +204,7 @@ def test_what_was_not_sent_is_withdrawn_by_a_cancellation(
     assert {count for _, count in servers.group.batches} == {1}
 
 
-class CancelsWhoOpensIt:
+class CancelsWhenUnpickled:
     def __reduce__(self) -> tuple[Any, ...]:
         return _cancel, ()
 
@@ -214,7 +217,7 @@ def _cancel() -> None:
 
 
 def test_a_cancellation_while_many_values_are_decoded_says_that_the_call_was_sent(store: Client) -> None:
-    store.put_many({"a": CancelsWhoOpensIt(), "b": bytes(2 * ITERATION_BYTES_MAX), "c": 1})
+    store.put_many({"a": CancelsWhenUnpickled(), "b": bytes(2 * ITERATION_BYTES_MAX), "c": 1})
 
     async def main() -> None:
         with pytest.raises(asyncio.CancelledError) as cancelled:
@@ -234,7 +237,7 @@ def test_a_cancellation_while_many_values_are_decoded_says_that_the_call_was_sen
         lambda aio: aio.queue("x").get(),
     ],
 )
-def test_a_cancellation_says_that_a_place_or_an_item_is_given_back(
+def test_a_cancelled_acquire_or_claim_notes_that_it_holds_nothing(
     call: Callable[[AsyncClient], Coroutine[Any, Any, object]],
 ) -> None:
     servers = WatchedServers()
@@ -249,9 +252,9 @@ def test_a_cancellation_says_that_a_place_or_an_item_is_given_back(
 
     async def main() -> None:
         async with store.aio.lock("x"):
-            assert await cancelled_after(0.05) == [GIVEN_BACK]  # in the line
+            assert await cancelled_after(0.05) == [GIVEN_BACK]  # cancelled while waiting in the store's queue
             servers.holding = True
-            assert await cancelled_after(0.05) == [GIVEN_BACK]  # on the way there
+            assert await cancelled_after(0.05) == [GIVEN_BACK]  # cancelled while the request is in flight
             servers.holding = False
             for _ in range(servers._held.qsize()):
                 servers.release()
@@ -260,10 +263,10 @@ def test_a_cancellation_says_that_a_place_or_an_item_is_given_back(
         asyncio.run(main())
 
 
-def test_what_became_of_one_request_is_not_said_of_the_whole_call(
+def test_a_cancelled_call_does_not_inherit_the_note_of_one_of_its_requests(
     store: Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An item that is too large for the answer to its claim is asked for, and that request was sent."""
+    """A large item is fetched by a second request, after the claim."""
     ask = store._requests.claimed
 
     def hold(_: object, *asked: int) -> Any:
@@ -287,7 +290,7 @@ def test_what_became_of_one_request_is_not_said_of_the_whole_call(
 
 
 def test_ctrl_c_at_any_line_of_a_put_leaves_the_next_put_working(servers: FakeServers) -> None:
-    """Schedule 18. With room for three commands, a slot that is lost shows soon."""
+    """With a limit of three pending commands, leaked capacity shows quickly."""
     limits = ClientLimits(commands_max=3)
     with Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers, limits=limits)) as store:
         store.put("a", 0)

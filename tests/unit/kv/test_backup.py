@@ -1,4 +1,7 @@
-"""Which files a store is restored from, and with which limits; all of it said before a Ray is asked for anything."""
+"""`kv.restore_snapshot` validates the backup file and the options before it uses Ray.
+
+Ray is not running here, so the error "Ray is not initialised" means that the validation has passed.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +32,8 @@ def restore(path: str, **options: object) -> None:
     kv.restore_snapshot(path, "new", **options)  # type: ignore[arg-type]
 
 
-class TestAFile:
-    def test_of_a_store_is_restored_with_its_limits_where_there_is_a_ray(self, tmp_path: Path) -> None:
+class TestValidation:
+    def test_a_valid_backup_passes_with_its_own_limits(self, tmp_path: Path) -> None:
         seen: list[int] = []
         file = saved(tmp_path, settings_of(encode_settings(LIMITS)))
         for config in (None, kv.Config(), kv.Config(limits=LIMITS, sessions=SESSIONS)):
@@ -38,7 +41,9 @@ class TestAFile:
                 restore(file, config=config, verified=seen.append)
         assert seen == [len(STATE)] * 3
 
-    def test_is_never_followed_by_an_empty_store(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_restore_never_falls_back_to_an_empty_store(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         """The node with the directory that was just restored may be gone before the store starts."""
         started: list[GroupOptions] = []
         monkeypatch.setattr(backup, "restore_group", lambda *_, **__: None)
@@ -47,13 +52,13 @@ class TestAFile:
         restore(saved(tmp_path, settings_of(encode_settings(LIMITS))))
         assert [options.must_exist for options in started] == [True]
 
-    def test_is_not_restored_with_other_limits(self, tmp_path: Path) -> None:
+    def test_different_limits_are_rejected(self, tmp_path: Path) -> None:
         file = saved(tmp_path, settings_of(encode_settings(LIMITS)))
         for config in (kv.Config(limits=Limits(value_bytes_max=9)), kv.Config(sessions=SessionLimits(sessions_max=9))):
             with pytest.raises(ConfigError, match="are those of the file"):
                 restore(file, config=config)
 
-    def test_of_another_state_machine_is_rejected(self, tmp_path: Path) -> None:
+    def test_a_backup_of_another_state_machine_is_rejected(self, tmp_path: Path) -> None:
         for machine in (b"", b"\x80", b"counter"):
             with pytest.raises(BackupError, match="another state machine than the key-value store"):
                 restore(saved(tmp_path, settings_of(machine)))
@@ -62,7 +67,7 @@ class TestAFile:
         with error_cases.BACKUP_FOREIGN.raises():
             restore(saved(tmp_path, settings_of(encode_settings(LIMITS)), b"\x01"))
 
-    def test_of_a_newer_machine_or_host_is_rejected(self, tmp_path: Path) -> None:
+    def test_a_backup_of_a_newer_version_is_rejected(self, tmp_path: Path) -> None:
         newer = msgpack.unpackb(encode_settings(LIMITS)) | {"machine_version": 99}
         with pytest.raises(BackupError, match="machine version 99"):
             restore(saved(tmp_path, settings_of(msgpack.packb(newer))))
@@ -70,7 +75,7 @@ class TestAFile:
         with pytest.raises(BackupError, match="upgrade raft-actors"):
             restore(saved(tmp_path, settings_of(encode_settings(LIMITS)), state))
 
-    def test_that_is_not_whole_is_rejected_before_anything_is_asked(self, tmp_path: Path) -> None:
+    def test_a_damaged_or_missing_file_is_rejected(self, tmp_path: Path) -> None:
         file = Path(saved(tmp_path, settings_of(encode_settings(LIMITS))))
         file.write_bytes(file.read_bytes()[:-1])
         with error_cases.BACKUP_DAMAGED.raises():
@@ -78,6 +83,6 @@ class TestAFile:
         with pytest.raises(BackupError, match="cannot be read: No such file"):
             restore(str(tmp_path / "none"))
 
-    def test_is_not_restored_under_an_odd_name(self, tmp_path: Path) -> None:
+    def test_an_invalid_store_name_is_rejected(self, tmp_path: Path) -> None:
         with error_cases.INVALID_NAME.raises():
             kv.restore_snapshot(saved(tmp_path, settings_of(encode_settings(LIMITS))), "a/b")

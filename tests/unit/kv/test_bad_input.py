@@ -1,4 +1,8 @@
-"""What makes no sense as an argument is rejected by name, whichever call takes it, and nothing is sent."""
+"""Every client call, blocking or `aio`, rejects invalid arguments with one of our errors, and changes nothing.
+
+`CALLS` pairs each parameter with its invalid values. `store` is a real client of in-memory servers
+(tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -67,7 +71,7 @@ def reader(store: Any, key: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", CALLS)
-def test_is_rejected_by_name(store: kv.Client, name: str) -> None:
+def test_an_invalid_argument_is_rejected(store: kv.Client, name: str) -> None:
     inputs, call = CALLS[name]
 
     async def awaited(bad: Any) -> None:
@@ -84,6 +88,6 @@ def test_is_rejected_by_name(store: kv.Client, name: str) -> None:
     assert store.contenders() == []
 
 
-def test_so_is_the_label_of_a_client() -> None:
+def test_an_invalid_client_label_is_rejected() -> None:
     with pytest.raises(kv.InvalidArgument, match="a name"):
         kv.Client("test", label=HALF)

@@ -1,4 +1,4 @@
-"""A batch of commands does what its commands do one after the other, however it is cut."""
+"""A property test: `KVMachine.apply_batch` gives the same results and state as applying the commands one by one."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from raft_actors.kv.server.machine import KVMachine
 
 LIMITS = Limits(key_bytes_max=4, value_bytes_max=8, batch_bytes_max=100)
 WIDER = Limits(key_bytes_max=5, value_bytes_max=9, batch_bytes_max=120)
-"""A client's, who takes what the store rejects."""
+"""Wider limits for encoding, so that some commands are rejected by the machine."""
 
 KEYS = st.sampled_from(["a", "b", "c", "dd", "é", "large"])
 VALUES = st.builds(lambda kind, body: Encoded(bytes((kind,)) + body), st.sampled_from(ValueKind), st.binary(max_size=9))

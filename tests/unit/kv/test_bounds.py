@@ -1,4 +1,7 @@
-"""One call has a bounded number of keys, and no call returns a part of what was asked for without a sign."""
+"""One call may touch at most 10,000 keys, and a result is never truncated silently.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -58,21 +61,21 @@ CALLS: dict[str, Callable[[kv.Client, int], Any]] = {
 class TestACallHasAtMostTenThousandKeys:
     @pytest.mark.long
     @pytest.mark.parametrize("call", CALLS)
-    def test_one_more_is_rejected_and_writes_nothing(self, store: kv.Client, call: str) -> None:
+    def test_one_key_more_is_rejected_and_writes_nothing(self, store: kv.Client, call: str) -> None:
         with pytest.raises(kv.InvalidArgument, match="at most 10,000") as rejection:
             CALLS[call](store, CALL_KEYS_MAX + 1)
         assert rejection.value.outcome == "not_done"
         assert (store.scan(), store.queue("jobs").qsize()) == ({}, 0)
         CALLS[call](store, CALL_KEYS_MAX)
 
-    def test_a_queue_rejects_to_give_more_and_to_read_an_endless_batch(self, store: kv.Client) -> None:
+    def test_a_queue_rejects_an_oversized_batch_without_consuming_all_of_it(self, store: kv.Client) -> None:
         with error_cases.TOO_MANY_KEYS.raises():
             store.queue("jobs").get_nowait_batch(CALL_KEYS_MAX + 1)
         with error_cases.TOO_MANY_KEYS.raises():
             store.queue("jobs").put_nowait_batch(itertools.islice(items := itertools.count(), 3 * CALL_KEYS_MAX))
         assert next(items) == CALL_KEYS_MAX + 1
 
-    def test_the_store_rejects_more_items_too(self) -> None:
+    def test_the_machine_also_rejects_too_many_items(self) -> None:
         store, values = Store(), [to_encoded(1)] * (CALL_KEYS_MAX + 1)
         with error_cases.TOO_MANY_KEYS.raises():
             decode_version(store.apply(encode_enqueue(enqueue_of(*values), limits=GENEROUS)))
@@ -114,14 +117,14 @@ class TestAResultIsCompleteOrRaises:
         assert list(store.transact(lambda t: t.scan("k"))) == names
         assert list(store.transact(lambda t: t.scan("k", limit=9))) == names[:9]
 
-    def test_a_transaction_fills_up_for_the_keys_that_it_deletes(self, store: kv.Client) -> None:
+    def test_a_scan_in_a_transaction_fills_its_limit_despite_deleted_keys(self, store: kv.Client) -> None:
         store.put_many(keys(6))
         with store.transaction() as t:
             t.delete("k00000")
             t.delete("k00003")
             assert list(t.scan("k", limit=3).values()) == [1, 2, 4]
 
-    def test_places(self, store: kv.Client) -> None:
+    def test_a_listing_of_many_contenders(self, store: kv.Client) -> None:
         held = [store.lease() for _ in range(CONTENDERS_MAX)]
         assert len(store.contenders()) == CONTENDERS_MAX
         held.append(store.lease())

@@ -1,4 +1,7 @@
-"""The client as its users see it, against real hosts and stores without a network."""
+"""`kv.Client`: the basic calls, their `submit_*` futures, pickled values, pickling the client, and recording.
+
+The servers run in this process, without a network.
+"""
 
 from __future__ import annotations
 
@@ -128,8 +131,8 @@ class TestCalls:
         assert timeout.value.outcome == "unknown"
 
 
-class TestTwins:
-    def test_every_blocking_call_has_one(self, store: Client) -> None:
+class TestSubmitCalls:
+    def test_every_blocking_call_has_a_submit_form(self, store: Client) -> None:
         names = ["get", "get_versioned", "put", "append", "delete", "put_many", "get_many", "scan"]
         store.put("s", "s")
         arguments: dict[str, tuple[Any, ...]] = {
@@ -143,22 +146,22 @@ class TestTwins:
         results = [future.result(LONG_S) for future in futures]
         assert results[2:6] == [2, 3, True, {"a": 5}]
 
-    def test_their_rejections_are_the_futures_exceptions(self, store: Client) -> None:
+    def test_a_rejection_is_the_futures_exception(self, store: Client) -> None:
         store.put("a", 1)
         future = store.submit_put("a", 2, if_version=0)
         assert isinstance(future.exception(LONG_S), VersionMismatch)
         with pytest.raises(VersionMismatch):
             future.result(LONG_S)
 
-    def test_can_be_awaited(self, store: Client) -> None:
+    def test_a_future_can_be_awaited(self, store: Client) -> None:
         async def main() -> tuple[int, Any]:
             version = await asyncio.wrap_future(store.submit_put("a", "x"))
             return version, await asyncio.wrap_future(store.submit_get("a"))
 
         assert asyncio.run(main()) == (1, "x")
 
-    def test_say_to_newer_versions_of_asyncio_what_came_of_them(self, store: Client) -> None:
-        """These ask for all at once, not for the result."""
+    def test_get_snapshot_returns_the_decoded_outcome(self, store: Client) -> None:
+        """Newer versions of asyncio call this method instead of `result()`."""
         store.put("a", "x")
         read, wrong = store.submit_get("a"), store.submit_append("a", 1)
         wait([read, wrong], LONG_S)
@@ -166,7 +169,7 @@ class TestTwins:
         done, cancelled, result, failure = wrong._get_snapshot()
         assert (done, cancelled, result, type(failure)) == (True, False, None, TypeMismatch)
 
-    def test_share_batches(self, store: Client, servers: FakeServers) -> None:
+    def test_submitted_calls_share_batches(self, store: Client, servers: FakeServers) -> None:
         store.put("first", 1)
         servers.group.batches.clear()
         assert len(wait([store.submit_put("a", number) for number in range(300)], LONG_S).done) == 300
@@ -193,8 +196,8 @@ class TestRejectedBeforeAnythingIsSent:
             Client("../x")
 
 
-class TestOpaqueValues:
-    def test_are_opened_in_the_thread_that_takes_them(self, store: Client) -> None:
+class TestPickledValues:
+    def test_a_value_is_unpickled_in_the_thread_that_takes_the_result(self, store: Client) -> None:
         store.put("a", Opaque())
         future = store.submit_get("a")
         wait([future], LONG_S)
@@ -203,7 +206,7 @@ class TestOpaqueValues:
         assert future.result() == "opened"
         assert Opaque.opened_in == threading.current_thread().name
 
-    def test_so_ends_what_was_given_with_a_call(self, store: Client) -> None:
+    def test_the_default_is_released_in_the_thread_that_takes_the_result(self, store: Client) -> None:
         """Its `__del__` is the caller's code; the sender may hold the future longer than anybody else."""
         store.put("a", 1)
         future = store.submit_get("a", default := Opaque())
@@ -212,12 +215,12 @@ class TestOpaqueValues:
         assert future.result() == 1
         assert left() is None
 
-    def test_are_rejected_where_pickles_are_not_allowed(self, servers: FakeServers) -> None:
+    def test_allow_pickle_false_rejects_a_value_that_needs_pickling(self, servers: FakeServers) -> None:
         with client(servers, allow_pickle=False) as given, error_cases.VALUE_NOT_NATIVE.raises():
             given.put("a", Opaque())
 
-    def test_do_not_hide_the_others(self, store: Client, servers: FakeServers) -> None:
-        """Where pickles are not allowed they come as they are."""
+    def test_a_forbidden_pickle_does_not_fail_a_read_of_many_keys(self, store: Client, servers: FakeServers) -> None:
+        """It is returned still encoded."""
         store.put_many({"a": 1, "b": Opaque(), "c": 3})
         with client(servers, allow_pickle=False) as given:
             found = given.scan()
@@ -225,9 +228,9 @@ class TestOpaqueValues:
             assert (found["a"], found["b"].kind, found["c"]) == (1, ValueKind.OPAQUE, 3)
 
 
-class TestWhatNumPyGives:
-    def test_is_a_key_a_value_a_version_and_a_limit(self, servers: FakeServers) -> None:
-        """Cells of a frame and elements of an array: they are recorded as plain values, too."""
+class TestNumPyScalars:
+    def test_numpy_scalars_work_as_key_value_version_and_limit(self, servers: FakeServers) -> None:
+        """They are also recorded as plain values."""
         rows = Rows()
         a, b = np.array(["a", "b"])
         with client(servers, allow_pickle=False, record=rows) as store:
@@ -242,7 +245,7 @@ class TestWhatNumPyGives:
         assert [row.get("key") for row in rows.rows] == ["a", "a", "b", None, "a", None, None, "b"]
 
 
-class TestWhereItMayNotBlock:
+class TestBlockingCalls:
     def test_in_a_running_event_loop_a_blocking_call_says_what_to_use(
         self, store: Client, servers: FakeServers
     ) -> None:
@@ -253,7 +256,7 @@ class TestWhereItMayNotBlock:
             asyncio.run(main())
         assert servers.group.batches == []
 
-    def test_the_cells_of_a_notebook_may_wait_though_they_run_in_one(
+    def test_a_notebook_cell_may_block_although_it_runs_in_an_event_loop(
         self, store: Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         async def cell() -> int:
@@ -265,7 +268,7 @@ class TestWhereItMayNotBlock:
         with pytest.raises(UseAio):
             asyncio.run(cell())
 
-    def test_in_a_callback_of_a_future_it_may(self, store: Client, servers: FakeServers) -> None:
+    def test_a_futures_callback_may_block(self, store: Client, servers: FakeServers) -> None:
         found: queue.SimpleQueue[object] = queue.SimpleQueue()
         store.put("a", 1)
         servers.holding = True
@@ -285,10 +288,10 @@ class TestTheClientItself:
         assert back.__reduce__() == given.__reduce__()
         assert len(pickle.dumps(store)) < 500
 
-    def test_a_pickle_holds_nothing_of_the_one_client(self) -> None:
+    def test_a_pickle_holds_no_client_identity(self) -> None:
         assert pickle.dumps(Client("prod")) == pickle.dumps(Client("prod")), "an identity would travel, and be shared"
 
-    def test_where_it_went_it_records_if_it_did_here(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_an_unpickled_client_records_if_the_original_did(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Else its writes are missing in the run, and whoever reads them seems to have read what nobody wrote."""
         there = Rows()
         monkeypatch.setattr(raft_actors.kv.client, "find_recorder", {"recorded": there}.get)
@@ -296,7 +299,7 @@ class TestTheClientItself:
         assert pickle.loads(pickle.dumps(given))._calls.records.recorder is there
         assert not pickle.loads(pickle.dumps(Client("recorded")))._calls.records.recorder.enabled
 
-    def test_it_goes_where_there_is_no_recorder_too(self) -> None:
+    def test_a_recording_client_can_be_unpickled_without_a_recorder(self) -> None:
         given = Client("prod", record=Rows())
         assert repr(pickle.loads(pickle.dumps(given))) == repr(given)
 
@@ -305,7 +308,7 @@ class TestTheClientItself:
         other.close()
         assert store.put("a", 1) == 1
 
-    def test_once_closed_it_rejects(self, servers: FakeServers) -> None:
+    def test_a_closed_client_rejects_calls(self, servers: FakeServers) -> None:
         with client(servers) as given:
             given.put("a", 1)
         with pytest.raises(ClientClosed) as closed:
@@ -320,7 +323,7 @@ class TestTheClientItself:
         with given, pytest.raises(UnknownGroup, match=r"kv\.start\('test'\)"):
             _ = given.servers
 
-    def test_without_ray_it_says_so_at_the_first_call(self) -> None:
+    def test_without_ray_the_first_call_says_to_call_ray_init(self) -> None:
         assert not sys.modules["ray"].is_initialized()
         with pytest.raises(UnsupportedEnvironment, match=r"ray\.init\(\)"):
             Client("prod").get("a")
@@ -356,8 +359,8 @@ class TestRecords:
         assert all(row["t_invoke"] < row["t_return"] for row in recorder.rows)
         assert recorder.rows[0]["term"] == 1
 
-    def test_what_is_rejected_before_it_is_sent_leaves_no_gap_in_the_numbers(self, servers: FakeServers) -> None:
-        """A judge takes a missing number for a lost row, and the run for undecided."""
+    def test_an_invalid_call_leaves_no_gap_in_the_operation_numbers(self, servers: FakeServers) -> None:
+        """The history checker takes a gap for a lost row, and then cannot decide the run."""
         recorder = Rows()
         with client(servers, record=recorder) as given:
             for timeout_s in (0, -1.0, 86_401, "5"):
@@ -367,7 +370,7 @@ class TestRecords:
             given.get("a")
         assert [row["op_id"].rpartition("-")[2] for row in recorder.rows] == ["1", "2"]
 
-    def test_a_row_says_what_a_judge_of_the_history_has_to_know(self, servers: FakeServers) -> None:
+    def test_a_row_has_the_fields_that_the_history_checker_needs(self, servers: FakeServers) -> None:
         recorder = Rows()
         with client(servers, record=recorder) as given:
             given.put("a", "one")
@@ -405,6 +408,6 @@ class TestRecords:
         assert [parts[3] and len(parts[3]), *parts[4:]] == [PARTS_MAX, None, None, {}, {"a": [None, three]}]
 
 
-def test_one_key_is_not_taken_for_the_keys_of_its_letters(store: Client) -> None:
+def test_get_many_rejects_a_single_string(store: Client) -> None:
     with pytest.raises(InvalidArgument, match="a list"):
         store.get_many("jobs")

@@ -1,4 +1,7 @@
-"""A client that closes leaves no place and no claim in the store, whichever request about them is in flight."""
+"""`Client.close()` leaves no lock, lease or queue claim in the store, even if a request for one is still in flight.
+
+The servers run in this process, and delay the answer to that request.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +65,7 @@ def servers(monkeypatch: pytest.MonkeyPatch) -> SlowServers:
     return servers
 
 
-def another(servers: SlowServers) -> kv.Client:
+def another_client(servers: SlowServers) -> kv.Client:
     servers.is_slow = False
     return kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers))
 
@@ -82,9 +85,9 @@ class TestWhileAGrantIsInFlight:
         store.queue("jobs").put("job")
         servers.is_slow = True
 
-    def nothing_is_left(self, servers: SlowServers) -> None:
+    def assert_nothing_is_left(self, servers: SlowServers) -> None:
         assert servers.group.machines[0].next_due_ms is None
-        with another(servers) as other:
+        with another_client(servers) as other:
             assert other.queue("jobs").get_nowait() == "job"  # its one try is not used up
 
     def test_a_thread_leaves_nothing(self, store: kv.Client, servers: SlowServers, call: str) -> None:
@@ -94,7 +97,7 @@ class TestWhileAGrantIsInFlight:
             store.close()
             with pytest.raises(kv.ClientClosed):
                 waiting.result(LONG_S)
-        self.nothing_is_left(servers)
+        self.assert_nothing_is_left(servers)
 
     @pytest.mark.parametrize("is_cancelled", [False, True])
     def test_a_coroutine_leaves_nothing(
@@ -113,7 +116,7 @@ class TestWhileAGrantIsInFlight:
                 await waiting
 
         asyncio.run(main())
-        self.nothing_is_left(servers)
+        self.assert_nothing_is_left(servers)
 
     def test_an_exit_leaves_nothing(
         self, store: kv.Client, servers: SlowServers, call: str, monkeypatch: pytest.MonkeyPatch
@@ -124,7 +127,7 @@ class TestWhileAGrantIsInFlight:
             assert servers.was_asked.wait(LONG_S)
             leases._end_all()
             store._calls.close()  # as the next exit hook does
-        self.nothing_is_left(servers)
+        self.assert_nothing_is_left(servers)
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
@@ -144,7 +147,7 @@ def test_a_release_in_flight_is_completed(store: kv.Client, servers: SlowServers
     assert servers.group.machines[0].next_due_ms is None
 
 
-def test_what_has_ended_costs_no_command(store: kv.Client, servers: SlowServers) -> None:
+def test_close_sends_nothing_for_leases_that_have_ended(store: kv.Client, servers: SlowServers) -> None:
     jobs = store.queue("jobs")
     jobs.put("job")
     with store.lock("x") as held, store.lease() as lease, jobs.claim() as job:
@@ -155,7 +158,7 @@ def test_what_has_ended_costs_no_command(store: kv.Client, servers: SlowServers)
     assert not any(each.alive for each in (held, lease, job))
 
 
-def test_a_grant_that_never_comes_does_not_hold_it_up(
+def test_an_unanswered_request_does_not_block_close(
     store: kv.Client, servers: SlowServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leases, "EXIT_S", 0.01)
@@ -197,5 +200,5 @@ def test_a_cancelled_get_puts_its_item_back_first(
             store._calls.close()
         else:
             store.close()
-    with another(servers) as other:
+    with another_client(servers) as other:
         assert other.queue("jobs").get_nowait() == "job"

@@ -1,4 +1,8 @@
-"""Which consistency a read asks the servers for: its own, its client's, or always the linearizable one."""
+"""The `consistency` that a read sends: the call's own, else the client's default. Locks and queues ignore the default.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with
+blocking calls, and with `store.aio`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every error survives the ways it travels: a pickle, a result, and the class that Ray makes of it."""
+"""The error classes: their `outcome` and `retryable`, and that they survive pickling, Ray's wrapper and encoding."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ RETRYABLE = {
 
 
 def example(cls: type[RaftActorsError]) -> RaftActorsError:
-    """No attribute has the default of its class."""
+    """Returns an error in which every attribute differs from its class's default."""
     outcome: Outcome = "not_done" if cls.default_outcome == "unknown" else "unknown"
     return cls("what to do", outcome=outcome, retryable=not cls.default_retryable, code="Case", seconds=3)
 
@@ -48,7 +48,7 @@ def attributes(error: RaftActorsError) -> tuple[object, ...]:
     return error.message, error.details, error.outcome, error.retryable, error.code
 
 
-def test_there_is_one_root() -> None:
+def test_all_errors_derive_from_raft_actors_error() -> None:
     assert kv.RaftActorsError is raft_actors.RaftActorsError
     assert all(issubclass(each, RaftActorsError) for each in ALL)
 
@@ -70,20 +70,20 @@ def test_a_stored_error_whose_class_is_gone_is_unreadable_and_a_task_keeps_its_t
 
 @pytest.mark.parametrize("cls", ALL, ids=lambda cls: cls.__name__)
 class TestEveryError:
-    def test_says_whether_the_operation_may_have_happened(self, cls: type[RaftActorsError]) -> None:
+    def test_the_default_outcome_is_as_documented(self, cls: type[RaftActorsError]) -> None:
         assert cls("what to do").outcome == ("unknown" if cls.__name__ in UNKNOWN else "not_done")
 
-    def test_says_whether_a_retry_can_help(self, cls: type[RaftActorsError]) -> None:
+    def test_the_default_of_retryable_is_as_documented(self, cls: type[RaftActorsError]) -> None:
         assert cls("what to do").retryable is (cls.__name__ in RETRYABLE)
 
     @pytest.mark.parametrize("pickler", [pickle, cloudpickle], ids=["pickle", "cloudpickle"])
-    def test_keeps_class_text_and_details_through_a_pickle(self, cls: type[RaftActorsError], pickler: object) -> None:
+    def test_an_error_survives_pickling(self, cls: type[RaftActorsError], pickler: object) -> None:
         error = example(cls)
         copy = pickle.loads(pickler.dumps(error))  # type: ignore[attr-defined]
         assert type(copy) is cls
         assert (str(copy), attributes(copy)) == (str(error), attributes(error))
 
-    def test_can_be_raised_as_a_subclass_that_wraps_it(self, cls: type[RaftActorsError]) -> None:
+    def test_an_error_can_be_raised_as_a_wrapping_subclass(self, cls: type[RaftActorsError]) -> None:
         """Ray re-raises a task's error as an instance of a class made of its own error and the task's."""
         cause = example(cls)
 
@@ -105,7 +105,7 @@ class TestEveryError:
             assert getattr(caught.value, name) == value
         assert attributes(caught.value) == attributes(cause)
 
-    def test_keeps_class_and_attributes_through_rays_own_wrapper(self, cls: type[RaftActorsError]) -> None:
+    def test_an_error_survives_rays_own_wrapper(self, cls: type[RaftActorsError]) -> None:
         cause = example(cls)
         sent = RayTaskError("task", "traceback", cause).to_bytes()
         raised = RayTaskError.from_bytes(sent).as_instanceof_cause()
@@ -121,7 +121,7 @@ class TestRejectionsTravelInResults:
         assert len({each.code for each in REJECTIONS}) == len(REJECTIONS)
 
     @pytest.mark.parametrize("rejection", REJECTIONS, ids=lambda each: each.code)
-    def test_a_rejection_is_raised_as_it_was_made(self, rejection: errors.Rejection[kv.OperationRejected]) -> None:
+    def test_an_encoded_rejection_is_raised_unchanged(self, rejection: errors.Rejection[kv.OperationRejected]) -> None:
         error = rejection.of(**{name: number for number, name in enumerate(rejection.detail_names, 1)})
         assert isinstance(error, kv.OperationRejected)
         assert attributes(pickle.loads(pickle.dumps(error))) == attributes(error)
@@ -130,7 +130,7 @@ class TestRejectionsTravelInResults:
         assert (str(caught.value), caught.value.details) == (str(error), error.details)
         assert caught.value.outcome == "not_done"
 
-    def test_times_are_told_in_the_seconds_that_callers_give(self) -> None:
+    def test_messages_give_durations_in_seconds(self) -> None:
         ttl = LEASE_TTL_INVALID.of(ttl_ms=1_500, ttl_ms_min=5_000, ttl_ms_max=86_400_000)
         assert "ttl_s=1.5 is outside the allowed range for a lease: pass a ttl_s from 5 to 86400 seconds" in str(ttl)
         assert "after 2.5 s:" in str(RATE_EXCEEDED.of(wait_ms=2_500))
@@ -160,7 +160,7 @@ class TestRejectionsTravelInResults:
             encode_number(1) + b"\x00",
         ],
     )
-    def test_an_answer_that_makes_no_sense_leaves_the_outcome_unknown(self, result: bytes) -> None:
+    def test_a_malformed_answer_leaves_the_outcome_unknown(self, result: bytes) -> None:
         with pytest.raises(AnswerMalformed) as caught:
             decode_version(result)
         assert caught.value.outcome == "unknown"

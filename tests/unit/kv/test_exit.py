@@ -1,7 +1,6 @@
-"""Whoever still waits when its client closes or its process exits gets `ClientClosed`, and no error of our insides.
-An exit also releases the leases that are not in use.
+"""When a client closes or its process exits, waiting calls raise `ClientClosed`, and unused leases are released.
 
-Run as a program, this file is the process that exits.
+The tests run this same file as a child process (`main`, `exit_with_a_lease`), and check what it prints.
 """
 
 from __future__ import annotations

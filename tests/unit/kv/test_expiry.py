@@ -1,4 +1,8 @@
-"""A key with `ttl_s` outlives its writer and then goes, and no entry removes more than a bounded number."""
+"""Keys with `ttl_s` expire by log time, and one log entry removes only a bounded number of them.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). The second half applies commands directly to
+a `KVMachine`.
+"""
 
 from __future__ import annotations
 
@@ -38,14 +42,15 @@ WRITES: dict[str, Callable[[kv.Client, Any], Any]] = {
 
 
 def keys_after(store: kv.Client, clocks: Clocks, seconds: float) -> list[str]:
+    """Advances time, and returns the keys that are left."""
     clocks.pass_time(seconds, awake=False)
-    store.delete("no such key")  # any entry
+    store.delete("no such key")  # a write, because keys expire when a log entry is applied
     return list(store.scan())
 
 
 class TestAKeyExpires:
     @pytest.mark.parametrize("write", WRITES)
-    def test_after_its_writer_has_ended(
+    def test_a_key_outlives_its_writer_and_expires_on_time(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks, write: str
     ) -> None:
         with kv.Client("test", make_client=lambda: GroupClient("test", servers)) as writer:
@@ -56,7 +61,7 @@ class TestAKeyExpires:
         assert (servers.group.machines[0].next_due_ms, store.quota().state_bytes) == (None, 0)
 
     @pytest.mark.parametrize("write", WRITES)
-    def test_a_bad_time_is_rejected(self, store: kv.Client, write: str) -> None:
+    def test_an_invalid_ttl_is_rejected(self, store: kv.Client, write: str) -> None:
         for ttl_s in (0, -1, math.nan, math.inf, 10**400, True, "60"):
             with pytest.raises(kv.InvalidArgument, match="ttl_s"):
                 WRITES[write](store, ttl_s)
@@ -70,7 +75,7 @@ class TestAKeyExpires:
             assert keys_after(store, clocks, 99) == ["k"]
         assert keys_after(store, clocks, 1) == []
 
-    def test_appends_and_counters_keep_it(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_appends_and_counters_keep_the_expiry(self, store: kv.Client, clocks: Clocks) -> None:
         store.put_many({"count": 0, "text": "long enough"}, ttl_s=10)
         keys_after(store, clocks, 9)
         store.counter("count").add(1)
@@ -90,7 +95,7 @@ class TestAKeyExpires:
         store.put("early", 2)
         assert keys_after(store, clocks, 0) == keys_after(store, clocks, 100) == ["early"]
 
-    def test_each_key_of_a_transaction_has_its_last_puts(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_in_a_transaction_the_last_put_of_a_key_sets_its_expiry(self, store: kv.Client, clocks: Clocks) -> None:
         with store.transaction() as t:
             t.put("goes", 1, ttl_s=1)
             t.put("stays", 1, ttl_s=1)
@@ -104,7 +109,7 @@ class TestAKeyExpires:
             store.put("k", 2, ttl_s=100, fence=kv.LeaseToken("test", held.id))
         assert keys_after(store, clocks, 1) == []
 
-    def test_a_watcher_sees_it(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_a_watch_reports_the_expiry(self, store: kv.Client, clocks: Clocks) -> None:
         store.put("k", 1, ttl_s=1)
         with store.watch() as changes:
             assert next(changes).kind == "put"

@@ -1,4 +1,4 @@
-"""What a watch meets while a store's generation does not count in its archive yet."""
+"""A watch on a new store that rejects all calls until its first snapshot is in the archive. The servers are fakes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def servers() -> Pending:
     return Pending()
 
 
-def test_a_watch_ends_with_the_cause_or_begins_once_the_generation_counts(
+def test_a_watch_fails_with_the_cause_and_works_once_the_snapshot_is_archived(
     store: kv.Client, servers: Pending, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def failure() -> str:

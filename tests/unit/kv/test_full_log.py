@@ -1,4 +1,8 @@
-"""While the leader rejects growth for lack of room, every call that makes room or coordinates continues."""
+"""With full disks, writes that add data raise `DiskFull`, but deletes, locks and queue consumers keep working.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). They reject every write of the ordinary class
+here.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +70,7 @@ def _full(store: kv.Client, servers: WatchedServers) -> None:
 
 
 @pytest.mark.parametrize("call", REJECTED)
-def test_growth_is_rejected_by_name(api: Api, servers: WatchedServers, call: str) -> None:
+def test_a_call_that_adds_data_raises_disk_full(api: Api, servers: WatchedServers, call: str) -> None:
     write_count = servers.group.machines[0].write_count
     with pytest.raises(kv.DiskFull, match="the disk of member 1 is full: delete data") as raised:
         api.run(REJECTED[call], api.store)
@@ -75,7 +79,7 @@ def test_growth_is_rejected_by_name(api: Api, servers: WatchedServers, call: str
 
 
 @pytest.mark.parametrize("call", PASSING)
-def test_the_way_out_is_open(api: Api, call: str) -> None:
+def test_a_call_that_frees_space_or_coordinates_succeeds(api: Api, call: str) -> None:
     api.run(PASSING[call], api.store)
 
 
@@ -95,13 +99,13 @@ def test_a_transaction_passes_if_it_only_acknowledges(store: kv.Client) -> None:
     assert jobs.qsize() == 1
 
 
-def test_deletes_are_not_rejected_with_the_puts_beside_them(store: kv.Client) -> None:
+def test_deletes_succeed_among_concurrent_rejected_puts(store: kv.Client) -> None:
     store.get("text")
     futures = [(store.submit_put(f"new{n}", n), store.submit_delete(f"old{n}")) for n in range(200)]
     assert {(type(put.exception()), delete.exception()) for put, delete in futures} == {(kv.DiskFull, None)}
 
 
-def test_a_block_that_ends_in_the_rejection_costs_its_item_no_try(store: kv.Client) -> None:
+def test_disk_full_in_a_claims_block_costs_the_item_no_try(store: kv.Client) -> None:
     jobs = store.queue("jobs")
     with pytest.raises(kv.DiskFull), jobs.claim() as job:
         store.put("result", job.value)

@@ -1,5 +1,8 @@
-"""An operation that has ended is freed at once. In a reference cycle it would keep its value until a collection, beyond
-`waiting_bytes_max`, and collections would take a sixth of a busy client's time."""
+"""A finished client operation leaves no reference cycle, so its value is freed without a garbage collection.
+
+Cycles would hold memory beyond `waiting_bytes_max`, and collections would take a sixth of a busy client's time. The
+tests use `gc.DEBUG_SAVEALL` to see what only the collector can free.
+"""
 
 from __future__ import annotations
 

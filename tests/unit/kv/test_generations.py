@@ -1,6 +1,8 @@
-"""Whatever a client holds from before a restore raises a named error, or starts afresh.
+"""A client keeps running while its store is restored from a backup or recreated (a new *generation*).
 
-Leases, locks and claims are in recipes/test_restored.py, sessions in client/test_engine_sessions.py.
+Each scan, transaction, watch, version or permit from before must either raise a clear error or start afresh. `store` is
+a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with blocking
+calls, and with `store.aio`.
 """
 
 from __future__ import annotations
@@ -29,8 +31,8 @@ GoBack = Callable[[], None]
 
 
 @pytest.fixture(params=["restored", "recreated"])
-def go_back(request: pytest.FixtureRequest, store: kv.Client, servers: WatchedServers) -> GoBack:
-    """Replaces the store by an empty one. A restored store knows the client's session, and a new one does not."""
+def reset_store(request: pytest.FixtureRequest, store: kv.Client, servers: WatchedServers) -> GoBack:
+    """Returns a function that empties the store, by restoring it (which keeps the session) or by recreating it."""
     store.delete("opens the session")
     saved = servers.group.save()
 
@@ -59,12 +61,12 @@ class TestACallOfSeveralRequests:
     @pytest.mark.parametrize("consistency", ["linearizable", "lease", "stale"])
     @pytest.mark.parametrize("has_noticed", [False, True])
     def test_a_scan_mixes_no_two_states(
-        self, store: kv.Client, api: Api, go_back: GoBack, consistency: str, has_noticed: bool
+        self, store: kv.Client, api: Api, reset_store: GoBack, consistency: str, has_noticed: bool
     ) -> None:
         store.put_many({"a": "old", "b": "old"})
         items = api.store.scan_iter(limit=1, consistency=consistency)
         assert api.next(items) == ("a", "old")
-        go_back()
+        reset_store()
         if has_noticed:
             store.put("b", "new")
         with pytest.raises(kv.GenerationChanged, match="read from the beginning") as caught:
@@ -78,14 +80,14 @@ class TestACallOfSeveralRequests:
 
     @pytest.mark.parametrize("call", ["peek", "dead_letters", "names"])
     def test_a_listing_mixes_no_two_states(
-        self, store: kv.Client, api: Api, go_back: GoBack, monkeypatch: pytest.MonkeyPatch, call: str
+        self, store: kv.Client, api: Api, reset_store: GoBack, monkeypatch: pytest.MonkeyPatch, call: str
     ) -> None:
         monkeypatch.setattr(queue_calls, "ITEMS_SHOWN_MAX", 1)
         monkeypatch.setattr(client, "NAMES_MAX", 1)
         jobs = store.queue("jobs", tries=1)
         jobs.put_nowait_batch([1, 2])
         jobs.claim().release(count_try=True)
-        before_second(monkeypatch, call, go_back)
+        before_second(monkeypatch, call, reset_store)
         with pytest.raises(kv.GenerationChanged):
             api.run(getattr(api.store if call == "names" else api.store.queue("jobs"), call))
 
@@ -104,14 +106,14 @@ class TestACallOfSeveralRequests:
         assert caught.value.outcome == "unknown"
 
     @pytest.mark.parametrize("reads_again", [False, True])
-    def test_a_transaction_runs_again(self, store: kv.Client, api: Api, go_back: GoBack, reads_again: bool) -> None:
+    def test_a_transaction_runs_again(self, store: kv.Client, api: Api, reset_store: GoBack, reads_again: bool) -> None:
         store.put("a", 10)
         seen: list[int] = []
 
         async def copy(t: Any) -> None:
             seen.append(await done(t.get("a", 0)))
             if len(seen) == 1:
-                outside(go_back)
+                outside(reset_store)
             if reads_again:
                 await done(t.get("c"))
             t.put("b", seen[-1])
@@ -122,9 +124,9 @@ class TestACallOfSeveralRequests:
 
 class TestAFlush:
     @pytest.mark.parametrize("writes_again", [False, True])
-    def test_reports_lost_writes_once(self, api: Api, go_back: GoBack, writes_again: bool) -> None:
+    def test_flush_reports_lost_writes_once(self, api: Api, reset_store: GoBack, writes_again: bool) -> None:
         api.run(api.store.put, "a", "lost")
-        go_back()
+        reset_store()
         if writes_again:
             api.run(api.store.put, "b", "kept")
         with pytest.raises(kv.GenerationChanged, match="may be lost"):
@@ -132,12 +134,12 @@ class TestAFlush:
         api.run(api.store.flush)
 
     @pytest.mark.parametrize("is_recovery", [False, True])
-    def test_reports_a_recovery_by_its_own_process_and_not_a_deletion(
-        self, store: kv.Client, servers: WatchedServers, go_back: GoBack, is_recovery: bool
+    def test_flush_reports_a_recovery_by_the_same_process_but_not_a_deletion(
+        self, store: kv.Client, servers: WatchedServers, reset_store: GoBack, is_recovery: bool
     ) -> None:
         store.put("a", "lost")
         end_clients(store.group, keep_unflushed=is_recovery)
-        go_back()
+        reset_store()
         with kv.Client(store.group, make_client=lambda: GroupClient(store.group, servers)) as of_the_recovery:
             of_the_recovery.get("a")
         with pytest.raises(kv.GenerationChanged) if is_recovery else nullcontext():
@@ -145,38 +147,38 @@ class TestAFlush:
         store.flush()
         end_clients(store.group)
 
-    def test_does_not_report_flushed_writes_or_a_lock(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_flush_does_not_report_flushed_writes_or_a_lock(self, store: kv.Client, reset_store: GoBack) -> None:
         with store.lock("x"):
             store.put("a", "flushed")
             store.flush()
-        go_back()
+        reset_store()
         store.put("b", "kept")
         store.flush()
 
-    def test_for_the_writes_of_others_reports_a_restore_since_the_last_call(
-        self, store: kv.Client, go_back: GoBack
+    def test_flush_without_own_writes_reports_a_restore_since_the_last_call(
+        self, store: kv.Client, reset_store: GoBack
     ) -> None:
         store.flush()
-        go_back()
+        reset_store()
         with pytest.raises(kv.GenerationChanged):
             store.flush()
 
 
 class TestAWaiter:
-    def test_a_watch_reports_the_difference(self, store: kv.Client, api: Api, go_back: GoBack) -> None:
+    def test_a_watch_reports_the_difference(self, store: kv.Client, api: Api, reset_store: GoBack) -> None:
         store.put("a", 1)
         changes = api.run(api.store.watch)
         assert api.next(changes).key == "a"
-        go_back()
+        reset_store()
         store.put("b", 2)
         told = [api.next(changes) for _ in range(2)]
         changes.close()
         assert [(each.key, each.kind) for each in told] == [("a", "deleted"), ("b", "put")]
         assert told[0].after_gap
 
-    def test_a_watch_does_not_resume_from_a_lost_version(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_a_watch_does_not_resume_from_a_lost_version(self, store: kv.Client, reset_store: GoBack) -> None:
         version = store.put("a", 1)
-        go_back()
+        reset_store()
         store.put("b", 2)
         with pytest.raises(kv.HistoryGone):
             store.watch(since=version)
@@ -192,68 +194,70 @@ class TestAWaiter:
             servers.pass_time()
             assert waiting.result(LONG_S / 2) == "old"
 
-    def test_a_contender_enters_again(self, store: kv.Client, api: Api, go_back: GoBack) -> None:
+    def test_a_lock_waiter_queues_again(self, store: kv.Client, api: Api, reset_store: GoBack) -> None:
         lost = store.lock("x").acquire()
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(api.run, api.store.lock("x").acquire, timeout_s=LONG_S)
             until(lambda: contender_count(store) == 2)
-            go_back()
+            reset_store()
             assert waiting.result(LONG_S).fence > lost.fence
 
-    def test_a_party_counts_once_or_is_told(self, store: kv.Client, api: Api, go_back: GoBack) -> None:
+    def test_a_barrier_party_counts_once_or_gets_lease_ended(
+        self, store: kv.Client, api: Api, reset_store: GoBack
+    ) -> None:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(api.run, api.store.barrier("b", parties=2).wait, timeout_s=LONG_S)
             until(lambda: contender_count(store) == 1)
-            go_back()
+            reset_store()
             until(lambda: waiting.done() or contender_count(store) == 1)
             if waiting.done():  # it was asking at that moment, and the barrier may have opened
                 assert isinstance(waiting.exception(), kv.LeaseEnded)
             else:
                 assert (store.barrier("b", parties=2).wait(timeout_s=LONG_S), waiting.result(LONG_S)) == (1, 0)
 
-    def test_a_consumer_waits_again(self, store: kv.Client, api: Api, go_back: GoBack) -> None:
+    def test_a_consumer_waits_again(self, store: kv.Client, api: Api, reset_store: GoBack) -> None:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(api.run, api.store.queue("jobs").claim, timeout_s=LONG_S)
             until(lambda: store.queue("jobs").state().consumers == 1)
-            go_back()
+            reset_store()
             store.queue("jobs").put("job")
             assert waiting.result(LONG_S / 2).value == "job"
 
 
 class TestAHandleOrANumber:
-    def test_a_lost_version_matches_no_new_write(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_a_lost_version_matches_no_new_write(self, store: kv.Client, reset_store: GoBack) -> None:
         version = store.put("a", "lost")
-        go_back()
+        reset_store()
         store.put("a", "new")
         with pytest.raises(kv.VersionMismatch):
             store.put("a", "late", if_version=version)
 
-    def test_a_pickled_permit_fences_nothing(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_an_old_permit_is_rejected_as_a_fence(self, store: kv.Client, reset_store: GoBack) -> None:
         token: LeaseToken = pickle.loads(pickle.dumps(store.lock("x").acquire()))
-        go_back()
+        reset_store()
         with store.lock("x"), pytest.raises(kv.NotHeld):
             store.put("a", 1, fence=token)
 
-    def test_a_claim_acknowledges_no_other_item(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_a_claim_acknowledges_no_other_item(self, store: kv.Client, reset_store: GoBack) -> None:
         jobs = store.queue("jobs")
         jobs.put("lost")
         lost = jobs.claim()
-        go_back()
+        reset_store()
         jobs.put("new")
         with jobs.claim() as job:
             with pytest.raises(kv.ClaimLost):
                 lost.ack()
             assert (job.value, jobs.state().claimed) == ("new", 1)
 
-    def test_a_queues_cursor_misses_no_new_item(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_a_queues_cursor_misses_no_new_item(self, store: kv.Client, reset_store: GoBack) -> None:
         jobs = store.queue("jobs")
         jobs.put_nowait_batch(["lost"] * 3)
         cursor = max(jobs.peek())
-        go_back()
+        reset_store()
         jobs.put("new")
         assert list(jobs.peek(start_after=cursor).values()) == ["new"]
 
-    def test_handles_keep_their_settings_and_nothing_else(self, store: kv.Client, go_back: GoBack) -> None:
+    def test_handles_keep_their_settings_and_nothing_else(self, store: kv.Client, reset_store: GoBack) -> None:
         counter, jobs = store.counter("n"), store.queue("jobs", maxsize=1)
         limiter = store.rate_limiter("r", per_s=0.001, burst=1)
         for _ in range(2):
@@ -264,11 +268,13 @@ class TestAHandleOrANumber:
                 jobs.put_nowait(2)
             with pytest.raises(kv.RateExceeded):
                 limiter.take(timeout_s=0)
-            go_back()
+            reset_store()
 
     @pytest.mark.parametrize("consistency", ["lease", "stale"])
-    def test_a_read_remembers_nothing(self, store: kv.Client, go_back: GoBack, consistency: Any) -> None:
+    def test_a_read_never_returns_a_value_from_before_the_restore(
+        self, store: kv.Client, reset_store: GoBack, consistency: Any
+    ) -> None:
         store.put("a", "lost")
         assert store.get("a", consistency=consistency) == "lost"
-        go_back()
+        reset_store()
         assert store.get("a", consistency=consistency) is None

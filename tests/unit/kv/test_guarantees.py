@@ -1,4 +1,7 @@
-"""The guarantees of docs/reference/guarantees.md that involve several calls, and their edge cases."""
+"""Guarantees of docs/reference/guarantees.md that span several calls: API parity, timeouts, leases and ordering.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -44,7 +47,7 @@ def test_a_client_encodes_a_value_as_it_would_store_it(store: kv.Client) -> None
         strict.encode(bytes(11))
 
 
-def test_a_queue_has_the_calls_and_errors_of_rays(store: kv.Client) -> None:
+def test_a_queue_has_the_methods_and_errors_of_rays_queue(store: kv.Client) -> None:
     def arguments(call: Any) -> list[tuple[str, Any]]:
         return [(each.name, each.default) for each in inspect.signature(call).parameters.values()]
 
@@ -55,12 +58,12 @@ def test_a_queue_has_the_calls_and_errors_of_rays(store: kv.Client) -> None:
     assert all(issubclass(each, queue.Full) for each in (kv.Full, ray.util.queue.Full))
 
 
-def test_what_cannot_be_served_as_asked_is_a_rejection() -> None:
+def test_setup_errors_derive_from_request_rejected() -> None:
     for error in (raft_actors.UnsupportedEnvironment, raft_actors.UnknownGroup, raft_actors.ConfigError):
         assert issubclass(error, raft_actors.RequestRejected)
 
 
-def test_without_a_timeout_a_wait_takes_the_clients(servers: WatchedServers, store: kv.Client) -> None:
+def test_wait_for_uses_the_clients_timeout_by_default(servers: WatchedServers, store: kv.Client) -> None:
     with (
         kv.Client("test", timeout_s=0.2, make_client=lambda: GroupClient("test", servers)) as hasty,
         pytest.raises(kv.Timeout),
@@ -117,7 +120,7 @@ def test_a_barrier_ranks_by_arrival(store: kv.Client) -> None:
         assert [*(each.result(LONG_S).rank for each in waiting), last.rank] == [0, 1, 2]
 
 
-def test_fewer_permits_revoke_none(store: kv.Client) -> None:
+def test_reducing_the_permits_revokes_no_holder(store: kv.Client) -> None:
     held = [store.semaphore("x", permits=3).acquire() for _ in range(3)]
     store.semaphore("x").configure(permits=2)
     with ThreadPoolExecutor(1) as threads:
@@ -139,7 +142,7 @@ def test_run_raises_when_its_leader_was_replaced(store: kv.Client, clocks: Clock
         terms.append(term)
         renewal._renewer.drop(term._held)
         clocks.pass_time(15.5, awake=False)
-        store.put("a", 1)  # any entry will do
+        store.put("a", 1)  # a write, because leases expire when a log entry is applied
 
     with pytest.raises(kv.LeaseEnded):
         store.election("x").run(stall)

@@ -1,4 +1,7 @@
-"""No legal call, and no crowd of them, holds a server's loop for long (hazards.md#million-at-once)."""
+"""The number of keys in a batch or command is bounded, so that none blocks a server (hazards.md#million-at-once).
+
+The client splits its batches, and the state machine rejects oversized requests. The servers run in this process.
+"""
 
 from __future__ import annotations
 
@@ -35,14 +38,16 @@ CALLS: dict[str, Callable[[kv.Client], Awaitable[object]]] = {
 
 class TestBatchesAreCutByTheSumOfTheirKeys:
     @pytest.mark.parametrize("call", CALLS)
-    def test_of_calls_that_begin_together(self, store: kv.Client, servers: WatchedServers, call: str) -> None:
+    def test_concurrent_large_calls_are_split_into_batches(
+        self, store: kv.Client, servers: WatchedServers, call: str
+    ) -> None:
         async def together() -> None:
             await asyncio.gather(*(CALLS[call](store) for _ in range(4)))
 
         asyncio.run(together())
         assert max(count for _, count in servers.group.batches) <= 3
 
-    def test_a_server_learns_the_sum_from_blocking_calls_and_coroutines(
+    def test_each_batch_tells_the_server_its_key_count(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         counts, submit = [], servers.group.submit
@@ -56,7 +61,9 @@ class TestBatchesAreCutByTheSumOfTheirKeys:
         asyncio.run(store.aio.put_many(THIRD))
         assert counts == [len(THIRD)] * 2
 
-    def test_of_renewals(self, store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_renewals_of_many_leases_are_split(
+        self, store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         for module in ("recipes.renewal", "protocol.commands"):
             monkeypatch.setattr(f"raft_actors.kv.{module}.CALL_KEYS_MAX", 2)
         clocks.store = store
@@ -78,18 +85,18 @@ REQUESTS: dict[str, Callable[[], bytes]] = {
 
 class TestTheStoreItselfRejectsTooManyKeys:
     @pytest.mark.parametrize("name", REQUESTS)
-    def test_in_a_command(self, name: str) -> None:
+    def test_an_oversized_command_is_rejected(self, name: str) -> None:
         store = Store()
         with pytest.raises(kv.InvalidArgument, match="at most 10,000"):
             decode_version(store.apply(REQUESTS[name]()))
         assert store.machine.write_count == 0
 
-    def test_in_a_query(self) -> None:
+    def test_an_oversized_query_is_rejected(self) -> None:
         with error_cases.TOO_MANY_KEYS.raises():
             decode_version(Store().machine.query(commands.encode_get_many(TOO_MANY, limits=GENEROUS)))
 
     @pytest.mark.parametrize("opcode", Opcode)
-    def test_without_decoding_millions_of_fields(self, opcode: Opcode) -> None:
+    def test_a_huge_request_is_rejected_without_decoding_all_its_fields(self, opcode: Opcode) -> None:
         store, request = Store(), bytes((opcode,)) + bytes(8_000_000)
         began_s = time.thread_time()
         store.apply(request)

@@ -1,4 +1,4 @@
-"""Limits are checked at birth, travel as equal bytes, and another machine version is rejected by name."""
+"""`Limits`, the store's size limits: validation, the checks of keys and values, and their encoding as settings."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.application.builders import answers, attached_host, attempt_a
 from tests.support.client import world
 
 
-class TestLimitsAreCheckedAtBirth:
+class TestValidation:
     def test_the_defaults_are_those_of_the_documentation(self) -> None:
         assert asdict(Limits()) == {
             "key_bytes_max": 65_536,
@@ -43,7 +43,7 @@ class TestLimitsAreCheckedAtBirth:
             {"batch_bytes_max": BATCH_BYTES_LARGEST + 1},
         ],
     )
-    def test_what_makes_no_sense_is_rejected(self, knobs: dict[str, int]) -> None:
+    def test_invalid_limits_are_rejected(self, knobs: dict[str, int]) -> None:
         with pytest.raises(ConfigError, match="must"):
             Limits(**knobs)
 
@@ -53,7 +53,7 @@ class TestLimitsAreCheckedAtBirth:
             Limits(key_bytes_max=10, value_bytes_max=20, batch_bytes_max=93)
 
     @pytest.mark.parametrize("batch_bytes_max", [2_000, MIB, 2 * MIB])
-    def test_what_a_client_sends_fits_the_smallest_entry_behind_a_preface(self, batch_bytes_max: int) -> None:
+    def test_every_batch_of_a_client_fits_in_the_smallest_log_entry(self, batch_bytes_max: int) -> None:
         """A client joins legal commands into one batch, and does not know how large an entry may be."""
         limits, joined = Limits(key_bytes_max=8, value_bytes_max=1_500, batch_bytes_max=batch_bytes_max), ClientLimits()
 
@@ -85,15 +85,15 @@ class TestChecks:
     limits = Limits(key_bytes_max=4, value_bytes_max=8, batch_bytes_max=100)
 
     @pytest.mark.parametrize("key", [b"a", "é".encode() * 2, b"abcd"])
-    def test_keys_of_one_to_the_most_bytes_pass(self, key: bytes) -> None:
+    def test_keys_from_one_byte_to_the_limit_pass(self, key: bytes) -> None:
         self.limits.check_key(key)
 
     @pytest.mark.parametrize("key", [b"", b"\xff", b"\xed\xa0\x80", b"\xc0\xaf"])
-    def test_what_is_no_utf8_is_no_key(self, key: bytes) -> None:
+    def test_a_key_must_be_valid_utf8(self, key: bytes) -> None:
         with error_cases.KEY_INVALID.raises():
             self.limits.check_key(key)
 
-    def test_sizes_up_to_the_limit_pass_and_the_rejection_says_both(self) -> None:
+    def test_sizes_up_to_the_limit_pass_and_the_error_names_size_and_limit(self) -> None:
         self.limits.check_value(8)
         self.limits.check_batch(100)
         with pytest.raises(InvalidArgument, match="5 bytes of UTF-8, the store allows 4"):
@@ -136,6 +136,6 @@ class TestSettings:
             encode_settings(Limits())[:-1],
         ],
     )
-    def test_settings_that_make_no_sense_are_rejected(self, settings: bytes) -> None:
+    def test_invalid_settings_are_rejected(self, settings: bytes) -> None:
         with pytest.raises(ConfigError):
             decode_settings(settings)

@@ -1,6 +1,6 @@
-"""What a store keeps in memory: the rows of MIT's single server of 2024 (2.10).
+"""The memory that a server keeps for values and clients, measured with tracemalloc.
 
-Of a client that reads nothing is kept: a query does not say whose it is.
+The cases follow the memory tests of the key/value server lab in MIT's distributed systems course (2024).
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ pytestmark = pytest.mark.slow
 LARGE = Limits(value_bytes_max=32 * MIB, batch_bytes_max=64 * MIB)
 VALUE_BYTES = 10 * MIB
 CLIENTS = 20_000
-"""A fifth of the labs': one costs what another costs."""
+"""A fifth of the lab's number, which is enough because the cost is linear."""
 CLIENT_BYTES = 800
-"""The labs' 200 are a number and a string of Go; here a session also has its place in the order of last uses."""
+"""The lab allows 200 bytes in Go. A session here is also in a least-recently-used list."""
 
 READER_BYTES = 10
-"""As the labs'."""
+"""As in the lab."""
 
 
 class Replica:
@@ -47,7 +47,7 @@ class Replica:
         self._index = 0
 
     def apply(self, command: bytes, *, client: int = 0, sequence: int = 0) -> None:
-        """A client's command; it has had the answers to those before."""
+        """Applies a client's command, which acknowledges all its earlier ones."""
         self._index += 1
         client_id = ClientId(client.to_bytes(16, "big"))
         batch = Batch(client_id=client_id, sequence=sequence, acked_below=sequence, opens=0, commands=[command])
@@ -57,7 +57,6 @@ class Replica:
         return join_fragments([self._machine.apply(self._index, command) for command in commands])
 
     def read(self) -> bytes:
-        """As somebody's query."""
         return self._machine.query(encode_get("k", limits=LARGE))
 
 
@@ -70,7 +69,7 @@ def append(value: str) -> bytes:
 
 
 def kept_bytes(play: Callable[[Replica], None]) -> int:
-    """By a store of which no more is asked."""
+    """Runs `play` on a new replica, and returns the bytes that are still allocated afterwards."""
     replica = Replica()
     tracemalloc.start()
     try:
@@ -83,7 +82,7 @@ def kept_bytes(play: Callable[[Replica], None]) -> int:
 
 @pytest.fixture
 def short_history(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The labs' server has no watchers. Ours keeps old values for them, up to a bound that a test below checks."""
+    """Shrinks the history of old values that is kept for watches, which the lab's server does not have."""
     monkeypatch.setattr(change_log, "BYTES_MAX", VALUE_BYTES // 20)
 
 
@@ -132,8 +131,8 @@ def test_of_two_large_appends_only_the_value_is_kept() -> None:
     ],
     ids=["put", "append", "put_many"],
 )
-def test_who_waits_for_a_write_does_not_keep_its_value(ask: Callable[[Requests, str], Request[Any]]) -> None:
-    """A client keeps the command, to send it again, and what reads its result: not the value a second time."""
+def test_a_pending_write_holds_its_value_only_once(ask: Callable[[Requests, str], Request[Any]]) -> None:
+    """The client keeps the encoded command for retries. The result's decoder must not hold a second copy."""
     requests, value = Requests(group="default", allow_pickle=False, limits=LARGE), "x" * VALUE_BYTES
     tracemalloc.start()
     try:
@@ -147,7 +146,7 @@ def test_who_waits_for_a_write_does_not_keep_its_value(ask: Callable[[Requests, 
 
 
 @pytest.mark.long
-def test_many_clients_that_wrote_once() -> None:
+def test_each_writing_client_costs_little_memory() -> None:
     command = put("")
 
     def play(replica: Replica) -> None:
@@ -157,7 +156,7 @@ def test_many_clients_that_wrote_once() -> None:
     assert kept_bytes(play) <= CLIENTS * CLIENT_BYTES
 
 
-def test_many_clients_that_read_once() -> None:
+def test_reading_clients_cost_no_memory() -> None:
     def play(replica: Replica) -> None:
         for _ in range(CLIENTS):
             replica.read()

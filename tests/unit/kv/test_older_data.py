@@ -38,7 +38,7 @@ def test_a_backup_is_rejected_as_older(tmp_path: Path) -> None:
 class TestAStart:
     OPTIONS: Any = SimpleNamespace(group="prod", application=KVServer)
 
-    def test_is_rejected_on_an_older_directory(self, tmp_path: Path) -> None:
+    def test_an_older_data_directory_is_rejected(self, tmp_path: Path) -> None:
         settings = read_settings(f"{older_data_dir(tmp_path)}/prod/0", group="prod", member_id=MemberId(0))
         assert settings is not None
         rejection = judge_version(self.OPTIONS, [settings])
@@ -47,12 +47,12 @@ class TestAStart:
         assert judge_version(self.OPTIONS, [settings, kv.Config().settings()]) is None, "a leftover rejects nothing"
 
     @pytest.mark.parametrize(("version", "named"), [(b"\2", "an earlier version"), (b"\4", "use that version")])
-    def test_of_any_machine_is_rejected_on_another_version_s_data(self, version: bytes, named: str) -> None:
+    def test_another_versions_data_is_rejected_for_any_state_machine(self, version: bytes, named: str) -> None:
         options: Any = SimpleNamespace(group="tally", application=ApplicationActor)
         assert named in str(judge_version(options, [version + kv.Config().settings()[1:]]))
         assert judge_version(options, [kv.Config().settings()]) is None
 
-    def test_compares_no_release(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_release_number_is_not_compared(self, monkeypatch: pytest.MonkeyPatch) -> None:
         ours = kv.Config().settings()
         monkeypatch.setattr("raft_actors.kv.config.__version__", "1.0.99")
         assert kv.Config().settings() != ours

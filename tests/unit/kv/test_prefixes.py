@@ -1,4 +1,7 @@
-"""`delete_prefix`, `count` and `key in store`."""
+"""`delete_prefix`, which deletes in several bounded steps, and `count` and `key in store`.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -45,13 +48,13 @@ def before_the_second_step(monkeypatch: pytest.MonkeyPatch, action: Callable[[],
 
 
 class TestDeletePrefix:
-    def test_removes_these_keys_and_no_others(self, store: kv.Client, delete_prefix: Delete) -> None:
+    def test_only_keys_with_the_prefix_are_deleted(self, store: kv.Client, delete_prefix: Delete) -> None:
         store.queue("run/").put(1)
         assert delete_prefix("run/", timeout_s=math.inf) == 25
         assert (list(store.scan()), store.queue("run/").qsize()) == (["rum/", "run", "run0"], 1)
         assert delete_prefix("run/") == 0
 
-    def test_spares_what_is_written_meanwhile(
+    def test_keys_written_during_the_deletion_are_kept(
         self, store: kv.Client, delete_prefix: Delete, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         written = dict.fromkeys(["run/00é", "run/20é", *(f"run/15/{number:02}" for number in range(30))])
@@ -59,7 +62,7 @@ class TestDeletePrefix:
         assert delete_prefix("run/") == 24
         assert store.scan("run/") == written
 
-    def test_a_timeout_says_how_far_it_came(
+    def test_a_timeout_reports_how_many_keys_were_deleted(
         self, store: kv.Client, delete_prefix: Delete, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         class Clock:
@@ -87,7 +90,7 @@ class TestDeletePrefix:
                 delete_prefix("run/", fence=fence)
             assert (raised.value.done_count, raised.value.outcome, store.count("run/")) == (*expected, 15)
 
-    def test_ctrl_c_says_how_far_it_came(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_ctrl_c_reports_how_many_keys_were_deleted(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         def interrupt() -> None:
             raise KeyboardInterrupt
 

@@ -1,4 +1,7 @@
-"""Beyond its quota a store rejects growth, definitely, and nothing else."""
+"""The quota on a store's size: a write that would exceed it raises `StoreFull`, and all other calls still work.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -95,7 +98,7 @@ def size_bytes(store: kv.Client) -> int:
 
 class TestAFullStore:
     @pytest.mark.parametrize("call", GROWING)
-    def test_rejects_growth_to_the_byte(
+    def test_the_quota_is_enforced_to_the_byte(
         self, store: kv.Client, servers: WatchedServers, size_bytes: int, call: str
     ) -> None:
         store.set_quota(size_bytes)
@@ -114,11 +117,11 @@ class TestAFullStore:
         assert store.quota() == (needed_bytes, needed_bytes)
 
     @pytest.mark.parametrize("call", NOT_GROWING)
-    def test_takes_what_does_not_grow_it(self, store: kv.Client, size_bytes: int, call: str) -> None:
+    def test_calls_that_add_no_data_succeed(self, store: kv.Client, size_bytes: int, call: str) -> None:
         assert asyncio.run(store.aio.set_quota(1)) == (size_bytes, 1)
         NOT_GROWING[call](store)
 
-    def test_is_drained_by_consumers_and_then_takes_items_again(self, store: kv.Client) -> None:
+    def test_consumers_can_drain_a_queue_and_free_space(self, store: kv.Client) -> None:
         jobs = store.queue("jobs")
         jobs.put_nowait_batch(range(5))
         store.set_quota(store.quota().state_bytes)
@@ -130,7 +133,7 @@ class TestAFullStore:
         jobs.put_nowait_batch(range(5))
 
     @pytest.mark.parametrize("is_aio", [False, True], ids=["blocking", "aio"])
-    def test_gives_an_item_back_with_the_pause_and_without_a_try(
+    def test_store_full_in_a_claims_block_delays_the_item_without_using_a_try(
         self, store: kv.Client, clocks: Clocks, is_aio: bool
     ) -> None:
         def work() -> None:
@@ -168,11 +171,11 @@ class TestTheQuotaIsState:
             other.put("c", 3)
         assert other.delete("a")
 
-    def test_a_new_store_has_that_of_its_limits(self) -> None:
+    def test_a_new_store_takes_its_quota_from_its_limits(self) -> None:
         with pytest.raises(kv.StoreFull):
             Store(kv.Limits(state_bytes_max=1000)).put("a", bytes(1000))
 
-    def test_a_start_compares_the_other_limits_only(self) -> None:
+    def test_a_restart_may_pass_another_quota_but_no_other_limit(self) -> None:
         def differ(**limits: int) -> bool:
             stored = kv.Config(limits=kv.Limits(key_bytes_max=9, state_bytes_max=5)).settings().hex()
             given = kv.Config(limits=kv.Limits(**limits)).settings().hex()
@@ -183,7 +186,7 @@ class TestTheQuotaIsState:
         assert differences({"settings": kv.Config().settings().hex()}, {"settings": "c1"}, KVServer)
 
     @pytest.mark.parametrize("state_bytes_max", [0, -1, 1e9, True, None, 2**53 + 1])
-    def test_a_bad_one_is_rejected(self, store: kv.Client, state_bytes_max: Any) -> None:
+    def test_an_invalid_quota_is_rejected(self, store: kv.Client, state_bytes_max: Any) -> None:
         with pytest.raises(kv.InvalidArgument):
             store.set_quota(state_bytes_max)
         with pytest.raises(ValueError, match="state_bytes_max"):
@@ -192,14 +195,16 @@ class TestTheQuotaIsState:
 
 
 @pytest.mark.long
-def test_the_size_is_within_a_factor_of_the_growth_of_a_process() -> None:
+def test_the_counted_size_is_within_a_factor_of_the_real_memory_use() -> None:
     factors = {
         row["kind"]: row["factor"] for row in state_size.measure_apart(list(state_size.KINDS), 50_000, "--size-only")
     }
     assert all(1 / 1.5 <= factor <= 1.5 for factor in factors.values()), factors
 
 
-def test_the_command_line(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_quota_count_and_delete_prefix_commands(
+    store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def run(*words: str) -> Result:
         return CliRunner().invoke(cli, words)
 

@@ -1,6 +1,6 @@
-"""This code reads what each release since 1.0.0 has written, and computes the same results from it (ADR 43).
+"""Replays the stored data of each release since 1.0.0, and expects the results that the release recorded (ADR 43).
 
-See also: stores that start from this data (tests/integration/cluster/test_release_data.py).
+The newest data must also contain every kind of command and state, so that later releases are tested against all.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def found(tmp_path_factory: pytest.TempPathFactory) -> dict[str, History]:
 
 class TestTheNewestData:
     @pytest.mark.parametrize("name", ["directory", "older snapshot"])
-    def test_has_every_kind_of_command(self, found: dict[str, History], name: str) -> None:
+    def test_the_data_has_every_kind_of_command(self, found: dict[str, History], name: str) -> None:
         commands = found[name].commands()
         handled = {opcode for opcode, (command, _) in machine._DISPATCH.items() if command is not machine._reject}
         if name == "directory":  # a generation's first command lies before its snapshot
@@ -81,7 +81,7 @@ class TestTheNewestData:
         assert {type(entry.payload) for entry in found[name].entries} == {Command, Configuration, Noop}
 
     @pytest.mark.parametrize("name", ["directory", "backup", "copy"])
-    def test_has_every_kind_of_state(self, found: dict[str, History], name: str) -> None:
+    def test_the_data_has_every_kind_of_state(self, found: dict[str, History], name: str) -> None:
         content = content_of(found[name])
         blocks = list(content.blocks)
         records = {key: record for block in blocks for key, record in zip(block.keys, block.records, strict=True)}

@@ -1,4 +1,7 @@
-"""`flush` in its three forms, and what becomes of callers who wait when their store is superseded."""
+"""`flush`, and what callers see when their store is *superseded*: another cluster has taken over its archive.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ REJECTIONS = {
 }
 
 
-class Deposable(WatchedServers):
+class SupersedableServers(WatchedServers):
     is_superseded = False
 
     def supersede(self) -> None:
@@ -45,8 +48,8 @@ class Deposable(WatchedServers):
 
 
 @pytest.fixture
-def servers() -> Deposable:
-    return Deposable()
+def servers() -> SupersedableServers:
+    return SupersedableServers()
 
 
 def test_a_flush_returns_nothing_also_in_a_transaction(api: Api, store: kv.Client) -> None:
@@ -68,8 +71,8 @@ WAITS: dict[str, Callable[[kv.Client], object]] = {
 
 @pytest.mark.timeout(30)
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS)
-def test_a_caller_who_waits_ends_with_the_name_of_the_successor(
-    wait: Callable[[kv.Client], object], store: kv.Client, servers: Deposable
+def test_a_waiting_call_raises_superseded_and_names_the_new_owner(
+    wait: Callable[[kv.Client], object], store: kv.Client, servers: SupersedableServers
 ) -> None:
     enter(store, "held")
     with ThreadPoolExecutor(1) as thread:
@@ -83,7 +86,9 @@ def test_a_caller_who_waits_ends_with_the_name_of_the_successor(
             store.close()
 
 
-def test_a_holder_loses_its_lock_with_the_next_renewal(store: kv.Client, servers: Deposable, clocks: Clocks) -> None:
+def test_a_holder_loses_its_lock_with_the_next_renewal(
+    store: kv.Client, servers: SupersedableServers, clocks: Clocks
+) -> None:
     held = store.lock("x", ttl_s=600).acquire()
     servers.supersede()
     clocks.pass_time(5)

@@ -1,4 +1,8 @@
-"""`timeout_s=None` means no limit, and an omitted timeout means the client's or the handle's."""
+"""`timeout_s=None` means no limit, and an omitted timeout means that of the client or of the lock or barrier.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Setting `servers.holding` simulates an
+outage.
+"""
 
 from __future__ import annotations
 
@@ -145,6 +149,6 @@ def test_a_wait_with_a_limit_ends_in_an_outage_although_its_client_has_none(
         servers.release_all()
 
 
-def test_the_default_stays_itself_in_a_pickle_and_shows_its_name() -> None:
+def test_use_default_survives_pickling_and_has_a_readable_repr() -> None:
     assert pickle.loads(pickle.dumps(kv.USE_DEFAULT)) is copy.deepcopy(kv.USE_DEFAULT) is kv.USE_DEFAULT
     assert repr(kv.USE_DEFAULT) == "USE_DEFAULT"

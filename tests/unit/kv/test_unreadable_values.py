@@ -1,4 +1,8 @@
-"""What was written can be read; and a value that one reader cannot open hides no other, and can be deleted."""
+"""Values that pickle but do not unpickle, tested on an in-memory store.
+
+A write rejects a value that nobody could read. A value that only some readers can unpickle must not break their scans
+or deletes.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +54,7 @@ class Frozen(Exception):
 
 
 class Node:
-    """In a set that it holds itself, it is hashed before it has its name."""
+    """Cannot be unpickled if it is in its own set, because it is hashed before its name is restored."""
 
     def __init__(self, *, is_own_friend: bool) -> None:
         self.name = "a"
@@ -78,7 +82,7 @@ class TestExceptions:
         ],
         ids=lambda error: type(error).__name__,
     )
-    def test_come_back_whatever_their_init_takes(self, store: kv.Client, error: Exception) -> None:
+    def test_an_exception_round_trips_whatever_its_constructor_takes(self, store: kv.Client, error: Exception) -> None:
         store.put("e", error)
         found = store.get("e")
         assert (type(found), str(found), repr(found)) == (type(error), str(error), repr(error))
@@ -126,19 +130,19 @@ class TestAValueThatThisReaderCannotOpen:
         store.queue("q").put_nowait_batch([1, value, 3])
 
     @pytest.mark.parametrize("listing", LISTINGS.values(), ids=LISTINGS)
-    def test_is_listed_as_encoded(self, store: kv.Client, listing: Any) -> None:
+    def test_a_listing_returns_the_value_encoded(self, store: kv.Client, listing: Any) -> None:
         first, unreadable, last = listing(store).values()
         assert (first, last) == (1, 3)
         with pytest.raises(kv.ValueUnreadable):
             kv.decode(unreadable)
 
-    def test_is_logged_once(self, store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
+    def test_the_failure_is_logged_once(self, store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
         _log_unreadable.cache_clear()
         with caplog.at_level(logging.WARNING, "raft_actors.kv"):
             assert store.scan() == store.scan()
         assert ["returns a kv.Encoded" in message for message in caplog.messages] == [True]
 
-    def test_is_an_error_where_it_alone_is_asked_for(self, store: kv.Client) -> None:
+    def test_reading_only_that_key_raises(self, store: kv.Client) -> None:
         with pytest.raises(kv.ValueUnreadable):
             store.get("b")
         with pytest.raises(kv.ValueUnreadable):
@@ -153,7 +157,7 @@ class TestAValueThatThisReaderCannotOpen:
         ],
         ids=["delete", "delete_prefix", "transaction"],
     )
-    def test_can_be_deleted(self, store: kv.Client, delete: Any) -> None:
+    def test_the_key_can_be_deleted(self, store: kv.Client, delete: Any) -> None:
         delete(store)
         assert store.scan() == {"a": 1, "c": 3}
 

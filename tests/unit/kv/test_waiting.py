@@ -1,4 +1,7 @@
-"""Waiting, without a store: no answer is lost, and no logic is left suspended."""
+"""The waiters let one `async` implementation of a call serve both threads (`THREAD`) and coroutines (`LOOP`).
+
+They must lose no result and leave no coroutine suspended. The tests use plain futures, without a store.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +41,17 @@ class ComesLate(Future[str]):
 
 
 class WakesEarly(Future[str]):
-    """As where Python waits by the wall clock, and that is set forward."""
+    """Times out early, as when Python waits by the wall clock and that clock is set forward."""
 
     def result(self, timeout: float | None = None) -> str:
         return super().result(None if timeout is None else timeout / 4)
 
 
-class TestAnAnswer:
-    def test_that_comes_with_the_end_of_a_poll_is_taken(self) -> None:
+class TestWaitingForAResult:
+    def test_a_thread_gets_a_result_that_arrives_as_a_poll_ends(self) -> None:
         assert run(THREAD.result(ComesLate())) == "a"
 
-    def test_that_comes_with_the_end_of_a_poll_is_taken_by_a_coroutine(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_coroutine_gets_a_result_that_arrives_as_a_poll_ends(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(waiting, "POLL_S", 0.01)
 
         async def main() -> str:
@@ -62,13 +65,13 @@ class TestAnAnswer:
 
         assert asyncio.run(main()) == "a"
 
-    def test_is_waited_for_when_the_clock_is_set(self) -> None:
+    def test_an_early_wake_up_does_not_shorten_the_wait(self) -> None:
         began_s = time.monotonic()
         with pytest.raises(waiting.Late):
             run(THREAD.result(WakesEarly(), began_s + 0.2))
         assert time.monotonic() >= began_s + 0.2
 
-    def test_that_is_a_timeout_itself_ends_the_wait(self) -> None:
+    def test_a_futures_own_timeout_error_is_raised(self) -> None:
         future = Future[str]()
         future.set_exception(TimeoutError("its own"))
         with pytest.raises(TimeoutError, match="its own"):
@@ -76,7 +79,7 @@ class TestAnAnswer:
         with pytest.raises(TimeoutError, match="its own"):
             asyncio.run(LOOP.result(future))
 
-    def test_that_is_long_awaited_is_attached_to_once(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_long_wait_adds_only_one_callback(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(waiting, "POLL_S", 0.001)
         future = running()
 
@@ -91,8 +94,8 @@ class TestAnAnswer:
 
 
 class TestCtrlC:
-    def test_at_any_line_leaves_no_step_standing(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """A notebook keeps the traceback, and with it all that stands in it."""
+    def test_ctrl_c_at_any_line_closes_the_coroutine(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        """A notebook keeps the traceback, so garbage collection would not close the coroutine."""
 
         async def steps() -> None:
             for _ in range(3):

@@ -1,4 +1,4 @@
-"""What one more operation costs a busy client and each member, in calls of the product's functions (ADR 18)."""
+"""Performance guards without a clock: the number of function calls per operation in client and server (ADR 18)."""
 
 from __future__ import annotations
 

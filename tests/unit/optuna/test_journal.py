@@ -1,4 +1,4 @@
-"""Optuna's journal in a store: Optuna's own suite, and what that leaves out."""
+"""`JournalBackend` keeps Optuna's journal in a store. Optuna's storage suite and our own tests run on `kv_store`."""
 
 from __future__ import annotations
 
@@ -48,13 +48,13 @@ def test_a_reader_asks_only_for_its_last_record_and_what_is_new(
     backend: JournalBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     backend.append_logs(records(0, 1, 2))
-    assert next(iter(backend.read_logs(1))) == {"n": 1}  # Optuna stops so when a record raises
+    assert next(iter(backend.read_logs(1))) == {"n": 1}  # Optuna also stops early if a record raises
     peek, pages = kv.Queue.peek, []
     monkeypatch.setattr(kv.Queue, "peek", lambda *given, **options: pages.append(peek(*given, **options)) or pages[-1])
     assert (list(backend.read_logs(2)), [len(page) for page in pages]) == (records(2), [2])
 
 
-def test_many_writers_need_one_command_a_record_and_all_read_one_order(
+def test_concurrent_writers_need_one_command_per_record_and_read_one_order(
     backend: JournalBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write(writer: int) -> list[dict[str, Any]]:
@@ -74,7 +74,7 @@ def test_many_writers_need_one_command_a_record_and_all_read_one_order(
     assert all(view == whole[: len(view)] for view in views)
 
 
-def test_records_above_the_value_limit_come_back_and_go_with_their_journal() -> None:
+def test_records_above_the_value_limit_round_trip_and_are_deleted_with_the_journal() -> None:
     with memory_store(config=kv.Config(limits=kv.Limits(value_bytes_max=100))) as store:
         backend, neighbour = JournalBackend(store, "a"), JournalBackend(store, "a/b")
         logs = records(*("é" * 40, *("x" * size for size in range(70, 200))))
@@ -88,7 +88,7 @@ def test_records_above_the_value_limit_come_back_and_go_with_their_journal() -> 
 
 
 def fail_puts(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[], tuple[bool, kv.OperationError | None]]) -> None:
-    """`outcome` says for each attempt at a record whether it is made, and what it raises."""
+    """Patches writes. For each attempt, `outcome()` returns whether the write happens, and what it raises."""
     put = JournalBackend._write
 
     def failing(*given: Any, **options: Any) -> None:
@@ -129,14 +129,14 @@ def test_a_full_store_rejects_at_once(backend: JournalBackend, kv_store: kv.Clie
         backend.append_logs(records(1))
 
 
-def test_a_large_record_that_is_rejected_takes_no_room(backend: JournalBackend, kv_store: kv.Client) -> None:
+def test_a_rejected_large_record_uses_no_quota(backend: JournalBackend, kv_store: kv.Client) -> None:
     kv_store.set_quota(3 * 2**19)
     with pytest.raises(kv.StoreFull):
         backend.append_logs(records("x" * 2**21))
     assert kv_store.quota().state_bytes == 0
 
 
-def test_a_large_record_that_may_be_there_keeps_its_parts(
+def test_a_large_record_with_an_unknown_outcome_keeps_its_parts(
     backend: JournalBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fail_puts(monkeypatch, iter([(True, UNKNOWN), (False, kv.NoQuorum("no leader", outcome="not_done"))]).__next__)
@@ -145,7 +145,7 @@ def test_a_large_record_that_may_be_there_keeps_its_parts(
     assert list(backend.read_logs(0)) == records("x" * 2**20)
 
 
-def test_the_format_is_for_ever(backend: JournalBackend, kv_store: kv.Client) -> None:
+def test_format_1_stays_readable_and_a_newer_format_is_rejected(backend: JournalBackend, kv_store: kv.Client) -> None:
     kv_store.put_many({"optuna/default/k/0": '{"n"', "optuna/default/k/1": ":2}"})
     items = [{"format": 1, "json": '{"n":1}', "later": 0}, {"format": 1, "key": "k", "parts": 2}, {"format": 2}]
     kv_store.queue("optuna/default").put_nowait_batch(items)

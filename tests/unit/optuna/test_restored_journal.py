@@ -1,4 +1,8 @@
-"""A worker that outlives a restore never writes into another worker's trial."""
+"""An Optuna worker keeps running while its store is restored to an earlier state, in which trial numbers are reused.
+
+A worker whose records were lost must get `HistoryGone`, and never write into another worker's trial. The store is in
+memory: `servers.save()` takes the backup, and `restore` returns to it.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ def after_call(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, action: 
 
 
 @pytest.mark.parametrize("loss", ["restored", "recreated", "journal deleted"])
-def test_a_lost_trial_gives_its_value_to_no_other(store: kv.Client, servers: WatchedServers, loss: str) -> None:
+def test_a_lost_trials_value_does_not_reach_another_trial(store: kv.Client, servers: WatchedServers, loss: str) -> None:
     old = open_study(store)
     old.optimize(identity, n_trials=3)
     saved = servers.group.save()
@@ -113,7 +117,7 @@ def test_a_pickled_trial_is_as_outdated_as_its_original(first_call: str) -> None
         assert [trial.user_attrs for trial in new.trials] == [{}]
 
 
-def test_records_without_an_id_are_missed_too(store: kv.Client, servers: WatchedServers) -> None:
+def test_the_loss_of_records_without_an_id_is_also_detected(store: kv.Client, servers: WatchedServers) -> None:
     saved = servers.group.save()
     store.queue("optuna/default").put({"format": 1, "json": '{"n":1}'})
     backend = JournalBackend(store)

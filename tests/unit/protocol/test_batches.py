@@ -1,4 +1,7 @@
-"""Batches: exact bytes, rejected with one named error when they are not ours, and no harm to their neighbours."""
+"""The encoding of command batches: round trips, golden bytes, and `Malformed` for invalid input.
+
+A log entry holds the batches of many clients, so one bad batch must not affect the others.
+"""
 
 from __future__ import annotations
 
@@ -65,23 +68,23 @@ ONE = encode_batch(
 
 class TestBatch:
     @given(BATCHES)
-    def test_survives_the_way(self, batch: Batch) -> None:
+    def test_a_batch_round_trips(self, batch: Batch) -> None:
         data = encode_batch(batch)
         assert decode_batch(data) == batch
         assert read_head(data) == (batch.client_id, batch.sequence, len(batch.commands))
 
     @given(BATCHES)
-    def test_costs_at_most_what_is_counted(self, batch: Batch) -> None:
+    def test_the_encoded_size_is_within_the_declared_overhead(self, batch: Batch) -> None:
         counted = BATCH_OVERHEAD_BYTES + sum(len(command) + FRAGMENT_OVERHEAD_BYTES for command in batch.commands)
         assert len(join_batches([encode_batch(batch)])) <= counted
 
-    def test_has_these_bytes(self) -> None:
+    def test_golden_bytes(self) -> None:
         assert ONE.hex() == (
             "02000102030405060708090a0b0c0d0e0f03000000000000000200000000000000010000000000000092c40161c400"
         )
 
     @pytest.mark.parametrize("length", range(len(ONE)))
-    def test_cut_off_is_malformed(self, length: int) -> None:
+    def test_a_truncated_batch_is_malformed(self, length: int) -> None:
         with pytest.raises(Malformed):
             decode_batch(ONE[:length])
         with pytest.raises(Malformed):
@@ -91,28 +94,28 @@ class TestBatch:
         with pytest.raises(Malformed, match="version 2"):
             decode_batch(b"\x01" + ONE[1:])
 
-    def test_bytes_behind_it_are_malformed(self) -> None:
+    def test_trailing_bytes_are_malformed(self) -> None:
         with pytest.raises(Malformed):
             decode_batch(ONE + b"x")
 
-    def test_a_number_that_no_client_draws_is_malformed(self) -> None:
+    def test_an_out_of_range_sequence_number_is_malformed(self) -> None:
         with pytest.raises(Malformed):
             decode_batch(ONE[:17] + b"\xff" * 8 + ONE[25:])
 
-    def test_without_a_session_names_no_client(self) -> None:
+    def test_a_raw_batch_has_no_session(self) -> None:
         assert decode_batch(raw_batch([b"x"])).client_id == NO_SESSION
 
 
 class TestEntry:
-    def test_holds_the_batches_of_many_clients(self) -> None:
+    def test_an_entry_holds_several_batches(self) -> None:
         other = raw_batch([b"b"])
         assert split_batches(join_batches([ONE, other])) == [decode_batch(ONE), decode_batch(other)]
 
-    def test_an_empty_one_holds_none(self) -> None:
+    def test_an_empty_entry_holds_no_batch(self) -> None:
         assert split_batches(join_batches([])) == []
 
     @pytest.mark.parametrize("at", range(len(ONE)))
-    def test_a_spoilt_batch_harms_no_neighbour(self, at: int) -> None:
+    def test_a_damaged_batch_does_not_affect_the_others(self, at: int) -> None:
         """Schedule 17."""
         payload = join_batches([raw_batch([b"before"]), ONE, raw_batch([b"behind"])])
         place = payload.index(ONE) + at
@@ -123,39 +126,37 @@ class TestEntry:
         assert behind is not None
         assert (before.commands, behind.commands) == ([b"before"], [b"behind"])
 
-    def test_a_foreign_batch_harms_no_neighbour(self) -> None:
+    def test_a_batch_of_another_version_does_not_affect_the_others(self) -> None:
         """Of another version, framed by a server that does not open it."""
         batches = split_batches(join_batches([b"\x09 something else", ONE]))
         assert batches == [None, decode_batch(ONE)]
 
-    def test_what_stands_behind_a_broken_frame_is_one_unreadable_batch(self) -> None:
+    def test_the_rest_after_a_broken_frame_is_one_unreadable_batch(self) -> None:
         payload = join_batches([ONE, ONE])
         assert split_batches(payload[:-1]) == [decode_batch(ONE), None]
         assert split_batches(payload[: len(payload) // 2 + 3]) == [decode_batch(ONE), None]
 
-    def test_an_entry_of_zeros_is_told_without_an_exception_for_each_frame(
-        self, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
+    def test_empty_frames_are_unreadable_without_being_decoded(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr("raft_actors.protocol.batches.decode_batch", pytest.fail)
         assert split_batches(bytes(80)) == [None] * 10
 
     @given(st.binary(max_size=200))
-    def test_any_bytes_have_an_answer(self, payload: bytes) -> None:
+    def test_split_batches_never_raises(self, payload: bytes) -> None:
         split_batches(payload)
 
 
 class TestFragments:
     @given(st.lists(st.binary(max_size=50), max_size=50), st.binary(max_size=5))
-    def test_survive_the_way(self, fragments: list[bytes], before: bytes) -> None:
+    def test_fragments_round_trip(self, fragments: list[bytes], before: bytes) -> None:
         assert split_fragments(before + join_fragments(fragments), len(before)) == fragments
 
     @pytest.mark.parametrize("data", [b"", msgpack.packb("text"), msgpack.packb(["text"]), msgpack.packb([1]), b"\x91"])
-    def test_anything_else_is_malformed(self, data: bytes) -> None:
+    def test_anything_but_a_list_of_bytes_is_malformed(self, data: bytes) -> None:
         with pytest.raises(Malformed):
             split_fragments(data)
 
     @pytest.mark.parametrize("count", [0, 1, 15, 16, ITEMS_MAX])
-    def test_are_counted(self, count: int) -> None:
+    def test_count_fragments_returns_their_number(self, count: int) -> None:
         assert count_fragments(b"head" + join_fragments([b"fragment"] * count), 4) == count
 
     @pytest.mark.parametrize(
@@ -169,13 +170,13 @@ class TestFragments:
         ],
         ids=["nothing", "a number", "a map", "bytes behind them", "too many"],
     )
-    def test_are_not_counted_where_the_list_is_wrong(self, data: bytes) -> None:
+    def test_count_fragments_rejects_an_invalid_list(self, data: bytes) -> None:
         with pytest.raises(Malformed):
             count_fragments(data)
 
     @pytest.mark.parametrize("other", [[], {}, "text", msgpack.ExtType(1, b"")], ids=repr)
-    def test_other_things_are_rejected_before_many_are_made(self, other: object) -> None:
-        """A server passes them on unopened, so every member pays for what is made here."""
+    def test_other_types_are_rejected_with_bounded_memory(self, other: object) -> None:
+        """A server does not decode commands before it proposes them, so every member would pay for the allocation."""
         count = 5_000
         data = msgpack.packb([other] * count)
         assert count_fragments(data) == count
@@ -188,14 +189,14 @@ class TestFragments:
             tracemalloc.stop()
         assert peak_bytes < 30 * count, "an object takes 50 bytes and more"
 
-    def test_a_few_bytes_ask_for_no_memory(self) -> None:
+    def test_a_false_length_allocates_no_memory(self) -> None:
         with pytest.raises(Malformed):
             split_fragments(b"\xdd\x7f\xff\xff\xff" * 300)
 
 
 class TestOutcomes:
-    def test_have_these_bytes(self) -> None:
-        """Members hash them: another form is another state hash."""
+    def test_golden_bytes(self) -> None:
+        """Outcomes are part of the state hash, so their encoding must not change."""
         outcomes: list[Outcome] = [
             Computed(results=b"ab"),
             SessionExpired(applied_index=7),
@@ -212,17 +213,17 @@ class TestOutcomes:
 
 class TestCalls:
     @given(st.integers(0, 2**32 - 1), st.integers(0, 2**63 - 1))
-    def test_a_submit_survives_the_way(self, timeout_ms: int, attempt: int) -> None:
+    def test_a_submit_round_trips(self, timeout_ms: int, attempt: int) -> None:
         client_id, sequence, command_count = read_head(ONE)
         given = Attempt(key=(client_id, sequence, attempt), batch=ONE, command_count=command_count)
         assert decode_submit(encode_submit(ONE, timeout_ms=timeout_ms, attempt=attempt)) == (given, timeout_ms)
 
-    def test_a_submit_whose_batch_could_not_be_applied_is_rejected_at_the_door(self) -> None:
+    def test_a_submit_with_a_truncated_batch_is_malformed(self) -> None:
         with pytest.raises(Malformed):
             decode_submit(encode_submit(ONE[:-1], timeout_ms=1, attempt=1))
 
     @given(st.lists(st.binary(max_size=50), max_size=5), st.sampled_from(CONSISTENCIES))
-    def test_a_query_survives_the_way(self, requests: list[bytes], consistency: Consistency) -> None:
+    def test_a_query_round_trips(self, requests: list[bytes], consistency: Consistency) -> None:
         query = Query(timeout_ms=5, consistency=consistency, requests=requests)
         assert decode_query(encode_query(query)) == query
 

@@ -1,4 +1,7 @@
-"""Bytes of entries, genesis and messages: exact, one form each, and nothing but `CodecError` for what is not one."""
+"""The binary codec of log entries, the genesis record and Raft messages.
+
+Each value has exactly one encoding, which golden bytes pin. Invalid input raises `CodecError` and nothing else.
+"""
 
 from __future__ import annotations
 
@@ -69,15 +72,9 @@ members = st.lists(
     st.tuples(u32, ids, st.booleans()), max_size=5, unique_by=(lambda each: each[0], lambda each: each[1])
 )
 configurations = st.builds(
-    lambda listed_members, moves, annotations: Configuration(
-        members=tuple(
-            Member(member_id=a, directory_id=b, voter=c) for a, b, c in sorted(listed_members, key=lambda x: x[0])
-        ),
-        moves=tuple(
-            sorted(
-                Move(a[0], b[0]) for a, b in zip(listed_members[: 2 * moves : 2], listed_members[1::2], strict=False)
-            )
-        ),
+    lambda members, moves, annotations: Configuration(
+        members=tuple(Member(member_id=a, directory_id=b, voter=c) for a, b, c in sorted(members, key=lambda x: x[0])),
+        moves=tuple(sorted(Move(a[0], b[0]) for a, b in zip(members[: 2 * moves : 2], members[1::2], strict=False))),
         annotations=annotations,
     ),
     members,
@@ -338,23 +335,23 @@ class TestAConfigurationWithMovesAndAnnotations:
 
 
 class TestAnEntryOwnsItsBytes:
-    """Schedule 19: what an entry keeps is its own, whatever it came in, and is made once."""
+    """An entry's header is encoded only once, and a decoded entry does not keep its message alive (schedule 19)."""
 
     ENTRY = Entry(id=EntryId(5, 11), payload=Command(data=b"abc" * 100), stamp_ms=101)
 
-    def test_the_data_of_a_command_is_sent_and_written_as_it_came(self):
+    def test_encoding_does_not_copy_a_commands_data(self):
         head, data = entry_parts(self.ENTRY)
         assert data is self.ENTRY.payload.data
         assert entry_parts(self.ENTRY)[0] is head
 
-    def test_the_head_comes_to_the_others_with_the_entry(self):
-        """So that a follower packs none for its disk and its application."""
+    def test_a_decoded_entry_keeps_its_encoded_header(self):
+        """So a follower need not encode it again for its disk and its application."""
         message = encode_envelope(envelope(heartbeat(self.ENTRY)))
         (entry,) = decode_envelope(message).message.entries
         assert entry == self.ENTRY
         assert entry.head == entry_parts(self.ENTRY)[0]
 
-    def test_nothing_of_the_message_is_held(self):
+    def test_a_decoded_entry_holds_no_reference_to_the_message(self):
         """100 bytes of a payload must not keep eight megabytes of a message in memory."""
         message = encode_entry(self.ENTRY) + bytes(8 << 20)
         entry, _ = read_entry(message, 0, len(message))
@@ -369,18 +366,20 @@ class TestAnEntryOwnsItsBytes:
 class TestClusterId:
     """Computed, so that the same directories make one cluster whoever starts it."""
 
-    LINES = tuple(Member(member_id=number, directory_id=bytes([number]) * 16, voter=True) for number in (1, 2, 3))
+    GROUP_MEMBERS = tuple(
+        Member(member_id=number, directory_id=bytes([number]) * 16, voter=True) for number in (1, 2, 3)
+    )
 
     def test_the_order_of_the_members_does_not_matter(self):
-        assert cluster_id_of("g", self.LINES, b"") == cluster_id_of("g", reversed(self.LINES), b"")
+        assert cluster_id_of("g", self.GROUP_MEMBERS, b"") == cluster_id_of("g", reversed(self.GROUP_MEMBERS), b"")
 
-    def test_everything_else_does(self):
+    def test_the_name_members_and_settings_change_the_id(self):
         ids_seen = {
-            cluster_id_of("g", self.LINES, b""),
-            cluster_id_of("h", self.LINES, b""),
-            cluster_id_of("g", self.LINES[:2], b""),
-            cluster_id_of("g", self.LINES, b"x"),
-            cluster_id_of("gx", self.LINES, b""),
+            cluster_id_of("g", self.GROUP_MEMBERS, b""),
+            cluster_id_of("h", self.GROUP_MEMBERS, b""),
+            cluster_id_of("g", self.GROUP_MEMBERS[:2], b""),
+            cluster_id_of("g", self.GROUP_MEMBERS, b"x"),
+            cluster_id_of("gx", self.GROUP_MEMBERS, b""),
         }
         assert len(ids_seen) == 5
         assert {len(each) for each in ids_seen} == {16}
@@ -390,7 +389,7 @@ class TestClusterId:
 class TestRoundTrip:
     @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
-    def test_what_is_encoded_comes_back(self, values, encode, decode):
+    def test_every_value_round_trips(self, values, encode, decode):
         @given(values)
         @settings(max_examples=150, deadline=None, derandomize=True)
         def check(value):
@@ -419,7 +418,7 @@ class TestMalformed:
 
     @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
-    def test_changed_bytes_are_rejected_or_another_value_in_its_one_form(self, values, encode, decode):
+    def test_changed_bytes_are_rejected_or_are_the_canonical_form_of_a_value(self, values, encode, decode):
         @given(values, st.integers(0, 2**32))
         @settings(max_examples=100, deadline=None, derandomize=True)
         def check(value, seed):
@@ -474,13 +473,13 @@ class TestRejections:
 
     @pytest.mark.parametrize("data", [None, "RA", 5, bytearray(b"RA\x02\x10")])
     @pytest.mark.parametrize("decode", [decode_envelope, decode_hello, decode_ended, decode_genesis, decode_join])
-    def test_what_is_not_bytes_is_rejected(self, decode, data):
+    def test_input_that_is_not_bytes_is_rejected(self, decode, data):
         with pytest.raises(CodecError, match="not bytes"):
             decode(data)
 
     def test_an_impossible_configuration_is_rejected(self):
-        member = struct.pack("<I16sB", 1, b"D" * 16, 1)
-        payload = struct.pack("<H", 2) + member + member
+        member_bytes = struct.pack("<I16sB", 1, b"D" * 16, 1)
+        payload = struct.pack("<H", 2) + member_bytes + member_bytes
         with pytest.raises(CodecError, match="impossible configuration"):
             decode_entry(struct.pack("<BBqIQQI", CODEC_VERSION, 3, 0, 0, 1, 1, len(payload)) + payload)
 

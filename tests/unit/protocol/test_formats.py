@@ -1,4 +1,7 @@
-"""Bytes between processes and in the log: exact, checked, and rejected with one named error when they are not ours."""
+"""The encoding of an application's messages and settings: round trips, and `Malformed` for invalid input.
+
+The last tests cover `create_machine`, which builds a state machine from those settings.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +40,11 @@ anything = st.recursive(
 
 class TestEveryMessage:
     @pytest.mark.parametrize(("codec", "message"), MESSAGES, ids=lambda given: type(given).__name__)
-    def test_survives_the_way(self, codec: Codec[Any], message: Any) -> None:
+    def test_every_message_round_trips(self, codec: Codec[Any], message: Any) -> None:
         assert codec.decode(codec.encode(message)) == message
 
     @pytest.mark.parametrize(("codec", "message"), MESSAGES, ids=lambda given: type(given).__name__)
-    def test_is_malformed_when_cut_or_lengthened(self, codec: Codec[Any], message: Any) -> None:
+    def test_a_truncated_or_extended_message_is_malformed(self, codec: Codec[Any], message: Any) -> None:
         encoded = codec.encode(message)
         for wrong in [*(encoded[:length] for length in range(len(encoded))), encoded + b"\x00"]:
             with pytest.raises(Malformed):
@@ -50,7 +53,7 @@ class TestEveryMessage:
     @pytest.mark.parametrize("codec", {id(codec): codec for codec, _ in MESSAGES}.values(), ids=lambda _: "codec")
     @settings(max_examples=20)
     @given(anything)
-    def test_is_a_message_or_malformed_whatever_the_bytes(self, codec: Codec[Any], value: Any) -> None:
+    def test_random_input_decodes_or_raises_malformed(self, codec: Codec[Any], value: Any) -> None:
         data = codec.encode(next(message for of, message in MESSAGES if of is codec))[:1] + msgpack.packb(value)
         try:
             message = codec.decode(data)
@@ -58,45 +61,45 @@ class TestEveryMessage:
             return
         assert codec.decode(codec.encode(message)) == message
 
-    def test_of_another_version_is_malformed(self) -> None:
+    def test_another_version_is_malformed(self) -> None:
         encoded = application_messages.READ.encode(Read())
         with pytest.raises(Malformed, match=f"version {application_messages.EXCHANGE_VERSION}"):
             application_messages.READ.decode(b"\x01" + encoded[1:])
 
-    def test_is_never_unpickled(self) -> None:
+    def test_a_pickle_is_malformed(self) -> None:
         with pytest.raises(Malformed):
             application_messages.READ.decode(pickle.dumps(Read()))
 
     @pytest.mark.parametrize("value", [["x"], [-1, 1], [2**63, 1], [1.0, 1], [True, 1], [None, 1], [1, 1, 1], {}, 7])
-    def test_with_a_field_of_the_wrong_kind_is_malformed(self, value: Any) -> None:
+    def test_a_field_of_the_wrong_type_is_malformed(self, value: Any) -> None:
         started: Codec[Started] = Codec(Started, version=1)
         with pytest.raises(Malformed):
             started.decode(b"\x01" + msgpack.packb(value))
 
     @pytest.mark.parametrize("tag", [-1, 11, "0", None, True])
-    def test_of_an_unknown_kind_is_malformed(self, tag: Any) -> None:
+    def test_an_unknown_kind_is_malformed(self, tag: Any) -> None:
         with pytest.raises(Malformed):
             ANSWER.decode(b"\x02" + msgpack.packb([tag]))
 
     @pytest.mark.slow
-    def test_that_promises_more_items_than_allowed_is_malformed_before_room_is_made_for_them(self) -> None:
+    def test_too_many_items_are_malformed(self) -> None:
         many: Codec[tuple[Read, ...]] = Codec(tuple[Read, ...], version=1)
         assert many.decode(b"\x01" + msgpack.packb([[]] * ITEMS_MAX)) == (Read(),) * ITEMS_MAX
         with pytest.raises(Malformed, match="not msgpack"):
             many.decode(b"\x01" + msgpack.packb([[]] * (ITEMS_MAX + 1)))
 
-    def test_that_nests_without_end_is_malformed(self) -> None:
+    def test_very_deep_nesting_is_malformed(self) -> None:
         with pytest.raises(Malformed):
             ANSWER.decode(b"\x02" + b"\x91" * 100_000)
 
-    def test_says_nothing_of_the_values_in_a_complaint(self) -> None:
+    def test_the_error_does_not_quote_values(self) -> None:
         with pytest.raises(Malformed) as rejected:
             application_messages.READ.decode(application_messages.READ.encode(Read())[:1] + msgpack.packb(["secret"]))
         assert "secret" not in str(rejected.value)
 
 
 class TestAnApplyCall:
-    """Its entries stand in it as on disks and wires (docs/internals/formats.md)."""
+    """Its entries have the same encoding as on disk (docs/internals/formats.md)."""
 
     ENTRIES = (
         Entry(id=EntryId(Term(2), LogIndex(8)), payload=Command(data=b"abc"), stamp_ms=5),
@@ -105,19 +108,19 @@ class TestAnApplyCall:
     )
     CALL = b"".join(application_messages.encode_apply(EPOCH, LogIndex(8), ENTRIES, {LogIndex(8): 41}))
 
-    def test_says_what_each_entry_carries_and_which_the_application_proposed(self) -> None:
+    def test_entries_and_proposal_numbers_round_trip(self) -> None:
         assert application_messages.decode_apply(self.CALL) == Apply(
             epoch=EPOCH, first_index=LogIndex(8), entries=self.ENTRIES, proposals={LogIndex(8): 41}
         )
 
-    def test_begins_with_its_version_its_epoch_and_its_place(self) -> None:
+    def test_the_call_begins_with_version_epoch_and_first_index(self) -> None:
         assert self.CALL.hex().startswith("03" + EPOCH.hex() + "0800000000000000" + "03000000" + "01000000")
 
-    def test_without_entries_is_one(self) -> None:
+    def test_a_call_may_have_no_entries(self) -> None:
         probe = b"".join(application_messages.encode_apply(EPOCH, LogIndex(8), [], {}))
         assert application_messages.decode_apply(probe) == Apply(epoch=EPOCH, first_index=LogIndex(8), entries=())
 
-    def test_is_malformed_when_cut_lengthened_or_of_another_version(self) -> None:
+    def test_a_truncated_extended_or_other_version_call_is_malformed(self) -> None:
         cut = [self.CALL[:length] for length in range(len(self.CALL))]
         for wrong in (*cut, self.CALL + b"\x00", b"\x01" + self.CALL[1:]):
             with pytest.raises(Malformed):
@@ -126,11 +129,11 @@ class TestAnApplyCall:
         settings_bytes = encode_settings(ApplicationSettings(sessions=SessionLimits(), machine=b"m"))
         assert settings_bytes.hex() == "039294cd8000ce00800000ce000186a0ce0036ee80c4016d"
 
-    def test_survive_the_way(self) -> None:
+    def test_settings_round_trip(self) -> None:
         given_settings = ApplicationSettings(sessions=SessionLimits(commands_max=5), machine=b"limits")
         assert decode_settings(encode_settings(given_settings)) == given_settings
 
-    def test_with_a_limit_of_nothing_are_rejected(self) -> None:
+    def test_settings_with_a_limit_of_zero_are_rejected(self) -> None:
         with pytest.raises(ConfigError, match="commands_max"):
             decode_settings(b"\x03" + msgpack.packb([[0, 1, 1, 1], b""]))
 
@@ -152,7 +155,7 @@ class TestCreateMachine:
         assert isinstance(machine, Configured)
         assert machine.settings_bytes == b"settings"
 
-    def test_what_lacks_a_method_is_rejected_by_name(self) -> None:
+    def test_missing_methods_are_named(self) -> None:
         class Half:
             def apply(self, index: int, command: bytes) -> bytes:
                 return b""

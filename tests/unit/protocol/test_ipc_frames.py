@@ -1,4 +1,4 @@
-"""Frames on the sockets of a node: found in any stream, and nothing else is."""
+"""The framing on a node's Unix sockets: golden bytes, `FrameReader` on any stream, and the socket's address."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ class TestFormat:
             "ARCHIVE_STATE": 23,
         }
 
-    def test_a_payload_that_nobody_would_read_is_not_made(self) -> None:
+    def test_an_oversized_payload_fails_an_assertion(self) -> None:
         with pytest.raises(AssertionError, match="at most 67108864"):
             encode_frame(IpcKind.APPLY, 1, bytes(PAYLOAD_BYTES_MAX + 1))
 
@@ -89,7 +89,7 @@ class TestReader:
         assert list(reader.feed(second[-1:])) == [IpcFrame(kind=IpcKind.PROPOSE, number=2, payload=b"data")]
 
     @given(st.binary(max_size=200))
-    def test_whatever_the_bytes_are_they_are_frames_or_malformed(self, noise: bytes) -> None:
+    def test_random_bytes_give_frames_or_malformed(self, noise: bytes) -> None:
         found = []
         try:
             for frame in FrameReader().feed(noise):
@@ -103,21 +103,21 @@ class TestReader:
         with pytest.raises(Malformed, match=f"kind {kind}, length 5"):
             list(FrameReader().feed(head(5, kind)))
 
-    def test_a_longer_payload_than_ever_sent_is_rejected_before_it_comes(self) -> None:
+    def test_an_oversized_payload_is_rejected_by_its_header(self) -> None:
         assert list(FrameReader().feed(head(PAYLOAD_BYTES_MAX, IpcKind.APPLY))) == []
         with pytest.raises(Malformed, match="length 67108865"):
             list(FrameReader().feed(head(PAYLOAD_BYTES_MAX + 1, IpcKind.APPLY)))
 
-    def test_an_answer_to_a_client_may_hold_a_thousand_values(self) -> None:
+    def test_an_answer_to_a_client_may_exceed_the_payload_limit(self) -> None:
         assert list(FrameReader().feed(head(2**32 - 1, IpcKind.ANSWER))) == []
 
-    def test_what_came_before_the_malformed_bytes_is_still_given(self) -> None:
+    def test_frames_before_the_malformed_bytes_are_still_returned(self) -> None:
         stream = FrameReader().feed(encode_frame(IpcKind.READ, 1, b"") + head(0, 99))
         assert next(stream).number == 1
         with pytest.raises(Malformed):
             next(stream)
 
-    def test_it_keeps_nothing_but_the_frame_that_is_not_complete(self) -> None:
+    def test_the_reader_buffers_only_the_incomplete_frame(self) -> None:
         payload_bytes = 64 * 1024
         frame = encode_frame(IpcKind.APPLY, 1, bytes(payload_bytes))
         reader, count = FrameReader(), 0
@@ -139,7 +139,7 @@ class TestAddress:
         address = listener_address("session_2026", "prod", MemberId(0))
         assert address == "\0raft-actors-" + "83564d33d17f88e273c339a174ab9abe"
 
-    def test_it_names_the_session_the_group_and_the_member(self) -> None:
+    def test_the_address_depends_on_session_group_and_member(self) -> None:
         addresses = {
             listener_address(session, group, MemberId(member))
             for session in ("s1", "s2")
@@ -148,7 +148,7 @@ class TestAddress:
         }
         assert len(addresses) == 8
 
-    def test_it_is_an_abstract_name_that_fits_whatever_the_group_is_called(self) -> None:
+    def test_the_address_is_abstract_and_fits_for_any_group_name(self) -> None:
         address = listener_address("session_" + "9" * 100, "g" * 64, MemberId(2**31))
         assert address.startswith("\0")
         assert len(address) <= 108  # sun_path

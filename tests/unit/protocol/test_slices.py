@@ -1,4 +1,4 @@
-"""A state cut into slices gives the state back, whatever its fragments, and whichever slice is asked for again."""
+"""`StateSlicer` cuts a state machine's snapshot, a stream of fragments, into checksummed slices for transfer."""
 
 from __future__ import annotations
 
@@ -33,8 +33,8 @@ def slicer_of(*fragments: bytes) -> StateSlicer:
     return StateSlicer(LAST, iter(fragments))
 
 
-def whole(slice_: Slice, data: bytes) -> bytes:
-    """The bytes as whoever receives them reads them."""
+def received_bytes(slice_: Slice, data: bytes) -> bytes:
+    """Encodes, decodes and verifies a slice as its receiver would, and returns its bytes."""
     travelled = SLICE.decode(SLICE.encode(slice_))
     return b"".join(checked(travelled, memoryview(data)))
 
@@ -54,9 +54,9 @@ SIZES = st.integers(min_value=1, max_value=60)
 
 class TestAWholeState:
     @given(fragments=FRAGMENTS, bytes_max=SIZES)
-    def test_any_fragments_in_slices_of_any_size_give_it_back(self, fragments: list[bytes], bytes_max: int) -> None:
+    def test_slices_of_any_size_add_up_to_the_state(self, fragments: list[bytes], bytes_max: int) -> None:
         given_slices = list(rest_of(slicer_of(*fragments), bytes_max))
-        assert b"".join(whole(*each) for each in given_slices) == b"".join(fragments)
+        assert b"".join(received_bytes(*each) for each in given_slices) == b"".join(fragments)
         offset = 0
         for slice_, data in given_slices:
             assert (slice_.last, slice_.offset, slice_.size) == (LAST, offset, len(data))
@@ -65,16 +65,16 @@ class TestAWholeState:
         assert [slice_.ends for slice_, _ in given_slices] == [False] * (len(given_slices) - 1) + [True]
 
     @given(fragments=FRAGMENTS, bytes_max=SIZES, seed=st.integers(0, 99))
-    def test_and_so_they_do_when_slices_are_lost_and_asked_for_in_smaller_parts(
+    def test_slices_add_up_when_lost_ones_are_repeated_in_smaller_parts(
         self, fragments: list[bytes], bytes_max: int, seed: int
     ) -> None:
-        """Whoever receives one asks at the offset that he is at, which may lie within the slice given last."""
+        """The receiver asks for its current offset, which may lie within the last slice."""
         slicer, received, ends, rng = slicer_of(*fragments), b"", False, random.Random(seed)
         while not ends:
             found = slicer.again(len(received), rng.randrange(1, 60)) or slicer.read(bytes_max)
             assert found[0].offset == len(received)
             if rng.random() < 0.5:  # else it is lost
-                received += whole(*found)
+                received += received_bytes(*found)
                 ends = found[0].ends
         assert received == b"".join(fragments)
 
@@ -92,61 +92,61 @@ class TestAWholeState:
         ]
 
 
-class TestOnceMore:
+class TestRepeatingASlice:
     @pytest.mark.parametrize("offset", range(10, 20))
     @pytest.mark.parametrize("bytes_max", [1, 3, 10, 99])
-    def test_any_part_of_the_slice_given_last(self, offset: int, bytes_max: int) -> None:
+    def test_any_part_of_the_last_slice_can_be_repeated(self, offset: int, bytes_max: int) -> None:
         slicer = slicer_of(bytes(range(30)))
         slicer.read(10), slicer.read(10)
         found = slicer.again(offset, bytes_max)
         assert found is not None
-        assert whole(*found) == bytes(range(offset, min(offset + bytes_max, 20)))
+        assert received_bytes(*found) == bytes(range(offset, min(offset + bytes_max, 20)))
         assert (found[0].offset, found[0].last, found[0].ends) == (offset, LAST, False)
         assert slicer.offset == 20, "the next one is where it was"
 
     @pytest.mark.parametrize("offset", [0, 9, 20, 21])
-    def test_what_lies_outside_of_it_is_not_there(self, offset: int) -> None:
+    def test_an_offset_outside_the_last_slice_returns_none(self, offset: int) -> None:
         slicer = slicer_of(bytes(range(30)))
         assert slicer.again(0, 10) is None, "nothing was given yet"
         slicer.read(10), slicer.read(10)
         assert slicer.again(offset, 10) is None
 
-    def test_only_the_part_that_reaches_the_end_ends(self) -> None:
+    def test_only_the_final_part_is_marked_as_the_end(self) -> None:
         slicer = slicer_of(bytes(10))
         assert slicer.read(99)[0].ends
         parts = [slicer.again(offset, 4) for offset in (0, 4, 8)]
         assert [part[0].ends for part in parts if part is not None] == [False, False, True]
 
-    def test_the_empty_one_at_the_end_too(self) -> None:
-        """A state whose last fragment fills a slice: that it ended is found out with the next one."""
+    def test_an_empty_final_slice_can_be_repeated(self) -> None:
+        """If the last fragment fills a slice exactly, only the next slice reveals the end."""
         slicer = slicer_of(bytes(10), b"")
         assert not slicer.read(10)[0].ends
         last = slicer.read(10)
         assert (last[0].offset, last[0].size, last[0].ends) == (10, 0, True)
         assert slicer.again(10, 5) == last
 
-    def test_a_slice_that_was_lost_in_the_object_store_comes_inline_and_the_state_continues_behind_it(self) -> None:
+    def test_the_state_continues_after_a_lost_slice_is_repeated_inline(self) -> None:
         state = random.Random(3).randbytes(5 * INLINE_BYTES_MAX)
         slicer, received = slicer_of(state), b""
         slicer.read(2 * INLINE_BYTES_MAX + 100)
         while (found := slicer.again(len(received), INLINE_BYTES_MAX)) is not None:
             assert len(found[1]) <= INLINE_BYTES_MAX
-            received += whole(*found)
+            received += received_bytes(*found)
         assert len(received) == slicer.offset
-        received += b"".join(whole(*each) for each in rest_of(slicer, INLINE_BYTES_MAX))
+        received += b"".join(received_bytes(*each) for each in rest_of(slicer, INLINE_BYTES_MAX))
         assert received == state
 
 
 class TestShortSteps:
-    """The application's loop serves others between two of them (C14)."""
+    """`gather` works in short steps, so that the event loop can serve clients in between (bug C14)."""
 
-    def test_many_small_fragments_are_taken_some_at_a_time(self) -> None:
+    def test_a_step_takes_a_bounded_number_of_fragments(self) -> None:
         taken = itertools.count()
         slicer = StateSlicer(LAST, (b"%d" % next(taken) for _ in range(2 * STEP_FRAGMENTS + 1)))
         assert not slicer.gather(10**9)
         assert next(taken) == STEP_FRAGMENTS
 
-    def test_large_ones_until_there_is_enough_for_a_step(self) -> None:
+    def test_a_step_takes_a_bounded_number_of_bytes(self) -> None:
         half = bytes(STEP_BYTES // 2)
         slicer = slicer_of(half, half, half, half, half)
         assert [slicer.gather(10**9) for _ in range(3)] == [False, False, True]
@@ -157,7 +157,7 @@ class TestShortSteps:
         assert slicer.gather(10)
         assert len(list(fragments)) == 90
 
-    def test_what_the_machine_raises_is_raised(self) -> None:
+    def test_an_exception_from_the_machine_propagates(self) -> None:
         def failing() -> Iterator[bytes]:
             yield b"x"
             raise ZeroDivisionError
@@ -167,7 +167,7 @@ class TestShortSteps:
 
 
 class TestWhatArrivesDamaged:
-    """C15: a flipped bit is found where it is received, and goes no further."""
+    """The receiver detects damage before it uses the bytes (bug C15)."""
 
     DATA = bytes(range(100))
 
@@ -176,26 +176,26 @@ class TestWhatArrivesDamaged:
         monkeypatch.setattr(slices, "CHUNK_BYTES_MAX", 40)
 
     @pytest.mark.parametrize("bit", [0, 39 * 8 + 7, 40 * 8, 99 * 8 + 3])
-    def test_a_flipped_bit(self, bit: int) -> None:
+    def test_a_flipped_bit_is_malformed(self, bit: int) -> None:
         data = bytearray(self.DATA)
         data[bit // 8] ^= 1 << bit % 8
         with pytest.raises(Malformed, match="does not match its checksum"):
-            whole(describe(LAST, 5, self.DATA, ends=True), bytes(data))
+            received_bytes(describe(LAST, 5, self.DATA, ends=True), bytes(data))
 
-    def test_what_comes_before_it_is_given(self) -> None:
+    def test_chunks_before_the_damage_are_returned(self) -> None:
         fragments = checked(describe(LAST, 0, self.DATA, ends=True), memoryview(self.DATA[:-1] + b"!"))
         assert [bytes(next(fragments)), bytes(next(fragments))] == [self.DATA[:40], self.DATA[40:80]]
         with pytest.raises(Malformed):
             next(fragments)
 
     @pytest.mark.parametrize("data", [DATA[:-1], DATA + b"!", b""])
-    def test_another_size(self, data: bytes) -> None:
+    def test_a_wrong_size_is_malformed(self, data: bytes) -> None:
         with pytest.raises(Malformed, match="for a snapshot slice of 100 bytes"):
-            whole(describe(LAST, 0, self.DATA, ends=True), data)
+            received_bytes(describe(LAST, 0, self.DATA, ends=True), data)
 
     @pytest.mark.parametrize("count", [0, 2, 4])
-    def test_another_number_of_checksums(self, count: int) -> None:
+    def test_a_wrong_number_of_checksums_is_malformed(self, count: int) -> None:
         slice_ = describe(LAST, 0, self.DATA, ends=True)
         slice_ = replace(slice_, checksums=(*slice_.checksums, 0)[:count])
         with pytest.raises(Malformed, match=f"and {count} checksums"):
-            whole(slice_, self.DATA)
+            received_bytes(slice_, self.DATA)

@@ -1,4 +1,4 @@
-"""Queues of tasks on `kv_store`, whose consumers poll often."""
+"""Fixtures for Ray Serve tasks: `app` is a task queue on the in-memory `kv_store`, and `apps(...)` makes others."""
 
 from __future__ import annotations
 

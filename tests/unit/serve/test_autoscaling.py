@@ -1,4 +1,7 @@
-"""The number of replicas follows the queue, and the policy never waits."""
+"""`QueueLengthPolicy` scales a Ray Serve deployment by the length of its task queue, and never blocks on the store.
+
+The store is in memory, and Serve's autoscaling context is a fake.
+"""
 
 from __future__ import annotations
 
@@ -22,13 +25,13 @@ def context(replicas: int = 3, requests: int = 0) -> Any:
 
 @pytest.fixture
 def policy(kv_store: kv.Client) -> Iterator[QueueLengthPolicy]:
-    """Its last poll ends before the store does."""
+    """A policy whose polling thread is joined before the store closes."""
     yield (given := QueueLengthPolicy(queue_name="q", poll_interval_s=0.001))
     if given._polling is not None:
         given._polling.join(LONG_S)
 
 
-def test_it_counts_requests_and_the_tasks_that_wait_or_run(
+def test_the_policy_counts_requests_and_waiting_and_running_tasks(
     app: App, policy: QueueLengthPolicy, kv_clock: ManualClock
 ) -> None:
     app.enqueue("later", countdown=5)
@@ -40,7 +43,7 @@ def test_it_counts_requests_and_the_tasks_that_wait_or_run(
         until(lambda: policy(context(replicas=0, requests=4)) == (4.5, {"queue_length": 5}))
 
 
-def test_it_keeps_the_replicas_while_the_store_is_silent(
+def test_the_policy_keeps_the_replicas_while_the_store_is_silent(
     app: App, policy: QueueLengthPolicy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(autoscaling, "STALE_S", 0.05)
@@ -54,7 +57,7 @@ def test_it_keeps_the_replicas_while_the_store_is_silent(
     until(lambda: policy(context())[0] == 0)
 
 
-def test_it_waits_for_a_missing_store(
+def test_the_policy_keeps_the_replicas_until_the_store_exists(
     app: App, policy: QueueLengthPolicy, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def reject(name: str) -> None:

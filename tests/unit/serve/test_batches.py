@@ -1,4 +1,8 @@
-"""Tasks that share a claim: they share commits too, and none waits for another or suffers from it."""
+"""A Serve task consumer claims several tasks at once. They share commits, but must not delay or fail each other.
+
+`app` is a task queue on the in-memory `kv_store`, and `app.start(name=handler)` starts a consumer. A `Gate` is a
+handler that blocks until the test opens it.
+"""
 
 from __future__ import annotations
 
@@ -88,7 +92,7 @@ def test_a_retry_does_not_bring_back_a_task_that_was_just_revoked(
     assert [item.key for item in app.queue.state().items] == ["slow"]
 
 
-def test_a_rejected_end_holds_up_no_other(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_rejected_result_delays_no_other_result(app: App, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "GATHER_STEP_S", 0.1)
     tasks = enqueue_all(app, "make", [1, 50_000, 3])
     app.store.set_quota(app.store.quota().state_bytes)
@@ -112,7 +116,7 @@ def test_items_that_are_no_tasks_do_not_wait_for_a_slow_one(app: App, slow: Gate
     assert app.store.get("serve/records/q/slow")["runs"] == 0, "handing the claim back has cost no run"
 
 
-def test_an_item_that_has_to_return_is_not_acknowledged_with_the_others(app: App) -> None:
+def test_an_item_that_must_be_requeued_is_not_acknowledged_with_the_others(app: App) -> None:
     later, other = app.enqueue("wait", 1), app.enqueue("wait", 2)
     app.store.put(f"serve/records/q/{later}", {"format": 99})
     gate = Gate()
@@ -127,14 +131,16 @@ def test_an_item_that_has_to_return_is_not_acknowledged_with_the_others(app: App
     )
 
 
-def test_a_run_does_not_end_the_next_task_of_its_id(app: App, slow: Gate, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_old_run_does_not_complete_a_new_task_with_the_same_id(
+    app: App, slow: Gate, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(processing, "POLL_S", LONG_S)
     gate = Gate()
     app.enqueue("wait", "old", task_id="a")
     app.start(2, slow=slow, wait=gate)
     until(lambda: gate.entered == ["old"])
     app.cancel("a")
-    app.store.delete("serve/records/q/a")  # as its expiry does
+    app.store.delete("serve/records/q/a")  # as if the record had expired
     app.enqueue("wait", "new", task_id="a")
     gate.open()
     assert app.ended("a") == ("SUCCESS", "new")

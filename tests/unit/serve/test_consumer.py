@@ -1,4 +1,8 @@
-"""A consumer's concurrency, start, stop and reports, alone and attached to a replica."""
+"""The consumer of Ray Serve tasks: concurrency, start, stop and metrics, alone and inside a fake Serve replica.
+
+`app` is a task queue on the in-memory `kv_store`, and `app.start(name=handler)` starts a consumer. A `Gate` is a
+handler that blocks until the test opens it.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from tests.support.kv.tasks import EXPIRY_S, App, Gate, behind_a_decorator
 from tests.support.kv.waiters import LONG_S, until
 
 
-def test_it_runs_and_claims_as_many_tasks_as_its_concurrency(app: App) -> None:
+def test_a_consumer_claims_and_runs_as_many_tasks_as_its_concurrency(app: App) -> None:
     gate = Gate()
     tasks = [app.enqueue("wait", number) for number in range(5)]
     app.start(3, wait=gate)
@@ -66,7 +70,7 @@ def test_a_stop_lets_running_tasks_end_and_begins_no_other(app: App) -> None:
     ],
     ids=["missing", "at the claim", "before the run", "after the run"],
 )
-def test_it_waits_for_a_store_that_is_missing_or_down(
+def test_a_consumer_waits_for_a_store_that_is_missing_or_down(
     app: App, monkeypatch: pytest.MonkeyPatch, owner: Any, call: str, failure: Exception
 ) -> None:
     def reject(*_: Any, **__: Any) -> None:
@@ -83,7 +87,7 @@ def test_it_waits_for_a_store_that_is_missing_or_down(
 
 
 class Instance:
-    """Has what `@task_consumer` gives a class."""
+    """Imitates an instance of a class decorated with Serve's `@task_consumer`."""
 
     def __init__(self) -> None:
         self.events: list[str] = []
@@ -124,7 +128,7 @@ class TestInAReplica:
         assert replica.instance_of([abs, [].append]) is None
 
     @pytest.mark.parametrize("kind", [Checked, CheckedAsync, CheckedBehindADecorator])
-    def test_it_starts_with_the_first_health_check_that_passes(self, app: App, kind: type[Checked]) -> None:
+    def test_the_consumer_starts_with_the_first_passing_health_check(self, app: App, kind: type[Checked]) -> None:
         instance, task = kind(), app.enqueue("id", 1)
         replica.attach(instance, consumer := app.consumer(id=abs))
         with pytest.raises(AssertionError):
@@ -143,7 +147,7 @@ class TestInAReplica:
 
         asyncio.run(live())
 
-    def test_its_death_fails_the_health_check(self, app: App) -> None:
+    def test_a_dead_consumer_fails_the_health_check(self, app: App) -> None:
         instance = Instance()
         app.queue.configure(tries=3)
         replica.attach(instance, consumer := app.consumer(4))
@@ -152,7 +156,7 @@ class TestInAReplica:
         with pytest.raises(DaemonFailed, match=r"InvalidArgument: this queue, .* has"):
             check_health(instance)
 
-    def test_coroutines_run_on_its_loop_and_end_before_its_destructor(self, app: App) -> None:
+    def test_coroutines_run_on_the_replicas_loop_and_end_before_its_destructor(self, app: App) -> None:
         instance, task = Instance(), app.enqueue("wait")
 
         async def live() -> None:

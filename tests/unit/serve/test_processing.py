@@ -1,4 +1,8 @@
-"""What becomes of a task, whatever its handler, its consumer and the store do."""
+"""How a consumer processes a Ray Serve task: results, retries, cancellation, time limits, a full store, crashes.
+
+`app` is a task queue on the in-memory `kv_store`, and `app.start(name=handler)` starts a consumer. A `Gate` is a
+handler that blocks until the test opens it.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +98,7 @@ class TestResults:
         ],
         ids=["no pickle", "too large", "too large with its record"],
     )
-    def test_one_that_cannot_be_stored_fails_the_task_at_once(
+    def test_a_result_that_cannot_be_stored_fails_the_task_at_once(
         self, app: App, result: Any, error: error_cases.Case
     ) -> None:
         app.start(make=lambda: result)
@@ -113,7 +117,7 @@ class TestResults:
         app.queue.join(timeout_s=LONG_S)
         assert sum(reads) == 1
 
-    def test_one_that_cannot_be_unpickled_is_an_error_of_its_reader(self, app: App) -> None:
+    def test_a_result_that_cannot_be_unpickled_raises_in_its_reader(self, app: App) -> None:
         app.start(make=OnlyItsWriterReads)
         with pytest.raises(kv.ValueUnreadable):
             app.ended(app.enqueue("make"))
@@ -134,10 +138,10 @@ class TestResults:
         ],
         ids=["unreadable", "no pickle", "too large", "forbidden"],
     )
-    def test_an_exception_that_cannot_travel_keeps_its_text(
+    def test_an_exception_that_cannot_be_stored_keeps_its_text(
         self, apps: Apps, failure: Exception, own: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(LOG, "disabled", True)  # xdist cannot send a report whose log has half a character
+        monkeypatch.setattr(LOG, "disabled", True)  # xdist cannot send a report whose log has a lone surrogate
         app = apps(max_retries=0, own=own)
         app.start(fail=raising(failure))
         status, result = app.ended(app.enqueue("fail", bytes(2**19)))
@@ -145,8 +149,8 @@ class TestResults:
         assert text in str(result)
 
 
-class TestNoRoom:
-    def test_a_result_waits_for_room(self, apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
+class TestAFullStore:
+    def test_a_large_result_waits_for_free_space(self, apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
         app, calls = apps(own={"store_full_timeout_s": 3600}), []
         task = app.enqueue("make")
         app.store.set_quota(1)
@@ -156,7 +160,7 @@ class TestNoRoom:
         app.store.set_quota(2**20)
         assert (app.ended(task), calls) == (("SUCCESS", bytes(5000)), [1])
 
-    def test_small_results_and_retries_need_none(self, apps: Apps) -> None:
+    def test_small_results_and_retries_need_no_free_space(self, apps: Apps) -> None:
         app, outcomes = apps(own={"backoff_s": (0, 0), "store_full_timeout_s": 3600}), iter([0, 0, 1])
         task = app.enqueue("invert")
         app.store.set_quota(1)
@@ -230,7 +234,7 @@ class TestRetries:
 
 
 class TestUnprocessable:
-    def test_an_unknown_name(self, app: App) -> None:
+    def test_a_task_without_a_handler_fails(self, app: App) -> None:
         app.start(id=abs)
         status, failure = app.ended(task := app.enqueue("other", 1, kwargs={"a": 2}))
         assert (status, type(failure), app.letters("failed")) == ("FAILURE", serve.TaskUnprocessable, [])
@@ -238,12 +242,12 @@ class TestUnprocessable:
         assert (name, task_id, args, kwargs) == ("other", task, "[1]", "{'a': 2}")
         assert "no handler named 'other'" in message
 
-    def test_arguments_that_cannot_be_unpickled(self, app: App) -> None:
+    def test_a_task_with_unreadable_arguments_fails(self, app: App) -> None:
         app.start(id=abs)
         assert type(app.ended(app.enqueue("id", OnlyItsWriterReads()))[1]) is serve.TaskUnprocessable
         assert len(app.letters("bad")) == 1
 
-    def test_an_item_that_is_no_task(self, app: App) -> None:
+    def test_an_item_that_is_not_a_task_becomes_a_dead_letter(self, app: App) -> None:
         app.queue.put("stray")
         app.start(id=abs)
         until(lambda: [letter[2] for letter in app.letters("bad")] == ["['stray']"])
@@ -274,19 +278,19 @@ class TestCancellation:
         until(lambda: [report.get("REVOKED") for report in app.metrics()["consumers"].values()] == [1])
         assert (app.status(task), caplog.text) == (("REVOKED", None), "")
 
-    def test_a_run_does_not_end_the_next_task_of_its_id(self, app: App, kv_clock: ManualClock) -> None:
+    def test_an_old_run_does_not_complete_a_new_task_with_the_same_id(self, app: App, kv_clock: ManualClock) -> None:
         gate = Gate()
         app.start(wait=gate)
         app.enqueue("wait", "old", task_id="a")
         until(lambda: gate.entered == ["old"])
         app.cancel("a")
-        app.store.delete("serve/records/q/a")  # as its expiry does
+        app.store.delete("serve/records/q/a")  # as if the record had expired
         app.enqueue("wait", "new", task_id="a")
         gate.open()
         assert app.ended("a") == ("SUCCESS", "new")
 
     @pytest.mark.parametrize(("number", "max_retries"), [(1, 0), (0, 0), (0, 3)], ids=["result", "failure", "retry"])
-    def test_the_end_of_a_running_function_is_dropped(self, apps: Apps, number: int, max_retries: int) -> None:
+    def test_the_outcome_of_a_cancelled_function_is_dropped(self, apps: Apps, number: int, max_retries: int) -> None:
         app, gate = apps(max_retries=max_retries), Gate()
         app.start(invert=lambda n: 1 / gate(n))
         task = app.enqueue("invert", number)
@@ -296,7 +300,7 @@ class TestCancellation:
         app.close()
         assert (app.status(task), app.letters("failed"), app.letters("q")) == (("REVOKED", None), [], [])
 
-    def test_the_end_of_a_legacy_task_is_dropped_too(self, app: App) -> None:
+    def test_the_outcome_of_a_cancelled_legacy_task_is_dropped(self, app: App) -> None:
         """Its item stays with its claim, so only the record says that it is revoked."""
         gate, key = Gate(), f"serve/records/q/{app.enqueue('wait', 1, task_id='a')}"
         app.store.commit(then={"serve/tasks/a": app.store.get(key)})
@@ -394,7 +398,7 @@ class TestTimeLimits:
         until(lambda: app.queue.state().delayed == 1)
 
 
-class TestDeaths:
+class TestConsumerCrashes:
     def test_a_long_task_keeps_its_claim(self, app: App, kv_clock: ManualClock) -> None:
         gate = Gate()
         app.start(2, wait=gate)
@@ -496,7 +500,7 @@ class TestDeaths:
         until(lambda: [report["running"] for report in app.metrics()["consumers"].values()] == [2])
         assert app.cancel(task)
         if is_id_reused:
-            app.store.delete(f"serve/records/q/{task}")  # as its expiry does
+            app.store.delete(f"serve/records/q/{task}")  # as if the record had expired
             app.enqueue("wait", "new", task_id=task)
         gate.open()
         app.queue.join(timeout_s=LONG_S)
@@ -504,7 +508,7 @@ class TestDeaths:
         assert gate.entered == ["suspect"] + ["new"] * is_id_reused
 
     @pytest.mark.parametrize(("deaths", "text"), [(1, "[1]"), (2, "<unreadable>")])
-    def test_arguments_that_may_be_the_killer_stay_shut(
+    def test_arguments_that_may_have_caused_the_crash_are_not_unpickled(
         self, apps: Apps, kv_clock: ManualClock, deaths: int, text: str
     ) -> None:
         app = apps(max_retries=0)

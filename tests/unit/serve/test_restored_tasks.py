@@ -1,4 +1,7 @@
-"""A consumer that outlives a restore ends no task with a claim from before it."""
+"""A Serve task consumer keeps running while its store is restored. A run from before must not store its result.
+
+The servers run in this process. A `Gate` is a handler that blocks until the test opens it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A producer's calls, and the settings."""
+"""The producer's side of Ray Serve tasks: enqueue, status, cancel, the stored format, and the settings.
+
+`app` is a task queue on the in-memory `kv_store`, and `app.start(name=handler)` starts a consumer.
+"""
 
 from __future__ import annotations
 
@@ -141,17 +144,17 @@ class TestLegacyRecords:
         app.store.put("serve/tasks/a", {"format": 1, "name": "invert", "created_at": 1.0, **state})
         app.queue.put([[2], {}], key="a")
 
-    def test_its_task_runs_again_and_ends_in_a_full_store(self, apps: Callable[..., App]) -> None:
+    def test_a_legacy_task_is_retried_and_ends_in_a_full_store(self, apps: Callable[..., App]) -> None:
         app, factors = apps(own={"backoff_s": (0, 0)}), iter([0, 1])
         app.store.set_quota(1)
         app.start(invert=lambda number: 1 / (number * next(factors)))
         assert (app.ended("a"), list(app.store.scan())) == (("SUCCESS", 0.5), ["serve/tasks/a"])
 
-    def test_its_id_is_taken_in_every_queue(self, apps: Callable[..., App]) -> None:
+    def test_a_legacy_id_is_taken_in_every_queue(self, apps: Callable[..., App]) -> None:
         with error_cases.DUPLICATE_TASK.raises():
             apps(queue_name="other").enqueue("id", task_id="a")
 
-    def test_a_revoked_one_stays_until_its_item_is_dropped(
+    def test_a_revoked_legacy_task_stays_until_its_item_is_dropped(
         self, apps: Callable[..., App], kv_clock: ManualClock
     ) -> None:
         app = apps()
@@ -194,7 +197,7 @@ class TestEnqueueMany:
         assert ([app.ended(each) for each in ids], notes) == ([("SUCCESS", f"{x}!") for x in range(5)], [*range(5)])
 
     @pytest.mark.parametrize("count", [0, TASKS_AT_ONCE_MAX])
-    def test_the_least_and_the_most_tasks_fit_with_own_ids(self, app: App, count: int) -> None:
+    def test_the_smallest_and_largest_batch_work_with_given_ids(self, app: App, count: int) -> None:
         ids = [str(number) for number in range(count)]
         assert run_blocking(app.tasks.enqueue_many("id", [[1]] * count, task_ids=ids))[0] == ids
         assert app.queue.qsize() == count

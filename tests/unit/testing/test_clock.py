@@ -1,4 +1,7 @@
-"""The clock of the fixture `kv_store`: what follows it, who is renewed on the way, and who is not."""
+"""`kv_clock`, the pytest fixture with which users advance the time of the in-memory `kv_store` fixture.
+
+TTLs, backoffs and rate limits follow that clock. Live lock and lease holders are renewed as it advances.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: ManualC
     kv_store.put("b", 1)  # its session has expired long ago
 
 
-def test_more_keys_expire_than_one_entry_removes(kv_store: kv.Client, kv_clock: ManualClock) -> None:
+def test_one_advance_expires_more_keys_than_fit_in_one_entry(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     for part in "ab":
         kv_store.put_many({f"{part}{number}": 0 for number in range(6_000)}, ttl_s=1)
     kv_clock.advance(1)
@@ -97,7 +100,7 @@ def test_a_claim_ends_after_max_s(kv_store: kv.Client, kv_clock: ManualClock) ->
     assert jobs.claim(timeout_s=0).tries == 2
 
 
-def test_a_rate_limiter_refills_by_it(kv_store: kv.Client, kv_clock: ManualClock) -> None:
+def test_a_rate_limiter_refills_by_the_clock(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     limiter = kv_store.rate_limiter("llm", per_s=0.1, burst=1)
     limiter.take()
     with pytest.raises(kv.RateExceeded):
@@ -113,7 +116,7 @@ def test_a_running_clock_ends_a_wait_of_the_tests_own_thread(kv_store: kv.Client
     assert kv_clock.now_s >= 60
 
 
-def test_it_moves_all_its_stores_and_no_other(kv_store: kv.Client, kv_clock: ManualClock) -> None:
+def test_a_clock_advances_only_its_own_stores(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     with memory_store("shares", clock=kv_clock) as shares, memory_store("apart") as apart, apart.lease() as lease:
         for store in (kv_store, shares, apart):
             store.put("a", 1, ttl_s=60)

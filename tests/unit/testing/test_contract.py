@@ -1,4 +1,4 @@
-"""The fixture `kv_store` keeps the contract that tests/integration/cluster/test_fixtures.py shows of a real store."""
+"""Runs `StoreContract`, the behaviour tests that a real store also passes, on the in-memory `kv_store` fixture."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""How code under test finds the fixture `kv_store`, and that nothing of it outlasts its test."""
+"""The in-memory store for users' tests (`kv_store`, `memory_store`): how code finds it, and that it cleans up."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support import error_cases
 from tests.support.kv.waiters import LONG_S, contender_count, until
 
 
-def test_every_way_to_a_store_leads_to_it_under_any_name(kv_store: kv.Client) -> None:
+def test_start_and_connect_reach_the_fixture_under_any_name(kv_store: kv.Client) -> None:
     started = kv.start("jobs", members=5, data_dir="/nowhere")
     clients = [started, kv.connect("other"), kv.connect(), kv.Client("third"), pickle.loads(pickle.dumps(started))]
     with kv_store.lock("x") as held:
@@ -30,20 +30,20 @@ def test_every_way_to_a_store_leads_to_it_under_any_name(kv_store: kv.Client) ->
     assert (kv_store.get("seen"), started.began) == ("xxxxx", "running")
 
 
-def test_code_with_a_storage_path_runs_and_writes_no_copy(kv_store: kv.Client, tmp_path: Path) -> None:
+def test_a_storage_path_is_accepted_and_nothing_is_written_there(kv_store: kv.Client, tmp_path: Path) -> None:
     store = kv.start("jobs", storage_path=str(tmp_path))
     store.put("a", 1)
     assert (store.flush(), store.submit_flush().result(LONG_S), asyncio.run(store.aio.flush())) == (None, None, None)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_store_with_a_name_of_its_own_is_apart(kv_store: kv.Client) -> None:
+def test_a_named_store_is_separate(kv_store: kv.Client) -> None:
     with memory_store("other") as other:
         kv.connect("other").put("a", 1)
         assert (other.count(), kv_store.count()) == (1, 0)
 
 
-def test_only_its_name_leads_to_a_store_without_any_name() -> None:
+def test_without_any_name_a_store_is_reached_only_by_its_own_name() -> None:
     with memory_store("jobs"), error_cases.RAY_NOT_INITIALISED.raises():
         kv.connect("other")
     with error_cases.RAY_NOT_INITIALISED.raises():
@@ -63,7 +63,7 @@ class TestWithOptions:
     def kv_store_options(self) -> dict[str, object]:
         return {"name": "jobs", "members": 1, "config": kv.Config(limits=kv.Limits(value_bytes_max=10))}
 
-    def test_it_has_their_name_and_limits(self, kv_store: kv.Client) -> None:
+    def test_the_fixture_takes_its_name_and_limits_from_the_options(self, kv_store: kv.Client) -> None:
         assert kv_store.group == "jobs"
         with error_cases.VALUE_TOO_LARGE.raises():
             kv.connect("jobs").put("a", bytes(11))
@@ -81,7 +81,7 @@ def test_a_client_that_the_code_keeps_continues_with_the_next_tests_store() -> N
         assert (kept.get("a"), store.lock("x").locked()) == (None, True)
 
 
-def test_its_end_ends_all_waits_and_threads() -> None:
+def test_closing_the_store_ends_all_waits_and_threads() -> None:
     before = set(threading.enumerate())
     with ThreadPoolExecutor(3) as threads:
         with memory_store() as store:
@@ -103,7 +103,7 @@ def test_an_idle_watch_does_not_take_the_store_for_silent(monkeypatch: pytest.Mo
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-def test_a_fork_does_not_write_to_a_copy(kv_store: kv.Client) -> None:
+def test_a_write_in_a_forked_child_is_rejected(kv_store: kv.Client) -> None:
     if not (child := os.fork()):
         try:
             kv_store.put("a", 1)

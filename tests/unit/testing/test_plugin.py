@@ -1,4 +1,4 @@
-"""The plugin as a user's pytest loads it: by its entry point, in a process of its own."""
+"""The project's pytest plugin, loaded by its entry point in a separate pytest process, as a user's would be."""
 
 from __future__ import annotations
 
@@ -64,20 +64,20 @@ def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_loading_it_imports_nothing_heavy_and_gives_a_test_nothing_unasked(tmp_path: Path) -> None:
+def test_loading_the_plugin_imports_nothing_heavy_and_adds_no_autouse_fixture(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(UNTOUCHED)
     assert "1 passed" in run_pytest(tmp_path)
 
 
 @pytest.mark.slow
-def test_it_loads_on_windows_where_the_store_does_not() -> None:
+def test_the_plugin_loads_on_windows_although_the_store_does_not() -> None:
     code = f"import sys, pytest; sys.platform = 'win32'; import {pytest_plugin.__name__}; print('loaded')"
     command = [sys.executable, "-c", f"{code}; from raft_actors import start"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100, check=False)
     assert (done.stdout, "WSL" in done.stderr) == ("loaded\n", True), done.stderr
 
 
-def test_it_has_no_hook() -> None:
+def test_the_plugin_defines_no_hook() -> None:
     assert [name for name in vars(pytest_plugin) if name.startswith("pytest_")] == []
 
 

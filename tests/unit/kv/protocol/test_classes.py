@@ -1,4 +1,8 @@
-"""Which class a stored object has for its reader (ADR 46): in the next job, in a worker, in a notebook, elsewhere."""
+"""Which class an unpickled value gets, if that class was defined in a script or notebook and not imported (ADR 46).
+
+For example, one job stores `State.DONE`, and the next job must read its own `State.DONE`, and not a member of a copy of
+the class. The first tests run real scripts in turn; the others simulate jobs as temporary modules (`run`).
+"""
 
 from __future__ import annotations
 
@@ -201,12 +205,10 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 class TestTheNextJob:
     @pytest.mark.parametrize("reader", ["second", "worker"])
-    def test_gets_its_own_classes_and_keeps_them_as_they_are(self, outputs: dict[str, Any], reader: str) -> None:
+    def test_the_next_job_gets_its_own_classes_unmodified(self, outputs: dict[str, Any], reader: str) -> None:
         assert outputs[reader] == ITS_OWN | {"9ea29ded": NAMELESS_IN_OLD_PICKLES}
 
-    def test_reads_what_a_worker_wrote_and_what_a_reader_without_the_classes_passed_on(
-        self, outputs: dict[str, Any]
-    ) -> None:
+    def test_values_from_a_worker_or_a_reader_without_the_classes_are_readable(self, outputs: dict[str, Any]) -> None:
         assert outputs["third"] == {"from the worker": [], "returned": [], "put again": []}
 
     def test_a_reader_without_the_classes_builds_each_once(self, outputs: dict[str, Any]) -> None:
@@ -325,7 +327,7 @@ class TestAClassThatHasChanged:
         assert (decode(stored).name, decode(stored)) == ("DONE", decode(stored))
         assert write is not put or decode(stored) is later["State"].DONE
 
-    def test_nor_does_a_combination_of_flags(self, run: Any) -> None:
+    def test_a_combination_of_flags_keeps_its_meaning(self, run: Any) -> None:
         old = run("class Access(enum.Flag):\n    READ, WRITE = 1, 2")["Access"]
         stored = put(old.READ | old.WRITE)
         new = run("class Access(enum.Flag):\n    ADMIN, READ, WRITE = 1, 2, 4")["Access"]
@@ -363,14 +365,14 @@ class TestAClassThatHasChanged:
             decode(state)
 
     @pytest.mark.long
-    def test_it_may_have_other_bases(self, run: Any) -> None:
+    def test_a_class_may_change_its_bases(self, run: Any) -> None:
         job = run("class Oops(KeyError):\n    def code(self): return 1")
         stored = put(job["Oops"]())
         end_job(job)
         later = run("class Oops(OSError):\n    def code(self): return 2")
         assert type(decode(stored)) is later["Oops"]
 
-    def test_what_its_old_methods_imported_need_not_be_here(self, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_imports_of_the_old_class_need_not_be_installed(self, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         with monkeypatch.context() as patch:
             patch.setitem(sys.modules, "old_library", type(sys)("old_library"))
             stored = put(run("import old_library\nclass Job:\n    def run(self): old_library.run()")["Job"]())
@@ -380,7 +382,7 @@ class TestAClassThatHasChanged:
 
 class TestAReaderWithoutTheClass:
     @pytest.mark.long
-    def test_reads_a_later_version_too(self, run: Any) -> None:
+    def test_the_reader_can_read_two_versions_of_a_class(self, run: Any) -> None:
         stored = []
         for members in ("NEW", "NEW DONE"):
             job = run(f"State = enum.Enum('State', {members!r})")
@@ -390,7 +392,7 @@ class TestAReaderWithoutTheClass:
 
     @pytest.mark.long
     @both_formats
-    def test_builds_on_the_classes_that_it_has_and_leaves_them_alone(
+    def test_the_readers_own_base_class_is_used_and_not_modified(
         self, write: Callable[[Any], Encoded], run: Any
     ) -> None:
         job = run("class Base:\n    limit = 1\n    def f(self): pass\nclass Derived(Base):\n    def g(self): pass")
@@ -401,14 +403,14 @@ class TestAReaderWithoutTheClass:
         assert base.limit == 2
 
     @pytest.mark.long
-    def test_has_the_class_that_ray_brings_afterwards(self, run: Any) -> None:
+    def test_a_class_that_ray_sends_later_is_the_same_class(self, run: Any) -> None:
         job = run("class State(enum.Enum):\n    DONE = 1")
         stored, argument = put(job["State"].DONE), classes.library().dumps(job["State"].DONE)
         end_job(job)
         assert decode(stored) is cloudpickle.loads(argument)
 
     @pytest.mark.long
-    def test_builds_one_class_for_all_its_threads(self, run: Any) -> None:
+    def test_concurrent_threads_get_one_class(self, run: Any) -> None:
         """Both threads are held inside the definition, until both have made a class."""
         job = run("class Slow:\n    def f(self): pass")
         job["Slow"].gate = Gate()
@@ -419,7 +421,7 @@ class TestAReaderWithoutTheClass:
         assert type(first) is type(second)
 
     @pytest.mark.long
-    def test_keeps_a_bounded_number_of_stand_ins(self, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_number_of_stand_in_classes_is_bounded(self, run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(pickles, "FORWARDED_MAX", 1)
         monkeypatch.setattr(pickles, "_FORWARDED", collections.deque())
         job = run("class A:\n    x = 1\nclass B:\n    x = 2")

@@ -1,4 +1,4 @@
-"""Commands, queries and results keep their bytes, and clients reject early what the store would reject."""
+"""The encoding of the store's commands, queries and results: golden bytes, and validation on both sides."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ X = Encoded(b"\x01x")
 
 
 class TestCommandsKeepTheirBytes:
-    """They are in the logs of groups that run: another form needs another machine version."""
+    """Commands are stored in logs, so a change of their bytes needs a new machine version."""
 
     @pytest.mark.parametrize(
         ("command", "data", "decode", "decoded"),
@@ -197,12 +197,12 @@ class TestCommandsKeepTheirBytes:
 
 class TestClientsRejectEarly:
     @pytest.mark.parametrize("key", ["", None, b"a", 1, "\ud800"])
-    def test_what_is_no_key(self, key: Any) -> None:
+    def test_an_invalid_key(self, key: Any) -> None:
         for encode in calls_with(key):
             with error_cases.KEY_INVALID.raises():
                 encode()
 
-    def test_half_a_character_by_that_name(self) -> None:
+    def test_a_lone_surrogate_in_a_key(self) -> None:
         for encode in calls_with("a\udcff"):
             with pytest.raises(InvalidArgument, match="half a character"):
                 encode()
@@ -233,7 +233,7 @@ class TestClientsRejectEarly:
             encode_get_many([str(number) for number in range(10, 40)], limits=LIMITS)
 
     @pytest.mark.parametrize("if_version", [-1, True, "1", 1.0, 2**63])
-    def test_what_is_no_version(self, if_version: Any) -> None:
+    def test_an_invalid_version(self, if_version: Any) -> None:
         with pytest.raises(InvalidArgument, match="not a version"):
             encode_put("a", X, if_version=if_version, limits=LIMITS)
         with pytest.raises(InvalidArgument, match="not a version"):
@@ -252,7 +252,7 @@ class TestClientsRejectEarly:
             {"start_after": "12345"},
         ],
     )
-    def test_what_is_no_scan(self, options: dict[str, Any]) -> None:
+    def test_invalid_scan_options(self, options: dict[str, Any]) -> None:
         with pytest.raises(InvalidArgument):
             encode_scan(**options, limits=LIMITS)
 
@@ -272,7 +272,7 @@ STORED = Rope.of(b"\x01x", 7)
 
 
 class TestResults:
-    def test_they_are_read_as_they_were_written(self) -> None:
+    def test_results_round_trip(self) -> None:
         found = Versioned(Encoded(b"\x01x"), 7)
         assert decode_version(encode_number(7)) == 7
         assert decode_versions(encode_number(7), ["b", "a"]) == {"b": 7, "a": 8}
@@ -282,8 +282,8 @@ class TestResults:
         page = decode_page(encode_page([(b"a", STORED), ("é".encode(), STORED)], True))
         assert (page.items, page.more) == ({"a": found, "é": found}, True)
 
-    def test_they_keep_their_bytes(self) -> None:
-        """All members hash them."""
+    def test_golden_bytes(self) -> None:
+        """Results are part of the state hash."""
         assert encode_number(7) == b"\0" + b"\x07\0\0\0\0\0\0\0"
         assert encode_found(7, b"\x01x") == b"\0" + b"\x07\0\0\0\0\0\0\0" + b"\x01x"
         assert encode_found(0, b"") == bytes(9)

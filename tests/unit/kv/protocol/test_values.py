@@ -1,4 +1,8 @@
-"""What goes in comes out, exactly; what is not native is a pickle that only a reader who wants to opens."""
+"""How Python values are encoded for the store.
+
+*Native* values (numbers, text, bytes and containers of them) round-trip exactly. Any other value is *opaque*: it is
+pickled, unless `allow_pickle` is false.
+"""
 
 from __future__ import annotations
 
@@ -113,7 +117,7 @@ class TestNativeValuesComeBackExactly:
         ],
         ids=lambda value: f"{type(value).__name__}",
     )
-    def test_edges(self, value: Any) -> None:
+    def test_edge_cases(self, value: Any) -> None:
         assert same(decode(native(value), allow_pickle=False), value)
 
     @pytest.mark.parametrize(
@@ -134,7 +138,7 @@ class TestNativeValuesComeBackExactly:
         assert native(value) == Encoded(data)
 
     @pytest.mark.parametrize(("one", "other"), [("aé", "b"), (b"a", b""), ([1, [2]], [(3,)]), ([], [4])])
-    def test_the_body_of_a_sum_is_the_sum_of_the_bodies(self, one: Any, other: Any) -> None:
+    def test_concatenating_values_concatenates_their_encodings(self, one: Any, other: Any) -> None:
         assert native(one + other).data == native(one).data + native(other).data[1:]
 
 
@@ -165,7 +169,7 @@ NOT_NATIVE = [
 
 class TestWhatIsNotNativeIsOpaque:
     @pytest.mark.parametrize("value", NOT_NATIVE, ids=lambda value: type(value).__name__)
-    def test_it_is_pickled_as_a_whole_or_rejected(self, value: Any) -> None:
+    def test_an_opaque_value_is_pickled_as_a_whole_or_rejected(self, value: Any) -> None:
         with pytest.raises(TypeMismatch, match="convert it"):
             native(value)
         encoded = encode(value, value_bytes_max=MIB)
@@ -174,14 +178,14 @@ class TestWhatIsNotNativeIsOpaque:
         with pytest.raises(PickleForbidden):
             decode(encoded, allow_pickle=False)
 
-    def test_a_reference_of_ray_is_rejected_wherever_it_is(self) -> None:
-        """It would be stored without its owner, and open nothing for whoever reads it."""
+    def test_a_ray_object_ref_is_rejected_even_if_nested(self) -> None:
+        """Storing the reference would not keep its object alive."""
         reference = type("ObjectRef", (), {"__module__": "ray._raylet"})()
         for value in (reference, {"weights": [reference]}):
             with pytest.raises(TypeMismatch, match="store the value itself"):
                 encode(value, value_bytes_max=MIB)
 
-    def test_what_cannot_be_pickled_either_is_rejected(self) -> None:
+    def test_an_unpicklable_value_is_rejected(self) -> None:
         with pytest.raises(TypeMismatch, match="cannot be pickled either"):
             encode(threading.Lock(), value_bytes_max=MIB)
 
@@ -191,7 +195,7 @@ class TestWhatIsNotNativeIsOpaque:
         copy = decode(encode(loop, value_bytes_max=MIB))
         assert copy[0] is copy
 
-    def test_a_small_value_that_unfolds_without_end_is_rejected_early(self) -> None:
+    def test_a_value_that_expands_exponentially_is_rejected_early(self) -> None:
         value: Any = 0
         for _ in range(DEPTH_MAX - 1):
             value = [value, value]
@@ -240,7 +244,7 @@ class TestScalarsOfNumPy:
         ],
         ids=lambda value: type(value).__name__,
     )
-    def test_what_no_plain_value_equals_keeps_its_type(self, value: Any) -> None:
+    def test_a_scalar_without_a_plain_equivalent_keeps_its_type(self, value: Any) -> None:
         with pytest.raises(TypeMismatch, match=type(value).__name__):
             native([value])
         found = decode(encode(value, value_bytes_max=MIB))
@@ -248,7 +252,7 @@ class TestScalarsOfNumPy:
         assert found == value
 
 
-class TestWhatIsPickledIsNamed:
+class TestTheWarningAboutPickling:
     @pytest.fixture(autouse=True)
     def _forgotten(self) -> None:
         _log_pickled.cache_clear()
@@ -264,18 +268,18 @@ class TestWhatIsPickledIsNamed:
         ],
         ids=lambda value: type(value).__name__,
     )
-    def test_once_by_what_in_it_is_not_plain(self, value: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
+    def test_the_offending_type_is_logged_once(self, value: Any, name: str, caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(3):
             encode(value, value_bytes_max=MIB)
         (record,) = caplog.records
         assert record.levelno == logging.WARNING
         assert name in record.getMessage()
 
-    def test_what_is_plain_is_not(self, caplog: pytest.LogCaptureFixture) -> None:
+    def test_a_native_value_logs_nothing(self, caplog: pytest.LogCaptureFixture) -> None:
         encode({"a": (1, 0.5, "b", np.float64(1))}, value_bytes_max=MIB)
         assert not caplog.records
 
-    def test_what_was_named_takes_little_memory_for_ever(self) -> None:
+    def test_the_set_of_logged_types_is_bounded(self) -> None:
         assert _log_pickled.cache_info().maxsize == LOGGED_MAX
 
 
@@ -285,7 +289,7 @@ class TestWhatIsPickledIsNamed:
     ["\ud800", ["a\udcff"], ("a", {"b": "\udfff"}), {"\ud800": 1}, np.str_("\ud800")],
     ids=lambda value: type(value).__name__,
 )
-def test_a_text_with_half_a_character_is_rejected_by_that_name(value: Any, allow_pickle: bool) -> None:
+def test_a_lone_surrogate_is_rejected(value: Any, allow_pickle: bool) -> None:
     with pytest.raises(InvalidArgument, match=r"half a character \(a lone surrogate\)"):
         encode(value, allow_pickle=allow_pickle, value_bytes_max=MIB)
 
@@ -321,7 +325,7 @@ class TestDamagedBytesAreOneNamedError:
             b"\x04junk",
         ],
     )
-    def test_each_way_to_be_damaged(self, data: bytes) -> None:
+    def test_damaged_bytes_raise_value_unreadable(self, data: bytes) -> None:
         with pytest.raises(ValueUnreadable):
             decode(Encoded(data))
 
@@ -343,16 +347,16 @@ class TestDamagedBytesAreOneNamedError:
 
 
 class TestEncoded:
-    def test_what_is_no_encoded_is_a_value_already(self) -> None:
+    def test_decode_passes_a_plain_value_through(self) -> None:
         assert decode([1]) == [1]
 
-    def test_its_text_never_holds_the_value(self) -> None:
+    def test_repr_never_shows_the_value(self) -> None:
         assert repr(native("secret")) == "Encoded(STR, 6 bytes)"
 
-    def test_it_pickles(self) -> None:
+    def test_an_encoded_value_can_be_pickled(self) -> None:
         assert pickle.loads(pickle.dumps(native("a"))) == native("a")
 
     @pytest.mark.parametrize("data", [b"", b"\x05", b"\xff", bytearray(b"\x00\xc0"), "a", None])
-    def test_unknown_kinds_are_none(self, data: Any) -> None:
+    def test_an_unknown_kind_is_rejected(self, data: Any) -> None:
         with pytest.raises(ValueError, match="known kind"):
             Encoded(data)

@@ -1,4 +1,8 @@
-"""`close()` ends a client's watches and waits, although another client of the process keeps the connection open."""
+"""`close()` ends a client's watches and waits, although another client of the process keeps the connection open.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with
+blocking calls, and with `store.aio`.
+"""
 
 from __future__ import annotations
 
@@ -111,7 +115,7 @@ def test_a_client_keeps_nothing_of_the_waits_that_have_ended(store: kv.Client) -
 
 
 @pytest.mark.long
-def test_a_caller_of_a_limiter_does_not_wait_for_another_client_s(store: kv.Client, other: kv.Client) -> None:
+def test_a_rate_limiter_call_queued_behind_another_client_ends_on_close(store: kv.Client, other: kv.Client) -> None:
     other.rate_limiter("x", per_s=0.001).take()
     first = in_background(other.rate_limiter("x").take)
     until(lambda: any(takers.wait_ms for takers in list(rate_limiter._takers.values())))

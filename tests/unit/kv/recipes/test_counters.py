@@ -1,4 +1,7 @@
-"""Counters and transactions with a fence, as their users call them."""
+"""`store.counter`, and transactions that commit only while a lock is held (`fence=`).
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -37,7 +40,9 @@ class TestCounters:
             with error_cases.NOT_A_NUMBER.raises():
                 call()
 
-    def test_a_judge_understands_its_record(self, servers: WatchedServers, clocks: Clocks) -> None:
+    def test_the_history_checker_can_verify_recorded_counter_calls(
+        self, servers: WatchedServers, clocks: Clocks
+    ) -> None:
         rows = Rows()
         with kv.Client("test", make_client=lambda: GroupClient("test", servers), record=rows) as store:
             store.counter("n").add(2)
@@ -55,7 +60,7 @@ class TestCounters:
 
 
 class TestAFencedTransaction:
-    def test_is_rejected_when_its_holder_is_not_in(self, store: kv.Client) -> None:
+    def test_a_transaction_is_rejected_once_its_lock_is_released(self, store: kv.Client) -> None:
         with store.lock("x") as held:
             token = pickle.loads(pickle.dumps(held))
             store.transact(lambda t: t.put("a", t.get("a", 0) + 1), fence=held)

@@ -1,4 +1,9 @@
-"""Elections and barriers as their users call them."""
+"""`store.election` and `store.barrier`.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). `enter` adds a contender that does nothing
+further, like a process that has died. `clocks.pass_time` advances time; with `awake=False` the client is paused and
+renews nothing.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +27,7 @@ from tests.support.kv.watched import WatchedServers
 
 
 class TestAnElection:
-    def test_the_next_one_leads_when_the_first_gives_way(self, store: kv.Client) -> None:
+    def test_the_next_candidate_leads_when_the_leader_finishes(self, store: kv.Client) -> None:
         election, terms = store.election("x"), list[int]()
         begun, may_end = threading.Event(), threading.Event()
 
@@ -43,7 +48,7 @@ class TestAnElection:
         with election.lead() as term:
             store.put("a", 1, fence=term)
 
-    def test_cancel_ends_those_who_wait_and_it_can_be_used_again(self, store: kv.Client) -> None:
+    def test_cancel_ends_waiting_candidates_and_the_election_can_be_reused(self, store: kv.Client) -> None:
         """After `cancel()` kazoo's next `run()` returns at once without leading."""
         election = store.election("x")
         election.cancel()
@@ -58,7 +63,7 @@ class TestAnElection:
             until(lambda: contender_count(store) == 1)
         assert election.run(lambda _: "led") == "led"
 
-    def test_cancel_reaches_who_has_lost_its_place_at_this_moment(
+    def test_cancel_reaches_a_candidate_that_is_just_rejoining(
         self, store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         election = store.election("x")
@@ -74,19 +79,19 @@ class TestAnElection:
             until(lambda: contender_count(store) == 2)
             monkeypatch.setattr(HeldLease, "withdraw", cancelled_meanwhile)
             store.end_lease(store.contenders()[1].lease_id)
-            clocks.pass_time(6)  # its renewal hears of it
+            clocks.pass_time(6)  # the next renewal discovers that the lease has ended
             try:
                 assert running.result(LONG_S) is None
             finally:
                 election.cancel()
 
-    def test_a_standby_outlives_a_store_that_is_out_of_order(
+    def test_a_waiting_candidate_outlasts_a_store_that_rejects_writes(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("raft_actors.kv.recipes.wait_queue.PAUSE_S", 0.01)
         store.put("a", 1)
         servers.group.rejection = LogFull(is_disk=False, why="a long log")
-        with pytest.raises(kv.LogFull):  # who has a time hears why
+        with pytest.raises(kv.LogFull):  # a call with a timeout raises the cause
             store.lock("x").acquire(timeout_s=0.05)
         with ThreadPoolExecutor(2) as threads:
             running = threads.submit(store.election("x").run, lambda _: "led")
@@ -113,7 +118,7 @@ class TestAnElection:
                 assert waiting.result(LONG_S) is None
         seen.close()  # type: ignore[attr-defined]
 
-    def test_in_coroutines(self, store: kv.Client) -> None:
+    def test_elections_work_in_coroutines(self, store: kv.Client) -> None:
         async def main() -> None:
             election = store.aio.election("x")
 
@@ -137,7 +142,7 @@ class TestAnElection:
 
 
 class TestABarrier:
-    def test_lets_all_go_when_they_are_there(self, store: kv.Client) -> None:
+    def test_parties_pass_in_groups_of_the_barriers_size(self, store: kv.Client) -> None:
         barrier = store.barrier("x", parties=3)
         with ThreadPoolExecutor(6) as threads:
             meetings = [each.result(LONG_S) for each in [threads.submit(barrier.wait) for _ in range(6)]]
@@ -147,7 +152,7 @@ class TestABarrier:
             assert sorted(meeting for meeting in meetings if meeting.number == group) == [0, 1, 2]
         until(lambda: contender_count(store) == 0)
 
-    def test_who_gives_up_does_not_count(self, store: kv.Client) -> None:
+    def test_a_party_that_timed_out_does_not_count(self, store: kv.Client) -> None:
         with pytest.raises(kv.Timeout, match="fewer than 2 arrived"):
             store.barrier("x", parties=2).wait(timeout_s=0.05)
         until(lambda: contender_count(store) == 0)
@@ -157,12 +162,12 @@ class TestABarrier:
             assert store.contenders()[0].permits == 0
             with error_cases.SETTINGS_DIFFER.raises():
                 store.barrier("x", parties=3).wait()
-            with store.lock("x"):  # another thing with the same name
+            with store.lock("x"):  # a lock with the same name is independent
                 pass
             assert not waiting.done()
             assert asyncio.run(store.aio.barrier("x", parties=2).wait()).number == waiting.result(LONG_S).number
 
-    def test_who_gives_up_and_tries_again_counts_once(
+    def test_a_party_that_times_out_and_retries_counts_once(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         store.put("a", 1)
@@ -184,7 +189,7 @@ class TestABarrier:
                 store.barrier("x", parties=2).wait(timeout_s=0.002)
 
     def test_a_party_that_died_and_came_back_counts_once(self, store: kv.Client) -> None:
-        """Its old place stays until its time is over; the others must neither go with that nor wait for it."""
+        """Its old entry stays until the lease expires. The others must neither count that entry nor wait for it."""
         enter(store, "x", parties=3)
         with ThreadPoolExecutor(3) as threads:
             waiting = [threads.submit(store.barrier("x", parties=3).wait) for _ in range(2)]
@@ -201,7 +206,7 @@ class TestABarrier:
         is_told = any(lease.renew_every_s < 1 for lease in renewal._renewer.held())
         return is_told and len(machine._waits.barriers._queues[b"x"].confirmed) == 1
 
-    def test_does_not_open_with_a_party_that_was_killed_three_seconds_ago(
+    def test_a_party_killed_three_seconds_ago_does_not_open_the_barrier(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks
     ) -> None:
         """The survivor's event loop stands still while the other party arrives and is killed."""
@@ -217,7 +222,9 @@ class TestABarrier:
 
         asyncio.run(main())
 
-    def test_asks_a_silent_party_again(self, store: kv.Client, servers: WatchedServers, clocks: Clocks) -> None:
+    def test_a_silent_party_is_asked_to_confirm_again(
+        self, store: kv.Client, servers: WatchedServers, clocks: Clocks
+    ) -> None:
         slow = enter(store, "x", parties=2)
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(store.barrier("x", parties=2).wait, timeout_s=3 * LONG_S)
@@ -238,10 +245,10 @@ class TestABarrier:
             assert waiting.result(LONG_S) == 1
 
     @pytest.mark.long
-    def test_who_hears_late_has_passed_all_the_same(
+    def test_a_party_that_is_notified_late_has_still_passed(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Without news for longer than `ttl_s`: the others count on it, and it must not wait for the next meeting."""
+        """The others have counted this party, so it must not wait for the next round, even after `ttl_s`."""
         monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.HOLD_MS", 0)
         monkeypatch.setattr("raft_actors.kv.recipes.watch_hub.LATE_S", 0.1)  # it soon asks again
         machine: Any = servers.group.machines[0]

@@ -1,4 +1,8 @@
-"""When `release()` of a claim uses up a try. The queue allows one try, so a try that counts leaves a dead letter."""
+"""When `release()` of a queue claim uses up one of the item's tries.
+
+The queue allows one try, so a try that counts leaves a dead letter. `store` is a real client of in-memory servers
+(tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 

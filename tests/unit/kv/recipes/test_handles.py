@@ -1,4 +1,4 @@
-"""What a client's calls make goes to other processes as it was made."""
+"""Handles such as `store.lock(...)` and `store.queue(...)` keep their options when they are pickled for a Ray task."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MADE: dict[str, Callable[[Any], Any]] = {
 
 
 def options(handle: object) -> dict[str, Any]:
-    """What it was made of, within what it is made of, too."""
+    """Returns the handle's options, including those of the lock inside it."""
     found: dict[str, Any] = {}
     for name, value in vars(handle).items():
         if isinstance(value, (str, int, float, dict)):
@@ -46,7 +46,7 @@ def test_a_handle_can_be_sent_to_a_task(store: kv.Client, kind: str, is_aio: boo
     assert options(there) == options(handle)
 
 
-def test_a_lock_that_is_held_is_not_held_where_it_is_sent(store: kv.Client) -> None:
+def test_the_copy_of_a_held_lock_is_not_held(store: kv.Client) -> None:
     lock = store.lock("x", timeout_s=math.inf)
     with lock:
         there = pickle.loads(pickle.dumps(lock))

@@ -1,4 +1,8 @@
-"""Ctrl-C at any line of a call that acquires leaves no lock, claim or waiter behind."""
+"""Ctrl-C at any line of acquiring a lock or claiming a queue item leaves no lock, claim or waiter behind.
+
+A trace function raises `KeyboardInterrupt` at line 1, 2, 3 and so on. `store` is a real client of in-memory servers
+(tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -65,7 +69,9 @@ def nothing_is_left(store: kv.Client, clocks: Clocks) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("is_contended", [False, True], ids=["free", "contended"])
-def test_a_lock(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch, is_contended: bool) -> None:
+def test_an_interrupted_acquire_leaves_nothing(
+    store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatch, is_contended: bool
+) -> None:
     lock, wait_for_grant = store.lock("x"), wait_queue.WaitQueue._wait_for_grant
     hub, holders = hub_of(store._calls.shared.get()), list[int]()
 
@@ -91,7 +97,7 @@ def test_a_lock(store: kv.Client, clocks: Clocks, monkeypatch: pytest.MonkeyPatc
     assert line_number > 50
 
 
-def test_a_claim(store: kv.Client, clocks: Clocks) -> None:
+def test_an_interrupted_claim_leaves_nothing(store: kv.Client, clocks: Clocks) -> None:
     jobs = store.queue("jobs", tries=255)
     jobs.put("job")
     for line_number in itertools.count(1):

@@ -1,4 +1,9 @@
-"""What a transaction's function sees, what it may write, and that each caller of a burst of callers gets through."""
+"""Transactions: snapshot reads, progress under contention, counters, and the ban on other writes inside one.
+
+All reads of a transaction see the state at one *read point*. `outside(...)` plays a concurrent writer. `store` is a
+real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with blocking
+calls, and with `store.aio`.
+"""
 
 from __future__ import annotations
 
@@ -29,17 +34,18 @@ pytestmark = pytest.mark.timeout(120)
 
 @pytest.fixture(params=["transact", "block"])
 def run(request: pytest.FixtureRequest, api: Api) -> Any:
+    """Runs a function as a transaction: once through `transact`, and once in a `with` block."""
     return getattr(api, request.param)
 
 
 def lose_points(servers: WatchedServers) -> None:
-    """As after a change of the leader."""
+    """Makes the servers forget their read points, as after a change of leader."""
     for machine in servers.group.machines:
         machine._keys._past = None  # type: ignore[attr-defined]
 
 
 class TestReads:
-    def test_are_of_one_moment(self, store: kv.Client, run: Any) -> None:
+    def test_all_reads_see_one_state(self, store: kv.Client, run: Any) -> None:
         store.put_many({"a": 100, "b": 0})
         sums = []
 
@@ -51,7 +57,7 @@ class TestReads:
         run(audit)
         assert sums == [100]
 
-    def test_five_keys_beside_a_busy_writer_take_one_run(
+    def test_reads_beside_a_busy_writer_need_no_retry(
         self, store: kv.Client, servers: WatchedServers, run: Any
     ) -> None:
         """The writer replaces the whole list after each read, so each run would find other keys."""
@@ -73,7 +79,7 @@ class TestReads:
         relink()
         assert run(follow, timeout_s=5) == ["head", "0", "1", "2", "3"]
 
-    def test_an_exception_is_final(self, store: kv.Client, api: Api) -> None:
+    def test_an_exception_is_not_retried(self, store: kv.Client, api: Api) -> None:
         runs = []
 
         async def reject(t: Any) -> None:
@@ -90,7 +96,7 @@ class TestReads:
     @pytest.mark.parametrize(
         "call", [lambda t: t.get("a"), lambda t: t.get_many(["a"]), lambda t: t.put("a", 1), lambda t: t.delete("a")]
     )
-    def test_a_loop_that_needs_no_answer_ends_at_the_deadline(
+    def test_a_loop_over_cached_reads_ends_at_the_deadline(
         self, store: kv.Client, run: Any, call: Callable[[Any], Any]
     ) -> None:
         async def loop(t: Any) -> None:
@@ -131,7 +137,7 @@ class TestReads:
 
     @pytest.mark.parametrize("first", [lambda t: t.get("a"), lambda t: t.scan("a")], ids=["get", "scan"])
     @pytest.mark.parametrize("reaction", ["raises", "ignores", "replaces"])
-    def test_a_lost_point_is_a_conflict_otherwise_whatever_the_function_does(
+    def test_a_lost_point_with_changed_reads_is_a_conflict_even_if_caught(
         self, store: kv.Client, servers: WatchedServers, api: Api, first: Callable[[Any], Any], reaction: str
     ) -> None:
         store.put_many({"a": 100, "b": 0})
@@ -169,7 +175,7 @@ class TestReads:
         with pytest.raises(kv.Conflict):
             api.block(read)
 
-    def test_concurrent_first_reads_are_of_one_moment(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_concurrent_first_reads_see_one_state(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         """Both are sent without a point, and a transfer comes between their answers."""
         store.put_many({"a": 100, "b": 0})
         call, sent = store.aio._waiter.call, itertools.count()
@@ -229,7 +235,7 @@ class TestReads:
         assert not any(machine._keys._past for machine in servers.group.machines)  # type: ignore[attr-defined]
 
 
-class TestACrowd:
+class TestContention:
     async def add_together(self, store: kv.Client, count: int) -> int:
         """Returns the number of runs."""
         runs = itertools.count()
@@ -261,7 +267,7 @@ class TestACrowd:
         assert (store.get("sum"), next(runs)) == (50, 99)
 
     @pytest.mark.long
-    def test_8_clients_that_share_no_turns_all_succeed(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_8_independent_clients_all_succeed(self, store: kv.Client, servers: WatchedServers) -> None:
         """A client of another name stands for another process."""
 
         def work(name: str) -> None:
@@ -293,7 +299,7 @@ class TestACrowd:
         assert asyncio.run(main()) <= 3
 
     @pytest.mark.long
-    def test_a_turn_holds_up_no_other_key_and_no_caller_for_ever(self, store: kv.Client) -> None:
+    def test_a_hanging_retry_blocks_no_other_key_and_no_caller_for_ever(self, store: kv.Client) -> None:
         runs, may_end = itertools.count(1), threading.Event()
 
         def hang_in_turn(t: kv.Transaction) -> None:
@@ -311,7 +317,7 @@ class TestACrowd:
             may_end.set()
             hanging.result(LONG_S)
 
-    def test_callers_that_are_cancelled_pass_their_turns_on(self, store: kv.Client) -> None:
+    def test_cancelled_callers_do_not_block_the_waiting_ones(self, store: kv.Client) -> None:
         async def main() -> None:
             async def add(t: kv.AsyncTransaction) -> None:
                 t.put("sum", await t.get("sum", 0) + 1)
@@ -329,7 +335,7 @@ class TestACrowd:
 
 
 class TestAdd:
-    def test_is_part_of_the_commit_and_causes_no_conflict(self, store: kv.Client, api: Api, run: Any) -> None:
+    def test_add_is_part_of_the_commit_and_causes_no_conflict(self, store: kv.Client, api: Api, run: Any) -> None:
         pages = api.store.counter("pages")
 
         async def count(t: Any) -> Any:
@@ -344,7 +350,7 @@ class TestAdd:
         assert found == kv.Versioned(13, versions["a"] + 1)
         assert versions["pages"] == found.version
 
-    def test_does_not_happen_after_an_abort_or_a_conflict(self, store: kv.Client, api: Api) -> None:
+    def test_add_is_discarded_after_an_abort_or_a_conflict(self, store: kv.Client, api: Api) -> None:
         async def count(t: Any) -> None:
             t.add(store.counter("pages"))
             if await done(t.get("a")):
@@ -356,7 +362,7 @@ class TestAdd:
                 api.block(count)
         assert store.scan() == {"a": 1}
 
-    def test_is_seen_by_the_own_reads_and_follows_the_own_writes(self, store: kv.Client) -> None:
+    def test_add_is_ordered_with_the_transactions_own_reads_and_writes(self, store: kv.Client) -> None:
         store.put_many({"read": 1, "put": 1, "deleted": 1, "replaced": 1})
         expected = {"deleted": 5, "new": 5, "put": 15, "read": 6, "replaced": "text"}
         with store.transaction() as t:
@@ -372,7 +378,7 @@ class TestAdd:
     @pytest.mark.parametrize(
         ("stored", "error"), [("text", error_cases.NOT_A_NUMBER), (2**63 - 1, error_cases.COUNTER_OVERFLOW)]
     )
-    def test_that_the_store_rejects_changes_nothing(self, store: kv.Client, run: Any, stored: Any, error: Any) -> None:
+    def test_a_rejected_add_rejects_the_whole_commit(self, store: kv.Client, run: Any, stored: Any, error: Any) -> None:
         store.put("bad", stored)
 
         async def count(t: Any) -> None:
@@ -384,7 +390,7 @@ class TestAdd:
             run(count)
         assert store.scan() == {"bad": stored}
 
-    def test_rejects_bad_input_at_once(self, store: kv.Client) -> None:
+    def test_add_rejects_invalid_arguments_at_once(self, store: kv.Client) -> None:
         counter: Any = store.counter("n")
         with store.transaction() as t:
             for arguments in (("n", 1), (kv.Client("other").counter("n"), 1), (counter, 1.5), (counter, 2**63)):
@@ -409,7 +415,9 @@ WRITES: dict[str, Callable[[Any], Any]] = {
 
 
 class TestOtherWrites:
-    def test_are_rejected(self, store: kv.Client, servers: WatchedServers, api: Api, run: Any) -> None:
+    def test_a_direct_write_inside_a_transaction_is_rejected(
+        self, store: kv.Client, servers: WatchedServers, api: Api, run: Any
+    ) -> None:
         """Also through another client of the store, such as the one that came with a queue in a task's arguments."""
         store.put("kept", 1)
         store.queue("jobs").put(1)
@@ -427,7 +435,7 @@ class TestOtherWrites:
             run(write)
         assert (store.scan(), store.queue("jobs").get_nowait()) == ({"kept": 1}, 1)
 
-    def test_reads_and_locks_are_not(self, store: kv.Client, api: Api, run: Any) -> None:
+    def test_direct_reads_and_locks_are_allowed(self, store: kv.Client, api: Api, run: Any) -> None:
         async def use(t: Any) -> None:
             assert await done(api.store.get("a")) is None
             permit = await done(api.store.lock("x").acquire())
@@ -436,7 +444,7 @@ class TestOtherWrites:
         run(use)
         assert store.contenders() == []
 
-    def test_of_another_task_are_not(self, store: kv.Client) -> None:
+    def test_another_task_may_write(self, store: kv.Client) -> None:
         async def main() -> None:
             writing = asyncio.ensure_future(store.aio.put("a", 1))
             async with store.aio.transaction():

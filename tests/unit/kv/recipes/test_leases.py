@@ -1,4 +1,8 @@
-"""Leases as their holders see them, against a group without a network and with two clocks that the tests move."""
+"""`store.lease()` from the holder's side: renewal, expiry, release, and use in coroutines.
+
+The servers run in this process. `clocks.pass_time` advances time; with `awake=False` the client is paused and renews
+nothing. During an outage the store's log time stands still.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ def client(servers: FakeServers, group: str = "test", **options: Any) -> kv.Clie
 
 
 def until_none_is_left(servers: FakeServers) -> None:
-    """In the store."""
+    """Waits until the store has no lease left."""
     machine = servers.group.machines[0]
     assert isinstance(machine, KVMachine)
     deadline_s = time.monotonic() + LONG_S / 2
@@ -56,7 +60,7 @@ def until_none_is_left(servers: FakeServers) -> None:
 
 
 class TestALease:
-    def test_keys_go_with_the_end_of_its_block(self, store: kv.Client) -> None:
+    def test_keys_are_deleted_when_the_block_ends(self, store: kv.Client) -> None:
         with store.lease() as lease:
             store.put("a", 1, lease=lease)
             store.append("b", "x", lease=lease)
@@ -68,7 +72,7 @@ class TestALease:
         assert store.scan() == {"stays": 1}
         assert not lease.alive
 
-    def test_is_renewed_while_its_process_lives(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_a_lease_is_renewed_while_its_process_lives(self, store: kv.Client, clocks: Clocks) -> None:
         lease = store.lease(ttl_s=TTL_S)
         store.put("a", 1, lease=lease)
         for _ in range(10):
@@ -78,7 +82,9 @@ class TestALease:
         assert store.put("b", 1) > 0
         assert store.get("a") == 1
 
-    def test_its_holder_knows_first(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_the_holder_sees_the_expiry_before_the_store_deletes_the_keys(
+        self, store: kv.Client, clocks: Clocks
+    ) -> None:
         lease = store.lease(ttl_s=TTL_S)
         store.put("a", 1, lease=lease)
         clocks.pass_time(TTL_S - 0.01, awake=False)
@@ -96,7 +102,9 @@ class TestALease:
         """Schedule 21: the clock of `time.monotonic` stands still while Linux sleeps."""
         assert renewal.LEASE_CLOCK == time.CLOCK_BOOTTIME
 
-    def test_counts_from_before_it_asked(self, store: kv.Client, servers: FakeServers, clocks: Clocks) -> None:
+    def test_the_holder_counts_the_ttl_from_before_its_request(
+        self, store: kv.Client, servers: FakeServers, clocks: Clocks
+    ) -> None:
         """The store counts from the entry; an answer may come long after it."""
         lease = store.lease(ttl_s=TTL_S)
         clocks.pass_time(TTL_S / 2, awake=False)
@@ -108,7 +116,7 @@ class TestALease:
         store.get("a")
         assert lease.remaining_s == pytest.approx(TTL_S * 3 / 4)
 
-    def test_once_over_it_stays_over(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_a_late_renewal_does_not_revive_an_expired_lease(self, store: kv.Client, clocks: Clocks) -> None:
         """A renewal that was under way when the process stood still comes too late."""
         lease = store.lease(ttl_s=TTL_S)
         clocks.pass_time(TTL_S, awake=False)
@@ -116,7 +124,7 @@ class TestALease:
         lease._held.mark_renewed(clocks.now_s)
         assert not lease.alive
 
-    def test_a_use_after_the_end_says_that_the_process_stood_still(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_the_error_after_an_expiry_says_that_the_process_was_paused(self, store: kv.Client, clocks: Clocks) -> None:
         lease = store.lease(ttl_s=TTL_S)
         clocks.pass_time(20, awake=False)
         with pytest.raises(kv.LeaseEnded, match=r"ran no Python for 19\.5 s") as caught:
@@ -128,7 +136,7 @@ class TestALease:
             store.put("a", 1, lease=lease)
         assert store.scan() == {}
 
-    def test_without_a_majority_it_ends_for_its_holder(
+    def test_an_unanswered_lease_expires_for_its_holder(
         self, store: kv.Client, servers: FakeServers, clocks: Clocks
     ) -> None:
         lease = store.lease(ttl_s=TTL_S)
@@ -139,7 +147,7 @@ class TestALease:
         assert "ran no Python" not in str(caught.value)
         servers.answering = True
 
-    def test_lasts_through_an_outage_that_is_longer(
+    def test_a_lease_survives_an_outage_longer_than_its_ttl(
         self, store: kv.Client, servers: FakeServers, clocks: Clocks
     ) -> None:
         """Schedule 26: log time stood still, so nobody else got anything. All holders live, and the store is back."""
@@ -179,7 +187,7 @@ class TestALease:
         assert not any(future.done() and future.exception() for future in waiting)
 
 
-class TestItsEnd:
+class TestEnding:
     def test_an_error_of_the_body_is_not_hidden(self, store: kv.Client, clocks: Clocks) -> None:
         def hold() -> float:
             with store.lease(ttl_s=TTL_S):
@@ -190,11 +198,11 @@ class TestItsEnd:
             hold()
         assert "ended before its block did" in caught.value.__notes__[0]
 
-    def test_a_body_that_outlived_its_lease_hears_of_it(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_a_block_that_outlived_its_lease_raises(self, store: kv.Client, clocks: Clocks) -> None:
         with pytest.raises(kv.LeaseEnded), store.lease(ttl_s=TTL_S):
             clocks.pass_time(TTL_S, awake=False)
 
-    def test_it_may_be_given_back_early_and_twice(self, store: kv.Client) -> None:
+    def test_a_lease_can_be_ended_early_and_twice(self, store: kv.Client) -> None:
         with store.lease() as lease:
             store.put("a", 1, lease=lease)
             lease.end()
@@ -203,7 +211,7 @@ class TestItsEnd:
         with pytest.raises(kv.LeaseEnded):
             store.put("a", 1, lease=lease)
 
-    def test_given_back_in_an_outage_it_ends_with_that(self, store: kv.Client, servers: FakeServers) -> None:
+    def test_a_release_during_an_outage_is_completed_afterwards(self, store: kv.Client, servers: FakeServers) -> None:
         """Others would wait until its time is over, though its holder has gone."""
         lease = store.lease()
         servers.answering = False
@@ -211,10 +219,10 @@ class TestItsEnd:
         servers.answering = True
         until_none_is_left(servers)
 
-    def test_lost_in_an_outage_it_ends_with_that_too(
+    def test_a_lease_that_expired_locally_is_still_released_after_the_outage(
         self, store: kv.Client, servers: FakeServers, clocks: Clocks
     ) -> None:
-        """The store stood still, and has it yet."""
+        """Log time stood still, so the store still has the lease."""
         lease = store.lease(ttl_s=TTL_S)
         servers.answering = False
         clocks.now_s += TTL_S
@@ -222,7 +230,7 @@ class TestItsEnd:
         servers.answering = True
         until_none_is_left(servers)
 
-    def test_ctrl_c_while_it_is_given_back_does_not_keep_it(
+    def test_ctrl_c_during_the_release_does_not_keep_the_lease(
         self, store: kv.Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Its request may not have left, or may end unanswered with no caller there to try again."""
@@ -250,7 +258,7 @@ class TestItsEnd:
         assert renewal._renewer.held() == [lease._held]
         store.put("a", 1, lease=lease)
 
-    def test_without_a_thread_there_is_no_lease_and_the_next_one_tries_again(
+    def test_a_lease_fails_if_the_renewal_thread_cannot_start_and_the_next_retries(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def fail(_: Any) -> None:
@@ -265,7 +273,7 @@ class TestItsEnd:
         store.lease()
         assert renewal._renewer._thread is not None
 
-    def test_somebody_else_may_end_it(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_the_holder_notices_when_another_caller_ends_its_lease(self, store: kv.Client, clocks: Clocks) -> None:
         lease = store.lease(ttl_s=TTL_S)
         request = store._requests.end_lease(lease.id)
         assert store._calls.wait(request)
@@ -273,7 +281,7 @@ class TestItsEnd:
         store.get("a")  # the renewal's answer is there
         assert not lease.alive
 
-    def test_a_client_that_closes_gives_its_own_back(self, servers: FakeServers, clocks: Clocks) -> None:
+    def test_close_releases_only_that_clients_leases(self, servers: FakeServers, clocks: Clocks) -> None:
         other = client(servers)
         kept = other.lease()
         other.put("kept", 1, lease=kept)
@@ -282,7 +290,7 @@ class TestItsEnd:
         assert other.scan() == {"kept": 1}
         other.close()
 
-    def test_no_answer_does_not_hold_up_an_exit(
+    def test_a_silent_store_does_not_block_the_exit(
         self, store: kv.Client, servers: FakeServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(leases, "EXIT_S", 0.05)
@@ -300,10 +308,10 @@ class TestItsEnd:
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         assert renewal._renewer.held() == [lease._held]
 
-    def test_a_fork_that_leaves_its_block_ends_as_it_would(
+    def test_a_forked_child_that_leaves_the_block_keeps_its_exit_code(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """`sys.exit(7)` in a child was an error, and code 1, where the parent is connected to Ray."""
+        """The child cannot use Ray, so an attempt to release the lease would raise."""
 
         def reject(*_: object) -> None:
             raise UnsupportedEnvironment("Ray cannot be used here")
@@ -314,7 +322,7 @@ class TestItsEnd:
                 sys.exit(7)
 
 
-class TestElsewhere:
+class TestTokensAndArguments:
     def test_a_pickled_lease_writes_and_does_not_renew(self, store: kv.Client, clocks: Clocks) -> None:
         lease = store.lease(ttl_s=TTL_S)
         token = pickle.loads(pickle.dumps(lease))
@@ -332,13 +340,13 @@ class TestElsewhere:
             store.put("a", 1, lease=3)  # type: ignore[arg-type]
 
     @pytest.mark.parametrize("ttl_s", [0, 4.9, -1, 86_401, float("nan"), "15", True])
-    def test_what_is_no_time_to_live(self, store: kv.Client, ttl_s: Any) -> None:
+    def test_an_invalid_ttl_is_rejected(self, store: kv.Client, ttl_s: Any) -> None:
         with pytest.raises(kv.InvalidArgument, match="ttl_s"):
             store.lease(ttl_s=ttl_s)
 
 
 class TestInACoroutine:
-    def test_entering_a_block_too_late_cancels_nothing_behind_it(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_entering_an_expired_lease_raises_and_cancels_nothing(self, store: kv.Client, clocks: Clocks) -> None:
         async def main() -> None:
             lease = await store.aio.lease(ttl_s=TTL_S)
             clocks.pass_time(TTL_S, awake=False)
@@ -349,7 +357,7 @@ class TestInACoroutine:
 
         asyncio.run(main())
 
-    def test_keys_go_with_the_end_of_its_block(self, store: kv.Client) -> None:
+    def test_keys_are_deleted_when_the_block_ends(self, store: kv.Client) -> None:
         async def main() -> None:
             async with store.aio.lease() as lease:
                 await store.aio.put("a", 1, lease=lease)
@@ -362,7 +370,7 @@ class TestInACoroutine:
 
         asyncio.run(main())
 
-    def test_a_loss_cancels_the_body(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_losing_the_lease_cancels_the_block(self, store: kv.Client, clocks: Clocks) -> None:
         async def hold() -> None:
             async with store.aio.lease(ttl_s=TTL_S) as lease:
                 await store.aio.put("a", 1, lease=lease)
@@ -381,7 +389,7 @@ class TestInACoroutine:
 
         assert asyncio.run(main()) == "0 cancellations left"
 
-    def test_a_cancellation_from_outside_stays_one(self, store: kv.Client) -> None:
+    def test_an_outside_cancellation_propagates(self, store: kv.Client) -> None:
         async def hold() -> None:
             async with store.aio.lease() as lease:
                 await store.aio.put("a", 1, lease=lease)
@@ -395,7 +403,7 @@ class TestInACoroutine:
 
         asyncio.run(main())
 
-    def test_giving_it_back_early_cancels_nothing(self, store: kv.Client) -> None:
+    def test_ending_the_lease_early_cancels_nothing(self, store: kv.Client) -> None:
         async def main() -> int:
             async with store.aio.lease() as lease:
                 await lease.end()
@@ -411,8 +419,8 @@ class TestInACoroutine:
 
         asyncio.run(main())
 
-    def test_whoever_stops_waiting_for_its_end_does_not_keep_it(self, store: kv.Client, servers: FakeServers) -> None:
-        """Schedule 24: a lease that nobody can end, and that is renewed as long as its process lives."""
+    def test_a_cancelled_end_stops_the_renewals(self, store: kv.Client, servers: FakeServers) -> None:
+        """Otherwise the lease would be renewed for as long as its process lives (schedule 24)."""
 
         async def main() -> None:
             lease = await store.aio.lease()
@@ -427,8 +435,8 @@ class TestInACoroutine:
 
         asyncio.run(main())
 
-    def test_a_cancelled_end_keeps_nobody_waiting(self, store: kv.Client, servers: FakeServers) -> None:
-        """What was not sent yet is withdrawn, and the store heard nothing of the end."""
+    def test_a_cancelled_end_still_releases_the_lease(self, store: kv.Client, servers: FakeServers) -> None:
+        """The cancellation withdraws the unsent request, so the release must be sent again."""
 
         async def main() -> None:
             lease = await store.aio.lease()
@@ -443,7 +451,7 @@ class TestInACoroutine:
         asyncio.run(main())
         until_none_is_left(servers)
 
-    def test_given_back_in_an_outage_it_ends_with_that(self, store: kv.Client, servers: FakeServers) -> None:
+    def test_a_release_during_an_outage_is_completed_afterwards(self, store: kv.Client, servers: FakeServers) -> None:
         async def main() -> None:
             lease = await store.aio.lease()
             servers.answering = False
@@ -453,13 +461,15 @@ class TestInACoroutine:
         servers.answering = True
         until_none_is_left(servers)
 
-    def test_a_renewal_that_finds_it_given_back_cancels_nothing(self, store: kv.Client, servers: FakeServers) -> None:
+    def test_a_renewal_that_races_with_the_release_cancels_nothing(
+        self, store: kv.Client, servers: FakeServers
+    ) -> None:
         async def main() -> int:
             async with store.aio.lease() as lease:
                 servers.holding = True
                 ending = asyncio.create_task(lease.end())
                 await asyncio.sleep(0)
-                lease._held.mark_ended()  # as the answer to a renewal does that the store took behind the end
+                lease._held.mark_ended()  # as if the store had applied a renewal after the release
                 await asyncio.sleep(0.01)
                 servers.holding = False
                 servers.release()
@@ -468,8 +478,8 @@ class TestInACoroutine:
 
         assert asyncio.run(main()) == 7
 
-    def test_as_many_as_commands_may_be_given_back_at_once(self, store: kv.Client, servers: FakeServers) -> None:
-        """One that was rejected would last for its whole time, and its keys would stay."""
+    def test_many_leases_can_be_released_at_once(self, store: kv.Client, servers: FakeServers) -> None:
+        """A release that was rejected as overload would leave the lease and its keys until the TTL."""
 
         async def main() -> None:
             held: list[kv.AsyncLease] = []
@@ -482,7 +492,7 @@ class TestInACoroutine:
         assert isinstance(machine, KVMachine)
         assert machine.next_due_ms is None
 
-    def test_one_that_was_awaited_is_the_one_of_its_block(self, store: kv.Client) -> None:
+    def test_async_with_reuses_an_awaited_lease(self, store: kv.Client) -> None:
         async def main() -> None:
             lease = await store.aio.lease()
             lease_id = lease.id

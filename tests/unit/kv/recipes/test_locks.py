@@ -1,4 +1,8 @@
-"""Locks and semaphores that let go: served in order, by log time, with a fence that rises (schedules 24, 25 and 28)."""
+"""`store.lock` and `store.semaphore`: order of waiters, timeouts, expiry, fences, and use in coroutines.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). A *contender* holds the lock or waits for it.
+`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +34,7 @@ from tests.support.kv.watched import WatchedServers
 
 
 class TestALock:
-    def test_lets_one_in_and_the_next_when_it_is_released(self, store: kv.Client) -> None:
+    def test_waiters_acquire_in_order_with_rising_fences(self, store: kv.Client) -> None:
         order, lock = [], store.lock("x")
 
         def work(number: int) -> None:
@@ -51,7 +55,7 @@ class TestALock:
         assert fences == sorted(set(fences))
         assert contender_count(store) == 0
 
-    def test_may_be_waited_for_as_long_as_it_takes(self, store: kv.Client) -> None:
+    def test_an_infinite_timeout_is_accepted(self, store: kv.Client) -> None:
         lock = store.lock("x")
         with ThreadPoolExecutor(3) as threads:
             with lock:
@@ -65,15 +69,17 @@ class TestALock:
             store.rate_limiter("c", per_s=1).take(timeout_s=math.inf)
             assert store.barrier("b", parties=2).wait().number == meeting.result(LONG_S).number
 
-    def test_raises_timeout_and_leaves_no_place_behind(self, store: kv.Client) -> None:
+    def test_a_timeout_leaves_no_contender(self, store: kv.Client) -> None:
         with store.lock("x"):
             with pytest.raises(kv.Timeout, match="no permit of the lock or semaphore 'x' was free within") as late:
                 store.lock("x", timeout_s=0.1).acquire()
             assert late.value.outcome == "not_done"
             until(lambda: contender_count(store) == 1)
 
-    def test_a_time_limit_of_the_caller_counts_as_his_own(self, store: kv.Client, servers: WatchedServers) -> None:
-        """As many set one: by an alarm, which rings once."""
+    def test_a_timeout_error_from_the_callers_signal_handler_propagates(
+        self, store: kv.Client, servers: WatchedServers
+    ) -> None:
+        """A common way to limit a call is an alarm signal."""
 
         class TooLate(TimeoutError):
             pass
@@ -86,17 +92,17 @@ class TestALock:
             with store.lock("x"):
                 signal.setitimer(signal.ITIMER_REAL, 0.05)
                 with pytest.raises(TooLate):
-                    store.lock("x", timeout_s=LONG_S).acquire()  # waits in the line
+                    store.lock("x", timeout_s=LONG_S).acquire()  # interrupted while waiting for the lock
             servers.answering = False
             signal.setitimer(signal.ITIMER_REAL, 0.05)
             with pytest.raises(TooLate):
-                store.lock("x", timeout_s=2 * renewal.POLL_S).acquire()  # waits for an answer
+                store.lock("x", timeout_s=2 * renewal.POLL_S).acquire()  # interrupted while waiting for an answer
         finally:
             signal.setitimer(signal.ITIMER_REAL, 0)
             signal.signal(signal.SIGALRM, before)
             servers.answering = True
 
-    def test_a_coroutine_is_told_where_its_lock_is(self, store: kv.Client) -> None:
+    def test_async_with_on_a_blocking_lock_points_to_aio(self, store: kv.Client) -> None:
         async def main() -> None:
             async with store.lock("a"):
                 pass
@@ -104,7 +110,7 @@ class TestALock:
         with pytest.raises(kv.UseAio, match="`async with store"):
             asyncio.run(main())
 
-    def test_is_had_at_once_or_not_at_all(self, store: kv.Client) -> None:
+    def test_a_timeout_of_zero_does_not_wait(self, store: kv.Client) -> None:
         with store.lock("a", timeout_s=0):
             began_s = time.monotonic()
             with pytest.raises(kv.Timeout, match="no permit of the lock or semaphore 'a' was free") as failure:
@@ -113,7 +119,7 @@ class TestALock:
             assert time.monotonic() - began_s < LONG_S / 2
         assert contender_count(store) == 0
 
-    def test_that_was_taken_from_its_holder_says_so_at_the_end_of_the_block(self, store: kv.Client) -> None:
+    def test_a_revoked_lock_raises_at_the_end_of_the_block(self, store: kv.Client) -> None:
         with pytest.raises(kv.LeaseEnded, match="before its block did") as failure, store.lock("a") as held:
             assert store.end_lease(held.id)
         assert failure.value.outcome == "unknown"
@@ -125,23 +131,23 @@ class TestALock:
         with pytest.raises(kv.LeaseEnded, match="before its block did"):
             asyncio.run(main())
 
-    def test_goes_to_the_next_one_when_its_holder_stands_still(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_a_paused_holder_loses_the_lock_and_its_fence(self, store: kv.Client, clocks: Clocks) -> None:
         hung = store.lock("x").acquire()
         renewal._renewer.drop(hung._held)
         clocks.pass_time(15.5, awake=False)
-        store.put("a", 1)  # any entry will do
+        store.put("a", 1)  # a write, because leases expire when a log entry is applied
         with store.lock("x") as held:
             assert held.fence > hung.fence
             store.put("a", 2, fence=held)
             assert not hung.alive
             with pytest.raises(kv.LeaseEnded):
                 store.put("a", 3, fence=hung)
-            with pytest.raises(kv.NotHeld):  # a holder that does not know the time
+            with pytest.raises(kv.NotHeld):  # a pickled permit does not know that it has expired
                 store.put("a", 3, fence=pickle.loads(pickle.dumps(hung)))
         assert store.get("a") == 2
 
-    def test_all_keep_their_places_in_an_outage(self, store: kv.Client, clocks: Clocks) -> None:
-        """Log time stood still: nobody else was in, and nobody came before."""
+    def test_holder_and_waiters_keep_their_positions_in_an_outage(self, store: kv.Client, clocks: Clocks) -> None:
+        """Log time stands still during the outage, so no lease expires."""
         lock = store.lock("x")
         with ThreadPoolExecutor(1) as threads, lock as held:
             waiting = threads.submit(lock.acquire)
@@ -186,12 +192,12 @@ class TestALock:
                         write()
                     assert store.get_versioned("a") == before
         held.release()
-        store.put("a", 2, fence=late)  # it is its turn now
+        store.put("a", 2, fence=late)  # the waiter holds the lock now
         store._calls.wait(store._requests.end_lease(late.id))
-        with pytest.raises(kv.NotHeld):  # also when nobody else is in
+        with pytest.raises(kv.NotHeld):  # rejected even though the lock is free
             store.put("a", 3, fence=late)
 
-    def test_a_judge_understands_the_record_of_fenced_writes(self, servers: WatchedServers, clocks: Clocks) -> None:
+    def test_the_history_checker_accepts_recorded_fenced_writes(self, servers: WatchedServers, clocks: Clocks) -> None:
         rows = Rows()
         with kv.Client("test", make_client=lambda: GroupClient("test", servers), record=rows) as store:
             with store.lock("x") as held:
@@ -220,9 +226,11 @@ class TestALock:
         with pytest.raises(ZeroDivisionError):
             hold()
 
-    def test_a_place_that_is_over_lets_nobody_in(self, store: kv.Client, clocks: Clocks) -> None:
-        """Nor is a turn lost by the clock alone. Without a majority log time stands still, and the holder may be the
-        first to reach the store again: its release then comes before the renewals of those who wait."""
+    def test_a_waiter_whose_lease_ended_queues_again(self, store: kv.Client, clocks: Clocks) -> None:
+        """A waiter whose lease expired only by its own clock keeps its position.
+
+        After an outage, the holder's release may reach the store before the waiters' renewals.
+        """
         holder = enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
             first = threads.submit(store.lock("x").acquire)
@@ -247,19 +255,19 @@ class TestALock:
         assert contender_count(store) == 0
 
     @pytest.mark.parametrize("ttl_s", [np.int64(20), np.float32(20)])
-    def test_lasts_for_as_long_as_numpy_says(self, store: kv.Client, clocks: Clocks, ttl_s: Any) -> None:
+    def test_ttl_s_may_be_a_numpy_number(self, store: kv.Client, clocks: Clocks, ttl_s: Any) -> None:
         clocks.store = store
         with store.lock("x", ttl_s=ttl_s) as held:
             clocks.pass_time(60)
             with pytest.raises(kv.Timeout):
                 store.lock("x", ttl_s=ttl_s, timeout_s=0).acquire()
-            until(lambda: contender_count(store) == 1)  # who gave up is in nobody's way
+            until(lambda: contender_count(store) == 1)  # the caller that timed out has left
             assert held.alive
 
-    def test_one_that_nobody_waits_for_is_given_back_when_its_answer_comes(
+    def test_a_lock_granted_after_the_caller_gave_up_is_released(
         self, store: kv.Client, servers: WatchedServers
     ) -> None:
-        """Schedule 24: where the store is slower than callers are patient, each try would lock out the next ones."""
+        """Otherwise, with a slow store, each abandoned attempt would block the later ones (schedule 24)."""
         store.put("a", 1)
         servers.holding, store._calls.timeout_s = True, 0.01
         for _ in range(3):
@@ -272,7 +280,7 @@ class TestALock:
         until(lambda: servers.group.machines[0].write_count > 1 and not servers.group.machines[0].gauges()["leases"])
         assert contender_count(store) == 0
 
-    def test_who_waits_at_the_end_of_its_process_does_not_enter_again(self, store: kv.Client) -> None:
+    def test_a_waiter_does_not_queue_again_when_its_process_exits(self, store: kv.Client) -> None:
         enter(store, "x")
         with ThreadPoolExecutor(2) as threads:
             waiting = [threads.submit(store.lock("x").acquire) for _ in range(2)]
@@ -283,7 +291,7 @@ class TestALock:
                     each.result(LONG_S)
         assert contender_count(store) == 1
 
-    def test_who_waits_when_its_client_is_closed_finds_nothing_in_its_log(
+    def test_closing_a_client_with_waiters_logs_nothing(
         self, store: kv.Client, caplog: pytest.LogCaptureFixture
     ) -> None:
         store.lock("x").acquire()
@@ -296,10 +304,10 @@ class TestALock:
                     each.result(LONG_S)
         assert not caplog.records
 
-    def test_is_released_as_a_lock_of_threading_is(self, store: kv.Client) -> None:
+    def test_release_works_like_that_of_a_threading_lock(self, store: kv.Client) -> None:
         lock = store.lock("x")
         with lock, pytest.raises(kv.InvalidArgument, match="'x' is not held by an acquire"):
-            lock.release()  # the block does that
+            lock.release()  # the block itself releases the lock
         for _ in range(2):
             lock.acquire()
             lock.release()
@@ -309,7 +317,7 @@ class TestALock:
             threads.submit(lock.release).result(LONG_S)
         assert contender_count(store) == 0
 
-    def test_whoever_has_lost_it_releases_nobody_elses(self, store: kv.Client) -> None:
+    def test_release_after_a_loss_does_not_release_another_threads_permit(self, store: kv.Client) -> None:
         lock = store.lock("x")
         with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
             store.end_lease(first.submit(lock.acquire).result(LONG_S).id)  # as if this process had stood still
@@ -319,13 +327,13 @@ class TestALock:
             second.submit(lock.release).result(LONG_S)
         assert contender_count(store) == 0
 
-    def test_forgets_what_nobody_will_release(self, store: kv.Client) -> None:
+    def test_lost_permits_that_are_never_released_are_forgotten(self, store: kv.Client) -> None:
         semaphore = store.semaphore("x", permits=2)
 
         def lose() -> None:
             permit = semaphore.acquire()
             store.end_lease(permit.id)
-            permit._held.mark_ended()  # as a renewal tells
+            permit._held.mark_ended()  # as a rejected renewal would
 
         for _ in range(5):
             lose()
@@ -341,7 +349,7 @@ class TestALock:
         assert not any(permit.alive for permit in held)
 
     def test_a_permit_that_another_thread_gets_meanwhile_is_not_forgotten(self) -> None:
-        """Its release would give back somebody else's, and let one more in."""
+        """Otherwise that thread would release another caller's permit."""
         given = locks._PermitsByCaller()
         threads = [threading.Thread(), threading.Thread()]
         held = [
@@ -367,8 +375,8 @@ class TestALock:
         assert [given.take(thread) for thread in reversed(threads)] == [held[1], held[0]]
         assert not given._permits
 
-    def test_a_task_that_ended_gives_back_before_one_that_continues(self, store: kv.Client) -> None:
-        """So it is behind `asyncio.wait_for(semaphore.acquire(), 1)` before Python 3.12."""
+    def test_release_prefers_the_permit_of_a_finished_task(self, store: kv.Client) -> None:
+        """Before Python 3.12, `asyncio.wait_for(semaphore.acquire(), 1)` acquires in a task of its own."""
         semaphore = store.aio.semaphore("x", permits=2)
 
         async def acquire_and_stay(entered: asyncio.Event, left: asyncio.Event) -> bool:
@@ -392,7 +400,7 @@ class TestALock:
         assert asyncio.run(asyncio.wait_for(run(), LONG_S))
         assert contender_count(store) == 0
 
-    def test_may_be_left_in_another_thread(self, store: kv.Client) -> None:
+    def test_a_block_may_be_exited_in_another_thread(self, store: kv.Client) -> None:
         lock = store.lock("x")
         lock.__enter__()
         with ThreadPoolExecutor(1) as threads:
@@ -401,8 +409,8 @@ class TestALock:
 
 
 class TestASemaphore:
-    def test_a_release_wakes_only_who_gets_in(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Else each of 1,500 that wait would ask at each release."""
+    def test_a_release_wakes_only_the_admitted_waiter(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Otherwise every waiter would query the store at every release."""
         asked, ask, count = [], store._requests.position, 30
         monkeypatch.setattr(type(store._requests), "position", lambda _, place: (asked.append(place), ask(place))[1])
         semaphore = store.semaphore("gpu", permits=2)
@@ -421,7 +429,7 @@ class TestASemaphore:
                 each.result(LONG_S)
         assert len(asked) <= 4 * count
 
-    def test_never_lets_in_more_than_it_has_permits(self, store: kv.Client) -> None:
+    def test_holders_never_exceed_the_permits(self, store: kv.Client) -> None:
         inside, most, lock = 0, 0, threading.Lock()
         semaphore = store.semaphore("gpu", permits=3)
 
@@ -447,7 +455,7 @@ class TestASemaphore:
         with pytest.raises(kv.Timeout):
             semaphore.acquire(timeout_s=0.05)
 
-    def test_another_number_of_permits_is_rejected_or_changes_it(self, store: kv.Client) -> None:
+    def test_other_permits_are_rejected_unless_configured(self, store: kv.Client) -> None:
         held = store.semaphore("gpu", permits=1).acquire()
         with error_cases.SETTINGS_DIFFER.raises() as differs:
             store.semaphore("gpu", permits=2).acquire()
@@ -484,8 +492,8 @@ class TestInCoroutines:
         assert order == sorted(set(order))
         assert contender_count(store) == 0
 
-    def test_a_cancellation_at_any_step_leaves_no_place(self, store: kv.Client) -> None:
-        """Schedule 24, and an accident that stopped a product for five days."""
+    def test_a_cancellation_at_any_step_leaves_no_contender(self, store: kv.Client) -> None:
+        """Schedule 24."""
 
         async def main() -> None:
             async with store.aio.lock("x"):
@@ -500,7 +508,7 @@ class TestInCoroutines:
         asyncio.run(main())
         until(lambda: contender_count(store) == 0)
 
-    def test_an_answer_after_the_end_of_its_loop_is_no_fault(
+    def test_an_answer_after_the_event_loop_has_closed_logs_nothing(
         self, store: kv.Client, servers: WatchedServers, caplog: pytest.LogCaptureFixture
     ) -> None:
         store.put("a", 1)
@@ -516,7 +524,7 @@ class TestInCoroutines:
         until(lambda: servers.group.machines[0].write_count == 1 + 1 + 1)
         assert not caplog.records
 
-    def test_is_released_by_who_acquired_it(self, store: kv.Client) -> None:
+    def test_release_works_in_the_acquiring_task_or_another(self, store: kv.Client) -> None:
         async def main() -> None:
             lock = store.aio.lock("x")
             await lock.acquire()
@@ -527,8 +535,8 @@ class TestInCoroutines:
         asyncio.run(main())
         assert contender_count(store) == 0
 
-    def test_may_be_left_in_another_task(self, store: kv.Client) -> None:
-        """As generators are that a framework closes."""
+    def test_a_block_may_be_exited_in_another_task(self, store: kv.Client) -> None:
+        """This happens when a framework closes an async generator."""
 
         async def main() -> None:
             lock = store.aio.lock("x")
@@ -561,7 +569,7 @@ class TestInCoroutines:
         servers.answering = True
         until(lambda: contender_count(store) == 0)  # the next waiter does not wait for the expiry
 
-    def test_a_loss_cancels_the_body(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_losing_the_lock_cancels_the_body(self, store: kv.Client, clocks: Clocks) -> None:
         async def hold() -> None:
             async with store.aio.lock("x"):
                 clocks.pass_time(20, awake=False)

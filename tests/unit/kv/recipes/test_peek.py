@@ -1,4 +1,4 @@
-"""`Queue.peek` reads the waiting items, and changes nothing."""
+"""`Queue.peek` reads the waiting items, and changes nothing. The store's servers run in this process."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raft_actors import kv
 from tests.support.kv.apis import Api
 
 
-def test_it_has_the_waiting_items_in_order_and_leaves_them(api: Api, store: kv.Client) -> None:
+def test_peek_returns_the_waiting_items_in_order_and_leaves_them(api: Api, store: kv.Client) -> None:
     jobs, peek = store.queue("jobs"), api.store.queue("jobs").peek
     assert api.run(peek) == {}
     jobs.put_nowait_batch(["claimed", "a", "b"])
@@ -24,7 +24,7 @@ def test_it_has_the_waiting_items_in_order_and_leaves_them(api: Api, store: kv.C
 
 
 @pytest.mark.parametrize(("count", "size_bytes"), [(2_001, 1), (10, 2**20)])
-def test_it_continues_where_an_answer_ends(store: kv.Client, count: int, size_bytes: int) -> None:
+def test_peek_pages_through_results_larger_than_one_answer(store: kv.Client, count: int, size_bytes: int) -> None:
     jobs, items = store.queue("jobs"), [bytes([number % 256]) * size_bytes for number in range(count)]
     for half in (items[:5], items[5:]):
         jobs.put_nowait_batch(half)

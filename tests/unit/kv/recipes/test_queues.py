@@ -1,4 +1,8 @@
-"""Queues as their users call them."""
+"""`store.queue`: claiming and acknowledging items, and the methods that it shares with `ray.util.queue.Queue`.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). `state()[:3]` is (waiting, claimed, dead).
+`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing.
+"""
 
 from __future__ import annotations
 
@@ -56,7 +60,7 @@ class TestClaims:
         assert jobs.state()[:3] == (0, 0, 0)
         assert contender_count(store) == 0
 
-    def test_none_comes_after_the_time_and_an_item_as_soon_as_it_is_there(self, store: kv.Client) -> None:
+    def test_claim_returns_none_at_the_timeout_or_an_item_as_soon_as_it_is_put(self, store: kv.Client) -> None:
         jobs = store.queue("jobs")
         began_s = time.monotonic()
         assert jobs.claim(timeout_s=0.1) is None
@@ -70,14 +74,14 @@ class TestClaims:
             items = [each.result(LONG_S) for each in waiting]
         assert sorted(item.value for item in items if item is not None) == [0, 1, 2]
 
-    def test_a_holder_that_stands_still_loses_its_item(self, store: kv.Client, clocks: Clocks) -> None:
+    def test_a_paused_consumer_loses_its_item(self, store: kv.Client, clocks: Clocks) -> None:
         jobs = store.queue("jobs")
         jobs.put("a")
         hung = jobs.claim()
         assert hung is not None
         renewal._renewer.drop(hung._held)
         clocks.pass_time(15.5, awake=False)
-        store.put("x", 1)  # any entry will do
+        store.put("x", 1)  # a write, because leases expire when a log entry is applied
         with jobs.claim() as item:  # type: ignore[union-attr]
             assert (item.value, item.tries) == ("a", 2)
             store.put("result", 1, fence=item)
@@ -89,7 +93,7 @@ class TestClaims:
                 jobs.claim(ack=pickle.loads(pickle.dumps(hung)))
         assert store.get("result") == 1
 
-    def test_an_item_that_nobody_waits_for_any_more_is_given_back(
+    def test_an_item_claimed_after_the_caller_gave_up_is_returned(
         self, store: kv.Client, servers: WatchedServers
     ) -> None:
         jobs = store.queue("jobs")
@@ -103,7 +107,7 @@ class TestClaims:
             servers.release()
         until(lambda: jobs.state()[:3] == (1, 0, 0))
 
-    def test_a_renewal_may_tell_first_that_it_is_done(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_a_renewal_that_races_with_the_ack_is_no_loss(self, store: kv.Client, servers: WatchedServers) -> None:
         """The store ends the claim with the acknowledgement, whose answer comes later than that of a renewal."""
         jobs = store.queue("jobs")
         jobs.put("a")
@@ -140,8 +144,10 @@ class TestClaims:
             pass
         assert jobs.state()[:3] == (1, 0, 0)
 
-    def test_a_load_does_not_have_it_done_twice(self, clocks: Clocks, servers: WatchedServers) -> None:
-        """Schedule 25: an acknowledgement is a release."""
+    def test_an_ack_is_not_rejected_when_the_client_is_overloaded(
+        self, clocks: Clocks, servers: WatchedServers
+    ) -> None:
+        """Otherwise the item would be processed twice (schedule 25)."""
         limits = ClientLimits(commands_max=2)
         client = GroupClient("test", servers, limits=limits)
         with kv.Client("test", make_client=lambda: client) as busy:
@@ -159,7 +165,9 @@ class TestClaims:
                 each.result(LONG_S)
             assert jobs.state()[:3] == (0, 0, 0)
 
-    def test_nobody_renews_an_item_that_may_be_done(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_a_claim_is_not_renewed_after_an_ack_with_an_unknown_outcome(
+        self, store: kv.Client, servers: WatchedServers
+    ) -> None:
         jobs = store.queue("jobs")
         jobs.put_nowait_batch(["a", "b"])
         item = jobs.claim()
@@ -176,8 +184,8 @@ class TestClaims:
         until(lambda: jobs.state()[:3] == (1, 0, 0))
 
     @pytest.mark.long
-    def test_an_item_that_was_dropped_is_given_to_another(self, store: kv.Client, clocks: Clocks) -> None:
-        """Its consumer has raised, and continues to live."""
+    def test_a_garbage_collected_claim_expires(self, store: kv.Client, clocks: Clocks) -> None:
+        """For example, the consumer raised an exception and its process lives on."""
         clocks.store = store
         jobs, lease = store.queue("jobs"), store.lease().id
         jobs.put("a")
@@ -185,13 +193,13 @@ class TestClaims:
         gc.collect()
         clocks.pass_time(16)
         assert [each.id for each in renewal._renewer.held()] == [lease]
-        store.put("x", 1)  # any entry will do
+        store.put("x", 1)  # a write, because leases expire when a log entry is applied
         assert jobs.claim(timeout_s=0).tries == 2  # type: ignore[union-attr]
 
-    def test_a_claim_that_was_long_on_its_way_is_made_again(
+    def test_a_claim_that_expired_in_transit_is_made_again(
         self, store: kv.Client, servers: WatchedServers, clocks: Clocks
     ) -> None:
-        """Its holder counts from before it asked. After an outage it would begin work that others get, too."""
+        """The TTL counts from before the request, so another consumer could already get the same item."""
         jobs = store.queue("jobs")
         jobs.put("a")
         servers.holding = True
@@ -205,7 +213,7 @@ class TestClaims:
         assert (item.alive, item.value, item.tries) == (True, "a", 1)
 
     @pytest.mark.parametrize("how", ["block", "ack", "claim"])
-    def test_work_that_is_done_in_an_outage_is_not_done_again(self, store: kv.Client, clocks: Clocks, how: str) -> None:
+    def test_an_ack_after_an_outage_still_counts(self, store: kv.Client, clocks: Clocks, how: str) -> None:
         """Log time stood still, so nobody else has got the item; and its claim is not renewed yet."""
         jobs = store.queue("jobs")
         jobs.put("a")
@@ -220,7 +228,7 @@ class TestClaims:
         assert jobs.empty()
         assert jobs.state().claimed == 0
 
-    def test_an_item_that_is_given_back_reaches_who_waits(self, store: kv.Client) -> None:
+    def test_a_released_item_wakes_a_waiting_consumer(self, store: kv.Client) -> None:
         jobs = store.queue("jobs")
         jobs.put("a")
         item = jobs.claim()
@@ -233,7 +241,7 @@ class TestClaims:
         assert again is not None
         assert again.value == "a"
 
-    def test_an_opaque_and_a_large_value(self, store: kv.Client) -> None:
+    def test_pickled_and_large_items_round_trip(self, store: kv.Client) -> None:
         jobs = store.queue("jobs")
         jobs.put(Opaque())
         jobs.put(b"x" * 100_000)
@@ -255,8 +263,8 @@ class TestClaims:
         assert len(store.queue("x")) == 0
 
 
-class TestRaysCalls:
-    def test_are_there_with_their_errors(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+class TestMethodsOfRaysQueue:
+    def test_the_methods_raise_the_same_errors(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         items = store.queue("x", maxsize=2)
         with pytest.raises(queue.Empty):
             items.get_nowait()
@@ -284,8 +292,8 @@ class TestRaysCalls:
             items.get(timeout=-1)
         items.shutdown()
 
-    def test_an_item_that_nobody_has_seen_was_not_tried(self, store: kv.Client) -> None:
-        """Who asks for more than there is, again and again, must not make dead letters of it."""
+    def test_a_failed_get_nowait_batch_uses_no_try(self, store: kv.Client) -> None:
+        """Repeatedly asking for more items than there are must not turn them into dead letters."""
         items = store.queue("x", tries=2)
         items.put_nowait_batch([1, 2])
         for _ in range(3):
@@ -294,7 +302,7 @@ class TestRaysCalls:
             until(lambda: items.state()[:3] == (2, 0, 0))
         assert items.claim().tries == 1  # type: ignore[union-attr]
 
-    def test_an_item_that_cannot_be_opened_was_tried(self, store: kv.Client) -> None:
+    def test_an_unreadable_item_uses_a_try(self, store: kv.Client) -> None:
         items = store.queue("x", tries=2, backoff_s=(0, 0))
         items.put_nowait_batch([1, Encoded(b"\x04no pickle")])
         for _ in range(2):
@@ -304,10 +312,10 @@ class TestRaysCalls:
         assert (items.state()[:3], items.get()) == ((1, 0, 1), 1)
 
     @pytest.mark.parametrize(("outcome", "is_taken"), [("not_done", False), ("unknown", True)])
-    def test_an_item_that_stays_in_the_queue_is_not_returned(
+    def test_get_raises_if_its_ack_definitely_failed(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch, outcome: Any, is_taken: bool
     ) -> None:
-        """It would be done twice for certain."""
+        """The item stays in the queue, so returning it would process it twice."""
 
         async def ack(*_: object) -> None:
             raise kv.Timeout("no answer", outcome=outcome)
@@ -323,7 +331,7 @@ class TestRaysCalls:
                 items.get()
         assert items.get(timeout=LONG_S) == "a"
 
-    def test_clear_ends_though_others_put(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_clear_ends_despite_concurrent_puts(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         items, purge = store.queue("x"), store._requests.purge
         items.put_nowait_batch(range(5))
 
@@ -350,14 +358,14 @@ class TestRaysCalls:
         assert items.state()[:3] == (0, 0, 0)
         assert contender_count(store) == 0
 
-    def test_a_put_waits_for_room_and_a_get_for_an_item(self, store: kv.Client) -> None:
+    def test_put_waits_for_capacity_and_get_for_an_item(self, store: kv.Client) -> None:
         items = store.queue("x", maxsize=1)
         with ThreadPoolExecutor(2) as threads:
             putting = threads.submit(lambda: [items.put(number) for number in range(20)])
             assert [items.get(timeout=LONG_S) for _ in range(20)] == list(range(20))
             putting.result(LONG_S)
 
-    def test_in_coroutines(self, store: kv.Client) -> None:
+    def test_queues_work_in_coroutines(self, store: kv.Client) -> None:
         async def main() -> None:
             items = store.aio.queue("x")
             waiting = asyncio.create_task(items.get())
@@ -389,7 +397,7 @@ class TestRaysCalls:
         asyncio.run(main())
         item.ack()
 
-    def test_all_are_there_for_coroutines(self, store: kv.Client) -> None:
+    def test_every_method_exists_on_the_aio_queue(self, store: kv.Client) -> None:
         for name, call in vars(kv.Queue).items():
             if not name.startswith("_") and name not in ("maxsize", "put_async", "get_async"):
                 twin = getattr(kv.AsyncQueue, name)
@@ -421,7 +429,7 @@ class TestRaysCalls:
     def test_a_get_that_an_alarm_ends_loses_no_item(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """As callers end it who set a limit by a signal."""
+        """A common way to limit a call is an alarm signal."""
 
         class TooLate(Exception):
             pass

@@ -1,6 +1,7 @@
-"""What real jobs need of a queue: order among waiters, pauses, settings, dead letters and batches.
+"""Queues for real workloads: timeouts, order of waiters, settings, backoff, dead letters and batches.
 
-Each test runs with the blocking calls and with those of `aio`.
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `queues` fixture run twice:
+with the blocking queue, and with the `aio` queue.
 """
 
 from __future__ import annotations
@@ -120,8 +121,10 @@ def pass_time(store: kv.Client, clocks: Clocks, seconds: float) -> None:
     store.put("any entry", 1)
 
 
-class TestTwoTimes:
-    def test_a_short_timeout_does_no_worse_than_none(self, queues: Queues, servers: WatchedServers) -> None:
+class TestTimeouts:
+    def test_a_short_timeout_still_waits_for_the_stores_first_answer(
+        self, queues: Queues, servers: WatchedServers
+    ) -> None:
         """The store answers only after the call's deadline."""
         jobs = queues()
         jobs.put_nowait_batch(range(2))
@@ -209,7 +212,7 @@ class TestWaiters:
         assert sum(b"item 7" in command for command in commands) == 2
 
     @pytest.mark.long
-    def test_one_whose_lease_is_ended_joins_again(self, store: kv.Client, queues: Queues, clocks: Clocks) -> None:
+    def test_a_waiter_whose_lease_is_ended_queues_again(self, store: kv.Client, queues: Queues, clocks: Clocks) -> None:
         jobs = queues()
         with ThreadPoolExecutor(1) as threads:
             getting = threads.submit(jobs.get, timeout=LONG_S)
@@ -219,7 +222,7 @@ class TestWaiters:
             until(lambda: clocks.pass_time(0.5) or getting.done())
             assert getting.result() == "a"
 
-    def test_cancelled_ones_leave_the_wait_queue(self, store: kv.Client) -> None:
+    def test_cancelled_waiters_leave_the_wait_queue(self, store: kv.Client) -> None:
         async def main() -> None:
             empty, full = store.aio.queue("empty"), store.aio.queue("full", 1)
             await full.put("a")
@@ -255,14 +258,14 @@ class TestWaiters:
 
 
 class TestSettings:
-    def test_a_consumer_follows_those_of_the_producer(self, queues: Queues) -> None:
+    def test_a_consumer_uses_the_producers_settings(self, queues: Queues) -> None:
         queues(2, tries=1).put("a")
         consumer = queues()
         fail(consumer.claim())
         assert (consumer.state().dead, consumer.maxsize, consumer.settings()) == (1, 2, {"maxsize": 2, "tries": 1})
 
     @pytest.mark.parametrize("call", ["put", "claim", "get", "qsize", "full", "join", "dead_letters"])
-    def test_others_are_rejected(self, queues: Queues, call: str) -> None:
+    def test_differing_settings_are_rejected(self, queues: Queues, call: str) -> None:
         queues(tries=1).put("a")
         with pytest.raises(kv.InvalidArgument, match="tries=1"):
             getattr(queues(5, tries=2), call)(*(["b"] if call == "put" else []))
@@ -292,7 +295,7 @@ class TestSettings:
             job.ack()
 
 
-class TestPauses:
+class TestBackoffAndDelays:
     def test_a_handler_that_fails_for_two_seconds_loses_no_item(
         self, store: kv.Client, queues: Queues, clocks: Clocks
     ) -> None:
@@ -308,7 +311,7 @@ class TestPauses:
             pass_time(store, clocks, 1)
         assert (done, jobs.state().dead) == ([(number, 3) for number in range(20)], 0)
 
-    def test_put_and_release_name_their_own(self, store: kv.Client, queues: Queues, clocks: Clocks) -> None:
+    def test_put_and_release_accept_a_delay(self, store: kv.Client, queues: Queues, clocks: Clocks) -> None:
         jobs = queues()
         jobs.put("a", delay_s=3)
         for delay_s in (3, 10):
@@ -346,7 +349,7 @@ class TestPauses:
         until(lambda: store.queue("jobs").state().delayed == 1)
 
     @pytest.mark.parametrize(("is_begun", "dead"), [(False, 0), (True, 1)])
-    def test_a_closing_client_counts_a_try_only_for_what_was_begun(
+    def test_closing_a_client_uses_a_try_only_if_the_item_was_read(
         self, store: kv.Client, servers: WatchedServers, is_begun: bool, dead: int
     ) -> None:
         """A script that reads its item and raises must not get it for ever."""
@@ -368,7 +371,7 @@ class TestPauses:
 
 
 class TestDeadLetters:
-    def test_keep_value_and_error_and_go_one_by_one(self, queues: Queues) -> None:
+    def test_dead_letters_keep_value_and_error_and_are_handled_singly(self, queues: Queues) -> None:
         jobs, values = queues(3, tries=1), ["x" * 100_000, "b", "c"]
         jobs.put_nowait_batch(values)
         fail(jobs.claim())
@@ -387,7 +390,9 @@ class TestDeadLetters:
         job = jobs.claim()
         assert (job.value, job.tries, job.number, jobs.state().dead) == ("b", 1, second.number, 1)
 
-    def test_are_shown_and_handled_on_the_command_line(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_command_line_shows_and_handles_dead_letters(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         def run(*words: str) -> str:
             return CliRunner().invoke(cli, ["queue", "jobs", *words], catch_exceptions=False).output
 
@@ -403,7 +408,7 @@ class TestDeadLetters:
         assert "only one of" in run("--retry-dead", "--drop-dead")
         assert ("Deleted queue" in run("--delete"), store.names()) == (True, [])
 
-    def test_the_command_line_names_what_is_not_there(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_command_line_reports_a_missing_queue(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         def run(*words: str) -> tuple[int, str]:
             result = CliRunner().invoke(cli, ["queue", *words], catch_exceptions=False)
             return result.exit_code, result.output
@@ -424,7 +429,9 @@ class TestDeadLetters:
         jobs.drop_dead(), jobs.clear()
         assert "There is no queue" not in run("jobs")[1]
 
-    def test_survive_dump_and_load_as_dead(self, store: kv.Client, servers: WatchedServers, tmp_path: Path) -> None:
+    def test_dead_letters_survive_dump_and_load(
+        self, store: kv.Client, servers: WatchedServers, tmp_path: Path
+    ) -> None:
         jobs = store.queue("jobs", tries=1, backoff_s=(2, 3))
         jobs.put("dead", key="k")
         fail(jobs.claim())

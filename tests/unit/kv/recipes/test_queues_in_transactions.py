@@ -1,4 +1,8 @@
-"""Enqueues and acknowledgements as writes of a transaction's one commit: all or none."""
+"""`t.enqueue`, `t.ack` and `t.dequeue` in a transaction commit atomically with its other writes.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with
+blocking calls, and with `store.aio`.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +28,7 @@ pytestmark = pytest.mark.timeout(60)
 
 @pytest.fixture(params=["transact", "block"])
 def run(request: pytest.FixtureRequest, api: Api) -> Any:
+    """Runs a function as a transaction: once through `transact`, and once in a `with` block."""
     return getattr(api, request.param)
 
 
@@ -58,7 +63,7 @@ def test_all_writes_are_one_entry(store: kv.Client, servers: WatchedServers, api
     assert store.queue("next").get_nowait() == "item"
 
 
-def test_the_block_of_the_claim_does_nothing_more(store: kv.Client, servers: WatchedServers, api: Api) -> None:
+def test_a_claims_block_sends_no_second_ack(store: kv.Client, servers: WatchedServers, api: Api) -> None:
     store.queue("jobs").put("job")
 
     async def work() -> int:
@@ -183,7 +188,7 @@ def test_other_settings_reject_the_commit(store: kv.Client, api: Api, job: Any) 
     assert (store.scan(), counts(store.queue("next")), job.alive) == ({}, (1, 0), True)
 
 
-def test_an_ack_frees_its_key_and_its_room_for_an_enqueue(store: kv.Client) -> None:
+def test_an_ack_frees_its_key_and_capacity_for_an_enqueue(store: kv.Client) -> None:
     jobs = store.queue("jobs", 1)
     jobs.put("first", key="k")
     job = jobs.claim()
@@ -262,7 +267,7 @@ def test_keys_and_items_are_bounded_together(store: kv.Client) -> None:
     ],
     ids=["one counter twice", "forced", "too many"],
 )
-def test_the_machine_trusts_no_client(adds: str, enqueue: queues.Enqueue, error: Any) -> None:
+def test_the_machine_validates_the_command_itself(adds: str, enqueue: queues.Enqueue, error: Any) -> None:
     machine = KVMachine(GENEROUS)
     transact = transactions.Transact(
         encode_commit((), {}, {}, limits=GENEROUS),
@@ -291,7 +296,7 @@ def dequeuing(api: Api, *keys: str) -> Any:
 
 class TestDequeue:
     @pytest.mark.parametrize("delay_s", [0, 60])
-    def test_removes_one_item_and_frees_its_bytes_in_a_full_store(
+    def test_dequeue_removes_one_item_and_frees_its_bytes_in_a_full_store(
         self, store: kv.Client, api: Api, run: Any, delay_s: float
     ) -> None:
         jobs = store.queue("jobs")
@@ -307,7 +312,7 @@ class TestDequeue:
         assert full_bytes - store.quota().state_bytes == added_bytes
         assert ([item.key for item in jobs.state().items], store.queue("other").qsize()) == ([None, "c"], 1)
 
-    def test_takes_an_item_from_its_claim(self, store: kv.Client, api: Api, run: Any) -> None:
+    def test_dequeue_removes_a_claimed_item(self, store: kv.Client, api: Api, run: Any) -> None:
         jobs = store.queue("jobs")
         jobs.put("job", key="a")
         claim = jobs.claim()
@@ -316,7 +321,7 @@ class TestDequeue:
             claim.ack()
         assert jobs.state().items == []
 
-    def test_leaves_a_dead_letter_and_finds_it_once_it_is_retried(self, store: kv.Client, api: Api, run: Any) -> None:
+    def test_dequeue_ignores_a_dead_letter_until_it_is_retried(self, store: kv.Client, api: Api, run: Any) -> None:
         jobs = store.queue("jobs", tries=1)
         jobs.put("older", key="older", delay_s=60)
         jobs.put("job", key="a")
@@ -327,7 +332,7 @@ class TestDequeue:
         assert [item.key for item in jobs.state().items] == ["older"]
 
     @pytest.mark.long
-    def test_searches_no_long_queue(self, store: kv.Client, api: Api) -> None:
+    def test_dequeue_rejects_a_search_through_a_long_queue(self, store: kv.Client, api: Api) -> None:
         jobs = store.queue("jobs", tries=1)
         jobs.put_nowait_batch(range(CALL_KEYS_MAX))
         jobs.put("older")
@@ -344,7 +349,9 @@ class TestDequeue:
         assert counts(jobs) == (0, 1)
 
     @pytest.mark.parametrize(("order", "left"), [("dequeue enqueue", ["new"]), ("enqueue dequeue", [])])
-    def test_keeps_its_order_with_an_enqueue_of_the_key(self, store: kv.Client, order: str, left: list[str]) -> None:
+    def test_dequeue_is_ordered_with_an_enqueue_of_the_same_key(
+        self, store: kv.Client, order: str, left: list[str]
+    ) -> None:
         jobs = store.queue("jobs", maxsize=1)
         jobs.put("old", key="a")
         with store.transaction() as t:

@@ -1,4 +1,8 @@
-"""Rate limiters as their users call them: in a burst, with callers who give up, and while their settings change."""
+"""`store.rate_limiter`: bursts, the order of waiters, cancelled callers and changed settings.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). The tests advance log time through
+`servers.stamp_ms`.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from tests.support.kv.watched import WatchedServers
 
 @pytest.fixture(autouse=True)
 def eager(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Log time moves when a test says so; the first waiter soon notices."""
+    """Makes the first waiter poll often, so that it soon notices when a test advances log time."""
     monkeypatch.setattr(rate_limiter, "ASK_AGAIN_S", 0.005)
 
 

@@ -1,4 +1,8 @@
-"""A restore or a recovery ends all leases, and the living learn of it before anything is granted (schedule 38)."""
+"""A restore ends all leases, and pauses new grants until surviving holders have had time to notice.
+
+Otherwise an old and a new holder could use one lock at once. `store` is a real client of in-memory servers
+(tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -47,12 +51,12 @@ class TestAHolder:
         restore(servers, saved)
         return held
 
-    def test_learns_of_it_within_five_seconds(self, held: Any, clocks: Clocks) -> None:
+    def test_a_holder_notices_within_five_seconds(self, held: Any, clocks: Clocks) -> None:
         clocks.pass_time(5)
         until(lambda: not held.alive)
 
     @pytest.mark.parametrize("other", ["lock", "claim"])
-    def test_learns_of_it_when_its_process_meets_the_pause(
+    def test_a_holder_notices_when_another_call_of_its_process_meets_the_pause(
         self, store: kv.Client, held: Any, clocks: Clocks, other: str
     ) -> None:
         with pytest.raises(GrantsPaused):
@@ -60,7 +64,7 @@ class TestAHolder:
         clocks.pass_time(renewal.POLL_S)
         until(lambda: not held.alive)
 
-    def test_learns_of_it_from_a_rejected_write(self, store: kv.Client, held: Any, kind: str) -> None:
+    def test_a_holder_notices_from_a_rejected_write(self, store: kv.Client, held: Any, kind: str) -> None:
         with pytest.raises(kv.LeaseEnded if kind == "lease" else kv.NotHeld):
             store.put("a", 1, **{"lease" if kind == "lease" else "fence": held})
         assert (held.alive, held.remaining_s) == (False, 0)
@@ -91,7 +95,7 @@ def test_a_plain_lease_is_no_fence_and_lives_on(store: kv.Client) -> None:
         assert lease.alive
 
 
-def test_what_was_held_at_the_backup_does_not_come_back(store: kv.Client, servers: WatchedServers) -> None:
+def test_locks_leases_and_claims_in_the_backup_are_not_restored(store: kv.Client, servers: WatchedServers) -> None:
     jobs = store.queue("jobs", tries=1)
     jobs.put("job")
     with store.lock("x", ttl_s=3600), store.lease(ttl_s=3600) as lease, jobs.claim(ttl_s=3600):

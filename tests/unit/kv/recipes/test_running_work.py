@@ -1,4 +1,8 @@
-"""A client that closes, or a process that exits, gives up nothing under which work is running (schedule 39)."""
+"""Closing a client, or exiting, must not release a lock, lease or claim while code is still running under it.
+
+Another process could otherwise acquire it at the same time. `store` is a real client of in-memory servers
+(tests/unit/kv/conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -54,7 +58,7 @@ def end(request: pytest.FixtureRequest, store: kv.Client, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("enter", ENTER.values(), ids=list(ENTER))
-def test_a_block_keeps_it_until_it_ends(store: kv.Client, other: kv.Client, enter: Any, end: Any) -> None:
+def test_a_lease_is_kept_until_its_block_ends(store: kv.Client, other: kv.Client, enter: Any, end: Any) -> None:
     def work() -> None:
         with enter(store) as held:
             end()
@@ -65,7 +69,7 @@ def test_a_block_keeps_it_until_it_ends(store: kv.Client, other: kv.Client, ente
     until(lambda: contender_count(other) == 0)
 
 
-def test_a_thread_whose_join_was_interrupted_keeps_it(
+def test_a_thread_whose_join_was_interrupted_keeps_its_lease(
     store: kv.Client, other: kv.Client, acquire: Any, end: Any
 ) -> None:
     """Ray's handler of SIGTERM raises `SystemExit` in the main thread, which mostly waits for its workers."""
@@ -99,7 +103,7 @@ def test_a_thread_whose_join_was_interrupted_keeps_it(
     until(lambda: contender_count(other) == 0)
 
 
-def test_a_living_thread_keeps_it(store: kv.Client, other: kv.Client, acquire: Any, end: Any) -> None:
+def test_a_living_thread_keeps_its_lease(store: kv.Client, other: kv.Client, acquire: Any, end: Any) -> None:
     with ThreadPoolExecutor(1) as threads:
         held = threads.submit(acquire, store).result(LONG_S)
         end()
@@ -111,7 +115,7 @@ def test_a_living_thread_keeps_it(store: kv.Client, other: kv.Client, acquire: A
 
 
 @pytest.mark.parametrize("is_in_block", [False, True])
-def test_a_living_task_keeps_it(store: kv.Client, other: kv.Client, acquire: Any, is_in_block: bool) -> None:
+def test_a_living_task_keeps_its_lease(store: kv.Client, other: kv.Client, acquire: Any, is_in_block: bool) -> None:
     async def work(began: asyncio.Event, closed: asyncio.Event) -> None:
         held = await acquire(store.aio)
         began.set()
@@ -137,7 +141,9 @@ def test_a_living_task_keeps_it(store: kv.Client, other: kv.Client, acquire: Any
 
 
 @pytest.mark.parametrize("owner", ["the closing thread", "an ended thread", "an ended task"])
-def test_it_is_released_if_no_work_can_run(store: kv.Client, other: kv.Client, acquire: Any, owner: str) -> None:
+def test_a_lease_is_released_if_no_work_can_run_under_it(
+    store: kv.Client, other: kv.Client, acquire: Any, owner: str
+) -> None:
     held = []
 
     async def in_a_task() -> None:

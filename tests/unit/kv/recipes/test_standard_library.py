@@ -1,4 +1,8 @@
-"""Code that was written for the locks, barriers and queues of `threading` and `asyncio` works with the store's."""
+"""The store's locks, barriers and queues accept the arguments and raise the errors of `threading` and `asyncio`.
+
+`store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with
+blocking calls, and with `store.aio`.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ GIVING_UP = [((False,), {}), ((), {"blocking": False}), ((), {"timeout": 0}), ((
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 class TestAcquire:
-    def test_says_whether_it_has_acquired(self, store: kv.Client, api: Api, kind: str) -> None:
+    def test_acquire_returns_false_if_it_gives_up(self, store: kv.Client, api: Api, kind: str) -> None:
         lock = getattr(api.store, kind)("x")
         for arguments, options in GIVING_UP:
             assert api.run(lock.acquire, *arguments, **options).alive
@@ -28,19 +32,21 @@ class TestAcquire:
             assert contender_count(store) == 0
 
     @pytest.mark.parametrize("timeout", [-1, LONG_S])
-    def test_waits_beyond_the_timeout_of_its_object(
+    def test_the_timeout_argument_overrides_the_handles_timeout(
         self, store: kv.Client, api: Api, kind: str, timeout: float
     ) -> None:
         with meanwhile(0.02, store.lock("x").acquire().release):
             assert api.run(getattr(api.store, kind)("x", timeout_s=0).acquire, timeout=timeout)
 
-    def test_returns_false_in_the_pause_after_a_restore(self, api: Api, servers: WatchedServers, kind: str) -> None:
+    def test_acquire_returns_false_during_the_pause_after_a_restore(
+        self, api: Api, servers: WatchedServers, kind: str
+    ) -> None:
         api.run(api.store.put, "k", 1)
         restore(servers, servers.group.save())
         for arguments, options in GIVING_UP:
             assert api.run(getattr(api.store, kind)("x").acquire, *arguments, **options) is False
 
-    def test_rejects_arguments_that_contradict_each_other(self, api: Api, kind: str) -> None:
+    def test_contradictory_arguments_are_rejected(self, api: Api, kind: str) -> None:
         wrong: list[dict[str, Any]] = [
             {"blocking": False, "timeout": 1},
             {"blocking": False, "timeout_s": 1},

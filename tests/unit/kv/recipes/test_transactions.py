@@ -1,4 +1,7 @@
-"""Transactions and commits, against a group without a network: what is read together, what is written together."""
+"""`store.transact` (retries on conflict), `store.transaction` (a `with` block) and `store.commit` (conditional writes).
+
+The servers run in this process. `outside(...)` plays a concurrent writer.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def store(servers: FakeServers) -> Iterator[kv.Client]:
 
 
 def transfer(store: kv.Client, amount: int) -> int:
-    """From a to b; what is left."""
+    """Moves `amount` from key "a" to key "b", and returns what is left in "a"."""
 
     def move(t: kv.Transaction) -> int:
         left = t.get("a") - amount
@@ -49,18 +52,18 @@ def transfer(store: kv.Client, amount: int) -> int:
 
 
 class TestTransact:
-    def test_writes_all_and_returns_what_the_function_did(self, store: kv.Client) -> None:
+    def test_transact_commits_all_writes_and_returns_the_functions_result(self, store: kv.Client) -> None:
         store.put("a", 10)
         assert transfer(store, 3) == 7
         assert store.get_many(["a", "b"]) == {"a": 7, "b": 3}
 
-    def test_writes_nothing_if_the_function_raises(self, store: kv.Client) -> None:
+    def test_nothing_is_written_if_the_function_raises(self, store: kv.Client) -> None:
         store.put("a", 1)
         with pytest.raises(ValueError, match="not enough"):
             transfer(store, 3)
         assert store.scan() == {"a": 1}
 
-    def test_runs_again_after_a_conflict(self, store: kv.Client) -> None:
+    def test_the_function_runs_again_after_a_conflict(self, store: kv.Client) -> None:
         store.put("a", 1)
         seen = []
 
@@ -74,7 +77,7 @@ class TestTransact:
         assert (seen, store.get("a")) == ([1, 5], 6)
 
     @pytest.mark.long
-    def test_ends_as_a_conflict_when_its_time_is_over(self, store: kv.Client) -> None:
+    def test_repeated_conflicts_raise_conflict_at_the_timeout(self, store: kv.Client) -> None:
         """The third run takes over half of the time, so no fourth begins. Otherwise the deadline may fall into a
         commit, whose outcome is then unknown."""
         pauses_s = [0, 0, 1.6]
@@ -90,7 +93,7 @@ class TestTransact:
         assert pickle.loads(pickle.dumps(caught.value)).outcome == "not_done"
         assert store.get("b") is None
 
-    def test_does_not_run_again_after_an_unknown_outcome(self, store: kv.Client, servers: FakeServers) -> None:
+    def test_an_unknown_commit_outcome_is_not_retried(self, store: kv.Client, servers: FakeServers) -> None:
         runs = []
         store.put("b", 1)  # the session is open, so the next command is sent at once
 
@@ -103,7 +106,7 @@ class TestTransact:
             store.transact(write, timeout_s=0.3)
         assert (caught.value.outcome, len(runs)) == ("unknown", 1)
 
-    def test_nor_after_one_of_a_call_that_the_function_made(self, store: kv.Client) -> None:
+    def test_an_unknown_outcome_raised_by_the_function_is_not_retried(self, store: kv.Client) -> None:
         runs = []
 
         def write(t: kv.Transaction) -> None:
@@ -121,7 +124,7 @@ class TestTransact:
             store.transact(lambda t: t.put("a", t.get("a") + 1), timeout_s=0.2)
         assert caught.value.outcome == "not_done"
 
-    def test_reads_alone_and_errors_write_nothing_to_the_log(self, store: kv.Client, servers: FakeServers) -> None:
+    def test_read_only_and_failed_transactions_write_no_log_entry(self, store: kv.Client, servers: FakeServers) -> None:
         store.put_many({"a": 1, "b": 2})
         before = servers.group.index
         assert store.transact(lambda t: t.get("a") + t.get("b")) == 3
@@ -130,8 +133,8 @@ class TestTransact:
         assert store.commit(compare=kv.value_of("a") == 1).held
         assert servers.group.index == before
 
-    def test_within_another_one_is_rejected(self, store: kv.Client) -> None:
-        """It would be done again with each attempt of the outer one, and be the reason for the next."""
+    def test_a_nested_transaction_is_rejected(self, store: kv.Client) -> None:
+        """The inner one would commit on each attempt of the outer one, and cause its next conflict."""
         store.put("a", 10)
 
         for begin in (lambda: transfer(store, 3), store.transaction):
@@ -145,7 +148,7 @@ class TestTransact:
         assert store.scan() == {"a": 10}
         assert transfer(store, 3) == 7
 
-    def test_takes_a_plain_function(self, store: kv.Client) -> None:
+    def test_a_coroutine_function_is_rejected(self, store: kv.Client) -> None:
         async def add(t: kv.Transaction) -> None:
             t.put("a", 1)
 
@@ -177,7 +180,7 @@ class TestTransact:
 
 
 class TestATransaction:
-    def test_reads_what_it_wrote_and_tells_the_versions(self, store: kv.Client) -> None:
+    def test_a_transaction_reads_its_own_writes_and_reports_versions(self, store: kv.Client) -> None:
         store.put("gone", 1)
         with store.transaction() as t:
             t.put("a", [1])
@@ -190,7 +193,7 @@ class TestATransaction:
         assert found is not None
         assert t.versions == {"a": found.version, "gone": found.version + 1, "never there": 0}
 
-    def test_ends_in_a_conflict_if_something_changed(self, store: kv.Client) -> None:
+    def test_a_changed_read_raises_conflict(self, store: kv.Client) -> None:
         def copy() -> None:
             with store.transaction() as t:
                 t.put("b", t.get("a", 0))
@@ -200,14 +203,14 @@ class TestATransaction:
             copy()
         assert store.get("b") is None
 
-    def test_a_second_read_finds_what_the_first_did(self, store: kv.Client) -> None:
+    def test_reads_are_repeatable(self, store: kv.Client) -> None:
         store.put("a", 1)
         with store.transaction() as t:
             assert t.get("a") == 1
             outside(store.put, "a", 2)
             assert t.get("a") == 1
 
-    def test_is_over_after_its_end(self, store: kv.Client) -> None:
+    def test_a_finished_transaction_rejects_calls(self, store: kv.Client) -> None:
         with store.transaction() as t:
             t.put("b", 1)
         store.put("b", 2)
@@ -216,12 +219,12 @@ class TestATransaction:
                 use()
         assert store.scan() == {"b": 2}
 
-    def test_begins_with_its_block(self, store: kv.Client) -> None:
+    def test_a_transaction_rejects_calls_before_its_block(self, store: kv.Client) -> None:
         """Without one nothing would ever be written."""
         with pytest.raises(kv.InvalidArgument, match="with "):
             store.transaction().put("a", 1)
 
-    def test_is_entered_once(self, store: kv.Client) -> None:
+    def test_a_transaction_can_be_entered_only_once(self, store: kv.Client) -> None:
         def twice(t: kv.Transaction) -> None:
             with t:
                 t.put("a", 1)
@@ -230,7 +233,7 @@ class TestATransaction:
             store.transact(twice)
         assert store.scan() == {}
 
-    def test_that_takes_too_long_is_not_done(self, store: kv.Client, servers: FakeServers) -> None:
+    def test_a_transaction_past_its_timeout_sends_no_commit(self, store: kv.Client, servers: FakeServers) -> None:
         """Its commit would have no time for an answer, and nobody would know whether it happened."""
         store.put("a", 1)
 
@@ -244,11 +247,11 @@ class TestATransaction:
         assert caught.value.outcome == "not_done"
         assert store.get("a") == 1
 
-    def test_stays_in_its_process(self, store: kv.Client) -> None:
+    def test_a_transaction_cannot_be_pickled(self, store: kv.Client) -> None:
         with store.transaction() as t, pytest.raises(TypeError, match="process"):
             pickle.dumps(t)
 
-    def test_rejects_a_key_at_once(self, store: kv.Client) -> None:
+    def test_an_invalid_key_is_rejected_at_once(self, store: kv.Client) -> None:
         with store.transaction() as t:
             for key in ("", 5, "\ud800", "x" * 2**17):
                 with pytest.raises(kv.OperationError):
@@ -257,7 +260,7 @@ class TestATransaction:
                     t.delete(key)  # type: ignore[arg-type]
             assert t.scan() == {}
 
-    def test_finds_what_its_scan_did(self, store: kv.Client) -> None:
+    def test_a_get_agrees_with_an_earlier_scan(self, store: kv.Client) -> None:
         store.put("j/1", 1)
         with store.transaction() as t:
             t.scan("j/")
@@ -285,7 +288,7 @@ class TestATransaction:
             "before",
         ],
     )
-    def test_depends_on_the_range_of_a_scan(self, store: kv.Client, change: Any, is_conflict: bool) -> None:
+    def test_a_change_in_a_scanned_range_is_a_conflict(self, store: kv.Client, change: Any, is_conflict: bool) -> None:
         store.put_many({"j/1": 1, "j/2": 2})
         try:
             with store.transaction() as t:
@@ -296,7 +299,7 @@ class TestATransaction:
         else:
             assert not is_conflict
 
-    def test_depends_on_one_page_of_a_scan_and_not_on_what_lies_behind(self, store: kv.Client) -> None:
+    def test_a_change_beyond_a_scans_limit_is_no_conflict(self, store: kv.Client) -> None:
         store.put_many({f"j/{number}": number for number in range(5)})
         with store.transaction() as t:
             assert t.scan("j/", start_after="j/0", limit=2) == {"j/1": 1, "j/2": 2}
@@ -312,7 +315,7 @@ class TestATransaction:
         with pytest.raises(kv.Conflict):
             count()
 
-    def test_a_scan_finds_what_it_wrote(self, store: kv.Client) -> None:
+    def test_a_scan_sees_the_transactions_own_writes(self, store: kv.Client) -> None:
         store.put_many({"j/1": 1, "j/2": 2, "j/4": 4, "j/5": 5})
         with store.transaction() as t:
             for key, value in (("j/0", 0), ("j/3", 3), ("j/9", 9), ("k", 1)):
@@ -321,7 +324,7 @@ class TestATransaction:
             assert t.scan("j/", start_after="j/0", limit=3) == {"j/1": 1, "j/3": 3, "j/4": 4}
             assert t.scan("j/") == {"j/0": 0, "j/1": 1, "j/3": 3, "j/4": 4, "j/5": 5, "j/9": 9}
 
-    def test_a_scan_continues_behind_what_it_deleted(self, store: kv.Client) -> None:
+    def test_a_scan_continues_past_the_transactions_own_deletes(self, store: kv.Client) -> None:
         """An empty page would be taken for the end."""
         store.put_many({f"j/{number}": number for number in range(6)})
         with store.transaction() as t:
@@ -337,16 +340,14 @@ class TestATransaction:
             assert t.scan("j/", limit=2, start_after="j/2") == {"j/3": 3, "j/5": 5}
 
     @pytest.mark.long
-    def test_may_not_depend_on_too_many_scanned_keys(self, store: kv.Client) -> None:
+    def test_scanning_too_many_keys_is_rejected(self, store: kv.Client) -> None:
         store.put_many({f"{number:05}": None for number in range(SCAN_LIMIT_MAX)})
         with store.transaction() as t:
             t.put("count", len(t.scan(limit=SCAN_LIMIT_MAX)))
             with pytest.raises(kv.InvalidArgument, match="use a narrower prefix"):
                 t.scan("0000", limit=1)
 
-    def test_does_not_take_another_generation_of_the_store_for_its_own(
-        self, store: kv.Client, servers: FakeServers
-    ) -> None:
+    def test_a_restore_during_a_transaction_is_a_conflict(self, store: kv.Client, servers: FakeServers) -> None:
         """A backup is restored while a transaction is under way. The range has as many keys as before, and no version
         above those that were seen: but one of the keys is another one."""
         store.put_many({"j/1": 1, "j/2": 2})
@@ -366,7 +367,7 @@ class TestATransaction:
 
 
 class TestCoroutines:
-    def test_transact_and_commit_too(self, store: kv.Client) -> None:
+    def test_transact_and_commit_work_in_coroutines(self, store: kv.Client) -> None:
         async def add(t: kv.AsyncTransaction) -> int:
             total: int = await t.get("sum", 0) + 1
             t.put("sum", total)
@@ -386,7 +387,7 @@ class TestCoroutines:
 
         asyncio.run(main())
 
-    def test_within_another_one_are_rejected(self, store: kv.Client) -> None:
+    def test_a_nested_transaction_is_rejected(self, store: kv.Client) -> None:
         async def main() -> None:
             async def add(t: kv.AsyncTransaction) -> None:
                 t.put("a", await t.get("a", 0) + 1)
@@ -397,7 +398,7 @@ class TestCoroutines:
                     await store.aio.transact(add)
 
             async def later() -> None:
-                """Begun in the function, and after its end free to do what it wants."""
+                """A task that is created inside the transaction may run its own once that has ended."""
                 await ended.wait()
                 await store.aio.transact(add)
 
@@ -410,7 +411,7 @@ class TestCoroutines:
         asyncio.run(main())
         assert store.scan() == {"a": 1}
 
-    def test_that_are_cancelled_before_the_commit_say_so(self, store: kv.Client) -> None:
+    def test_a_cancellation_before_the_commit_says_that_nothing_was_written(self, store: kv.Client) -> None:
         async def main() -> None:
             async def wait(t: kv.AsyncTransaction) -> None:
                 t.put("a", 1)
@@ -426,7 +427,7 @@ class TestCoroutines:
         asyncio.run(main())
         assert store.scan() == {}
 
-    def test_takes_a_coroutine_function(self, store: kv.Client) -> None:
+    def test_a_plain_function_is_rejected(self, store: kv.Client) -> None:
         async def main() -> None:
             with pytest.raises(kv.InvalidArgument, match="coroutine function"):
                 await store.aio.transact(lambda t: t.put("a", 1))  # type: ignore[arg-type,return-value]
@@ -459,7 +460,7 @@ class TestCommit:
         assert store.commit(compare=condition("there", version)).held is there
         assert store.commit(compare=condition("missing", version)).held is missing
 
-    def test_does_one_of_two_and_says_which(self, store: kv.Client) -> None:
+    def test_commit_applies_one_of_two_branches_and_reports_which(self, store: kv.Client) -> None:
         version = store.put("a", 1)
         both = [kv.version_of("a") == version, kv.value_of("b") == "x"]
         done = store.commit(compare=both, then={"a": 2}, otherwise={"b": "x", "c": kv.MISSING})
@@ -468,7 +469,7 @@ class TestCommit:
         assert (done.held, done.versions) == (True, {"a": version + 2, "b": version + 3})
         assert store.scan() == {"a": 2}
 
-    def test_rejects_as_put_does_and_changes_nothing(self, store: kv.Client) -> None:
+    def test_an_invalid_commit_is_rejected_and_changes_nothing(self, store: kv.Client) -> None:
         for rejected in ({"": 1}, {"a": "x" * 2**21}, {"a": "\ud800"}):
             with pytest.raises(kv.OperationError) as caught:
                 store.commit(then={"b": 1, **rejected})
@@ -480,8 +481,8 @@ class TestCommit:
             store.commit(compare=kv.value_of("a") == object())
         assert store.scan() == {}
 
-    def test_conditions_are_not_joined_by_python(self, store: kv.Client) -> None:
-        """`and` would drop the first one without a word."""
+    def test_boolean_operators_on_conditions_raise(self, store: kv.Client) -> None:
+        """`and` would silently drop the first condition."""
         for join in (
             lambda: kv.version_of("a") == 0 and kv.version_of("b") == 0,
             lambda: 0 < kv.version_of("a") < 5,
@@ -490,7 +491,7 @@ class TestCommit:
             with pytest.raises(TypeError, match="list"):
                 join()
 
-    def test_the_mark_of_a_missing_key_is_no_value(self, store: kv.Client) -> None:
+    def test_missing_cannot_be_stored_as_a_value(self, store: kv.Client) -> None:
         store.put("a", 1)
         with store.transaction() as t:
             for put in (t.put, store.put, store.append):
@@ -500,7 +501,7 @@ class TestCommit:
         assert store.commit(compare=kv.value_of("a") == kv.MISSING).failed == 0
         assert store.scan() == {"a": 1}
 
-    def test_deletes_many_missing_keys_at_once(self, store: kv.Client) -> None:
+    def test_a_commit_can_delete_many_missing_keys(self, store: kv.Client) -> None:
         """The result lists the position of each."""
         changes = {f"{number}": None for number in range(9_999)} | {"a": store._requests.encode(1)}
         done = store._calls.wait(store._requests.commit_encoded([], changes, {}, {}, {}))

@@ -1,7 +1,6 @@
-"""Clients whose transactions meet, over a network that loses answers: the rows that they record have an order.
+"""Concurrent clients run random transactions over a lossy fake network, and the history checkers judge the record.
 
-Here:   the product's way from `transact` to the machine and back to the judges; only Ray, log and disks are missing.
-Never:  single rules of a transaction (test_transactions.py), members that fail (tests/simulation/sim).
+The client, the state machine and the checkers are real. Ray, the Raft log and the disks are left out.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ OPERATIONS = 25
 
 
 class LossyServers(FakeServers):
-    """One client's way to the group: some calls fail before they are served, some behind it."""
+    """One client's connection to the group. Some calls fail before they are served, and some after."""
 
     def __init__(self, group: FakeGroup, lock: threading.RLock, rng: random.Random) -> None:
         super().__init__(group)
@@ -64,7 +63,7 @@ class Rows:
 
 
 def change(store: kv.Client, t: kv.Transaction, rng: random.Random, value: str) -> None:
-    """Some reads and writes, whatever they are."""
+    """Makes random reads and writes."""
     for _ in range(rng.randint(1, 4)):
         match rng.randrange(9):
             case 0:
@@ -96,13 +95,13 @@ def work(store: kv.Client, rng: random.Random) -> None:
             else:
                 store.put(rng.choice(KEYS), value)
         except kv.OperationError:
-            pass  # whatever its outcome: the rows tell it
+            pass  # the outcome is in the recorded rows
 
 
 @pytest.mark.long
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_what_clients_record_has_an_order(seed: int) -> None:
+def test_the_recorded_history_is_legal(seed: int) -> None:
     group, lock, rows = FakeGroup(machine=lambda: KVMachine(kv.Limits())), threading.RLock(), Rows()
 
     def client(number: int) -> None:

@@ -1,4 +1,4 @@
-"""A call that changes a key's value in place leaves the key on its lease."""
+"""An append or a counter's add leaves the key attached to its lease. The store's servers run in this process."""
 
 from __future__ import annotations
 

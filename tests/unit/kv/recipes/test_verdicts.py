@@ -1,4 +1,9 @@
-"""The store decides about tries, deadlines and settings of locks, semaphores and barriers (schedules 34, 35 and 40)."""
+"""Locks, semaphores and barriers: `try_acquire`, races at the deadline, the pause after a restore, and settings.
+
+At a deadline the store decides whether the caller got in, and not the caller's clock. `store` is a real client of
+in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with blocking calls, and with
+`store.aio`.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +69,8 @@ def at_the_deadline(monkeypatch: pytest.MonkeyPatch, event: Callable[[], object]
 
 
 @each_permit
-class TestATry:
-    def test_that_is_rejected_is_one_command_and_changes_nothing(
+class TestTryAcquire:
+    def test_a_failed_try_is_one_command_and_changes_nothing(
         self, store: kv.Client, servers: WatchedServers, api: Any, make: Any
     ) -> None:
         assert not done(make(api).locked())
@@ -80,9 +85,7 @@ class TestATry:
         done(held.release())
         assert not done(make(api).locked())
 
-    def test_in_a_burst_of_callers_fails_only_while_there_is_a_holder(
-        self, store: kv.Client, api: Any, make: Any
-    ) -> None:
+    def test_exactly_one_of_many_concurrent_tries_succeeds(self, store: kv.Client, api: Any, make: Any) -> None:
         """In each round 32 callers try a free lock at the same moment."""
         with ThreadPoolExecutor(32) as threads:
             for _ in range(5):
@@ -96,7 +99,7 @@ class TestTriesAtTheSameTime:
     def unhurried(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(shared_tries, "SHARED_S", LONG_S)
 
-    def test_share_a_command(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_concurrent_tries_share_a_command(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         """The first caller sends one at once, and the others share the next."""
         submit = Mock(wraps=store._calls.submit)
         monkeypatch.setattr(store._calls, "submit", submit)
@@ -110,9 +113,7 @@ class TestTriesAtTheSameTime:
         assert shared_tries._forming == shared_tries._in_flight == {}
 
     @pytest.mark.parametrize("first_ends", ["rejected", "cancelled"])
-    def test_one_that_began_after_a_command_was_sent_does_not_take_its_answer(
-        self, store: kv.Client, first_ends: str
-    ) -> None:
+    def test_a_try_does_not_use_the_answer_to_an_earlier_command(self, store: kv.Client, first_ends: str) -> None:
         """The lock may have been released between that command and this call."""
 
         async def main() -> None:
@@ -141,7 +142,7 @@ class TestTriesAtTheSameTime:
 
 class TestADeadline:
     @each_wait
-    def test_that_is_short_does_no_worse_than_none(
+    def test_a_short_timeout_still_waits_for_the_stores_first_answer(
         self, store: kv.Client, servers: WatchedServers, api: Any, wait: Any
     ) -> None:
         with ThreadPoolExecutor(2) as threads:
@@ -159,7 +160,7 @@ class TestADeadline:
             assert waiting.result(LONG_S)
 
     @each_wait
-    def test_that_is_long_outlasts_a_rejecting_store(
+    def test_a_long_timeout_outlasts_a_rejecting_store(
         self, servers: WatchedServers, api: Any, wait: Any, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         if wait is WAITS["barrier"]:
@@ -177,13 +178,13 @@ class TestADeadline:
         assert pauses == [FULL]
 
     @each_permit
-    def test_just_after_a_release_is_a_success(
+    def test_a_release_at_the_deadline_lets_the_waiter_acquire(
         self, store: kv.Client, api: Any, make: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         at_the_deadline(monkeypatch, make(store).acquire().release)
         store.put("a", 1, fence=done(make(api).acquire(timeout_s=0.1)))
 
-    def test_just_after_the_last_arrival_lets_both_pass(
+    def test_an_arrival_at_the_deadline_lets_both_parties_pass(
         self, store: kv.Client, api: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         second = []
@@ -200,7 +201,7 @@ class TestADeadline:
 
     @pytest.mark.long
     @each_wait
-    def test_without_an_answer_is_unknown(
+    def test_an_unanswered_withdrawal_has_an_unknown_outcome(
         self, store: kv.Client, servers: WatchedServers, api: Any, wait: Any, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         def fail() -> None:
@@ -216,7 +217,7 @@ class TestADeadline:
 
 
 class TestAPartyThatLosesItsLease:
-    def test_joins_again_if_it_cannot_have_counted(self, store: kv.Client, api: Any) -> None:
+    def test_a_party_joins_again_if_it_cannot_have_been_counted(self, store: kv.Client, api: Any) -> None:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(lambda: done(api.barrier("x", parties=2).wait()))
             until(lambda: contender_count(store) == 1)
@@ -226,7 +227,9 @@ class TestAPartyThatLosesItsLease:
             assert waiting.result(LONG_S) == 0
 
     @pytest.mark.parametrize("error", [kv.LeaseEnded, kv.Cancelled])
-    def test_says_so_if_it_may_have(self, store: kv.Client, api: Any, error: type[kv.OperationError]) -> None:
+    def test_the_outcome_is_unknown_if_the_party_may_have_been_counted(
+        self, store: kv.Client, api: Any, error: type[kv.OperationError]
+    ) -> None:
         enter(store, "x", parties=2)
         barrier = api.barrier("x", parties=2)
         with ThreadPoolExecutor(1) as threads:
@@ -237,7 +240,7 @@ class TestAPartyThatLosesItsLease:
                 waiting.result(LONG_S)
         assert failure.value.outcome == "unknown"
 
-    def test_by_a_cancellation_has_a_note(self, store: kv.Client) -> None:
+    def test_a_cancellation_notes_that_the_barrier_may_have_opened(self, store: kv.Client) -> None:
         async def main() -> None:
             waiting = asyncio.create_task(store.aio.barrier("x", parties=2).wait())
             await asyncio.to_thread(until, lambda: len(renewal._renewer.held()) == 1)
@@ -251,10 +254,10 @@ class TestAPartyThatLosesItsLease:
 
 @pytest.mark.long
 @each_wait
-def test_without_a_timeout_a_caller_waits_and_logs_for_whom(
+def test_a_long_wait_logs_who_holds_the_lock(
     store: kv.Client, api: Any, wait: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """As the new life of an actor waits for the lock of its old life."""
+    """For example, a restarted actor waits for the lock of its previous process."""
     monkeypatch.setattr(wait_queue, "REPORT_S", 0.5)
     monkeypatch.setattr("raft_actors.kv.recipes.subscription.POLL_S", 0.02)
     wait_queue._newest_report.cache_clear()
@@ -333,7 +336,7 @@ class TestAfterARestore:
 
 
 class TestSettings:
-    def test_of_an_idle_semaphore_take_no_room_unless_configured(self, store: kv.Client, api: Any) -> None:
+    def test_an_idle_semaphore_keeps_only_configured_settings(self, store: kv.Client, api: Any) -> None:
         held = done(api.semaphore("x", permits=2).acquire())
         assert store.names() == [("semaphore", "x", {"permits": 2})]
         second = done(api.semaphore("x").try_acquire())
@@ -374,7 +377,7 @@ class TestSettings:
         assert done(api.semaphore("x").try_acquire())
         assert done(api.lock("x").try_acquire()) is None
 
-    def test_of_a_barrier(self, store: kv.Client, api: Any) -> None:
+    def test_a_barrier_handle_without_parties_uses_the_stored_number(self, store: kv.Client, api: Any) -> None:
         follower = api.barrier("x")
         with error_cases.SETTING_MISSING.raises():
             done(follower.wait())

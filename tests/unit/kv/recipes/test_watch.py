@@ -1,4 +1,8 @@
-"""Watching: first what is there, then every change, none missed, whatever the servers have forgotten."""
+"""`store.watch` and `store.wait_for`. A watch yields the current keys, and then every change.
+
+If the servers no longer have the history (a *gap*), the watch rereads the state and yields the difference. The servers
+run in this process: `servers.silence(0)` stops member 0's answers to watches, and `servers.silence()` resumes all.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +37,7 @@ from tests.support.kv.watched import WatchedServers
 
 LONG_S = 10.0
 
-pytestmark = pytest.mark.timeout(30)  # what is missed is waited for without an end
+pytestmark = pytest.mark.timeout(30)  # a missed change would block a test forever
 
 
 @pytest.fixture
@@ -47,21 +51,21 @@ def store(servers: WatchedServers) -> Iterator[kv.Client]:
         yield given
 
 
-def told(changes: Iterator[kv.Change], count: int) -> list[tuple[str, str, Any]]:
+def next_changes(changes: Iterator[kv.Change], count: int) -> list[tuple[str, str, Any]]:
     return [(change.key, change.kind, change.value) for change in islice(changes, count)]
 
 
-def forget(servers: WatchedServers) -> None:
-    """All servers start again: their histories begin now."""
+def drop_histories(servers: WatchedServers) -> None:
+    """Drops the change history of all servers, as a restart does."""
     for machine in servers.group.machines:
         machine._keys._changes = change_log.ChangeLog(machine.write_count)  # type: ignore[attr-defined]
 
 
 class TestChanges:
-    def test_first_what_is_there_then_what_happens(self, store: kv.Client) -> None:
+    def test_existing_keys_come_first_and_then_changes(self, store: kv.Client) -> None:
         store.put_many({"e/2": 2, "e/1": 1, "other": 0})
         with store.watch("e/") as changes:
-            assert told(changes, 2) == [("e/2", "put", 2), ("e/1", "put", 1)]  # in the order of their versions
+            assert next_changes(changes, 2) == [("e/2", "put", 2), ("e/1", "put", 1)]  # in the order of their versions
             version = store.put("e/1", "new")
             store.put("other", 1)
             store.delete("e/2")
@@ -69,32 +73,32 @@ class TestChanges:
             store.append("e/3", "y")
             first = next(changes)
             assert (first.version, first.previous_version, first.after_gap) == (version, 2, False)
-            assert told(changes, 3) == [("e/2", "deleted", None), ("e/3", "put", "x"), ("e/3", "put", "xy")]
+            assert next_changes(changes, 3) == [("e/2", "deleted", None), ("e/3", "put", "x"), ("e/3", "put", "xy")]
 
-    def test_a_key_of_a_lease_that_is_given_back_is_deleted(self, store: kv.Client) -> None:
+    def test_a_key_of_a_released_lease_is_reported_as_deleted(self, store: kv.Client) -> None:
         with store.watch() as changes, store.lease() as lease:
             store.put("a", 1, lease=lease)
-            assert told(changes, 1) == [("a", "put", 1)]
+            assert next_changes(changes, 1) == [("a", "put", 1)]
             lease.end()
-            assert told(changes, 1) == [("a", "deleted", None)]
+            assert next_changes(changes, 1) == [("a", "deleted", None)]
 
-    def test_a_key_whose_lease_ran_out_says_so(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_a_key_of_an_expired_lease_is_reported_as_expired(self, store: kv.Client, servers: WatchedServers) -> None:
         request = store._requests.grant(15, b"")
         store.put("a", 1, lease=kv.LeaseToken("test", store._calls.wait(request)))
         with store.watch() as changes:
-            assert told(changes, 1) == [("a", "put", 1)]
+            assert next_changes(changes, 1) == [("a", "put", 1)]
             servers.group.stamp_ms += 20_000
             store.put("b", 1)
-            assert told(changes, 2) == [("a", "expired", None), ("b", "put", 1)]
+            assert next_changes(changes, 2) == [("a", "expired", None), ("b", "put", 1)]
 
-    def test_since_continues_behind_a_version(self, store: kv.Client) -> None:
+    def test_since_resumes_after_a_version(self, store: kv.Client) -> None:
         store.put("a", -1)
         with store.watch() as changes:
             next(changes)
             versions = [store.put("a", number) for number in range(5)]
-            assert told(changes, 5) == [("a", "put", number) for number in range(5)]
+            assert next_changes(changes, 5) == [("a", "put", number) for number in range(5)]
             with store.watch(since=versions[2]) as later:
-                assert told(later, 2) == [("a", "put", 3), ("a", "put", 4)]
+                assert next_changes(later, 2) == [("a", "put", 3), ("a", "put", 4)]
 
     def test_all_watches_of_a_process_share_one_call(self, store: kv.Client, servers: WatchedServers) -> None:
         watches = [store.watch(f"{number}/") for number in range(20)]
@@ -108,7 +112,7 @@ class TestChanges:
         assert not any(thread.is_alive() for thread in threads)
         assert sum(len(each._waiting) for each in servers.watchers.values()) <= 1
 
-    def test_a_watch_that_is_let_go_is_forgotten(self, store: kv.Client) -> None:
+    def test_a_garbage_collected_watch_is_unregistered(self, store: kv.Client) -> None:
         store.put("a", 1)
         changes = store.watch()
         next(changes)
@@ -116,7 +120,7 @@ class TestChanges:
         del changes
         assert not hub._inboxes
 
-    def test_a_closed_watch_and_a_closed_client_say_so(self, servers: WatchedServers) -> None:
+    def test_a_closed_watch_ends_and_a_closed_client_raises(self, servers: WatchedServers) -> None:
         with kv.Client("test", timeout_s=LONG_S, make_client=lambda: GroupClient("test", servers)) as store:
             store.put("a", 1)
             closed, open_ = store.watch(), store.watch()
@@ -126,7 +130,7 @@ class TestChanges:
         with pytest.raises(kv.ClientClosed):
             next(open_)
 
-    def test_continues_when_what_it_asked_through_has_ended(self, store: kv.Client) -> None:
+    def test_a_watch_continues_when_its_group_client_is_replaced(self, store: kv.Client) -> None:
         """As where this process has shut the store down, and started it again."""
         store.put("a", 1)
         with store.watch() as changes:
@@ -139,7 +143,7 @@ class TestChanges:
             change = next(changes)
             assert (change.key, change.value, change.after_gap) == ("b", 2, False)
 
-    def test_that_is_closed_by_another_thread_comes_to_its_end(self, store: kv.Client) -> None:
+    def test_closing_a_watch_from_another_thread_ends_the_iteration(self, store: kv.Client) -> None:
         changes, seen = store.watch(), list[str]()
         reader = threading.Thread(target=lambda: seen.extend(change.key for change in changes))
         store.put("a", 1)
@@ -154,11 +158,13 @@ class TestChanges:
         store.put_many({"a": 1, "b": OnlyItsWriterReads(), "c": 1})
         with store.watch() as changes:
             for _ in range(2):
-                assert [type(value) for _, _, value in told(changes, 3)] == [int, kv.Encoded, int]
+                assert [type(value) for _, _, value in next_changes(changes, 3)] == [int, kv.Encoded, int]
                 store.put_many({"a": 2, "b": OnlyItsWriterReads(), "c": 2})
 
-    def test_a_slow_reader_of_much_misses_nothing(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Also not deletions, which nobody could tell who continues from a version."""
+    def test_a_slow_reader_of_a_long_history_misses_nothing(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """This includes deletions, which a watch with `since` could not recover from the current state."""
         monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
         monkeypatch.setattr(change_log, "ANSWER_BYTES_MAX", 30)
         since = store.put("goes", 0)
@@ -166,23 +172,26 @@ class TestChanges:
         for number in range(100):
             store.put("a", number)
         with store.watch(since=since) as changes:
-            assert told(changes, 101) == [("goes", "deleted", None), *(("a", "put", number) for number in range(100))]
+            assert next_changes(changes, 101) == [
+                ("goes", "deleted", None),
+                *(("a", "put", number) for number in range(100)),
+            ]
 
 
 class TestGaps:
-    def test_what_was_missed_is_told_as_ordinary_changes(
+    def test_the_net_effect_of_a_gap_is_reported_as_changes(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Schedule 31: a key that went in the gap does not stay for the reader."""
+        """The reader must learn of a key that was deleted during the gap (schedule 31)."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put_many({"goes": 1, "stays": 1, "changes": 1})
         with store.watch() as changes:
-            told(changes, 3)
+            next_changes(changes, 3)
             servers.silence(0, 1, 2)
             store.delete("goes")
             store.put("changes", 2)
             store.put("comes", 1)
-            forget(servers)
+            drop_histories(servers)
             servers.silence()
             missed = list(islice(changes, 3))
             assert {(each.key, each.kind, each.after_gap) for each in missed} == {
@@ -204,7 +213,7 @@ class TestGaps:
                 servers.silence(0, 1, 2)
                 await store.aio.put("a", 1)
                 await store.aio.delete("a")
-                forget(servers)
+                drop_histories(servers)
                 servers.silence()
                 reading = asyncio.ensure_future(anext(changes))
                 while changes._tracker._until < 2:
@@ -214,7 +223,9 @@ class TestGaps:
 
         asyncio.run(main())
 
-    def test_a_slow_reader_begins_again(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_a_slow_reader_catches_up_to_the_latest_value(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(watch_hub, "UNREAD_BYTES_MAX", 5)
         store.put("a", 0)
         with store.watch() as changes:
@@ -224,7 +235,7 @@ class TestGaps:
             last = next(each for each in changes if each.value == 49)
             assert last.key == "a"
 
-    def test_a_server_that_is_silent_is_left(
+    def test_a_watch_leaves_a_silent_server(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
@@ -251,10 +262,10 @@ class TestGaps:
                 missed = list(islice(changes, 2))
                 assert [(change.kind, change.after_gap) for change in missed] == [("put", False), ("deleted", False)]
 
-    def test_a_silent_server_is_left_though_others_begin_to_wait(
+    def test_a_watch_leaves_a_silent_server_while_other_waits_keep_starting(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Each of them wants an answer of his own, and they come faster than patience with a server ends."""
+        """Each new wait makes a new call, which must not restart the timeout for that server."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.7)
         store.put("a", 0)
         is_over = threading.Event()
@@ -277,10 +288,9 @@ class TestGaps:
                 is_over.set()
                 waiting.join(LONG_S)
 
-    def test_a_server_that_stands_still_is_left_alone(
+    def test_a_silent_server_is_not_asked_repeatedly(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """News come from the others meanwhile, and calls do not pile up there."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put("a", -1)
         with store.watch() as changes:
@@ -294,7 +304,7 @@ class TestGaps:
                 assert next(changes).value == number
             assert servers.asked.count(0) - asked_count <= 1
 
-    def test_a_store_that_is_silent_is_an_error_not_silence(self, store: kv.Client, servers: WatchedServers) -> None:
+    def test_a_silent_store_raises_no_quorum(self, store: kv.Client, servers: WatchedServers) -> None:
         store.put("a", 1)
         with store.watch(silence_s=0.2) as changes:
             next(changes)
@@ -308,25 +318,25 @@ class TestGaps:
             since = store.put("a", 1)
             store.delete("a")
             history = remembering._keys._changes  # type: ignore[attr-defined]
-            forget(servers)
+            drop_histories(servers)
             remembering._keys._changes = history  # type: ignore[attr-defined]
             with store.watch(since=since) as changes:
-                assert told(changes, 1) == [("a", "deleted", None)]
+                assert next_changes(changes, 1) == [("a", "deleted", None)]
 
-    def test_what_is_gone_is_told_before_what_came(
+    def test_after_a_gap_deletions_are_reported_before_puts(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Who stops in the midst of it continues with `since`, and then nobody knows what he had been told of."""
+        """A reader that stops halfway resumes with `since`, and could not learn of the deletions then."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put_many({"a": 1, "b": 1})
         with store.watch() as changes:
-            told(changes, 2)
+            next_changes(changes, 2)
             servers.silence(0, 1, 2)
             store.put("c", 1)
             store.delete("a")
             store.delete("b")
             store.put("d", 1)
-            forget(servers)
+            drop_histories(servers)
             servers.silence()
             missed = list(islice(changes, 4))
         assert [(change.kind, change.version) for change in missed] == [
@@ -339,14 +349,14 @@ class TestGaps:
     def test_a_slow_reader_is_not_told_that_the_store_was_silent(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """What waits for him is taken first; after a gap nobody asks for more until he does."""
+        """After a gap, the store is not asked again until the reader has taken the buffered changes."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put("a", 1)
         with store.watch(silence_s=0.5) as changes:
             next(changes)
             servers.silence(0, 1, 2)
             store.put("a", 2)
-            forget(servers)
+            drop_histories(servers)
             servers.silence()
             until_s = time.monotonic() + LONG_S
             while changes._subscription.inbox.hub._thread is not None:
@@ -355,7 +365,7 @@ class TestGaps:
             time.sleep(0.6)
             assert next(changes).value == 2
 
-    def test_a_process_that_stood_still_does_not_take_that_for_silence(
+    def test_a_paused_process_does_not_blame_the_store_for_silence(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         slept_s = 0.0
@@ -373,7 +383,7 @@ class TestGaps:
             with meanwhile(0.2, store.put, "a", 2):
                 assert next(changes).value == 2
 
-    def test_a_restored_backup_is_another_generation(
+    def test_a_restore_is_reported_as_a_gap(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Its numbers continue above those of the generation before, and so above what a watcher has heard (ADR 16)."""
@@ -382,7 +392,7 @@ class TestGaps:
         backup = [b"".join(machine.snapshot()) for machine in servers.group.machines]
         store.put("b", 1)
         with store.watch(silence_s=5) as changes:
-            assert told(changes, 2) == [("a", "put", 1), ("b", "put", 1)]
+            assert next_changes(changes, 2) == [("a", "put", 1), ("b", "put", 1)]
             servers.silence(0, 1, 2)
             for machine, state in zip(servers.group.machines, backup, strict=True):
                 assert isinstance(machine, KVMachine)
@@ -392,8 +402,10 @@ class TestGaps:
             change = next(changes)
             assert (change.key, change.kind, change.after_gap) == ("b", "deleted", True)
 
-    def test_the_first_state_is_that_of_one_moment(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Schedule 30: what changes behind a reader's back, on a page that it has read."""
+    def test_the_initial_state_is_consistent_across_pages(
+        self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """Keys change on a page that has already been read (schedule 30)."""
         page = Requests.page
 
         def page_while_others_write(requests: Requests, prefix: str, start_after: str | None, limit: int) -> Any:
@@ -406,9 +418,9 @@ class TestGaps:
         monkeypatch.setattr(Requests, "page", page_while_others_write)
         store.put_many({"a": 1, "b": 1, "c": 1, "d": 1})
         with store.watch() as changes:
-            assert told(changes, 4) == [("c", "put", 1), ("d", "put", 1), ("a", "put", 2), ("aa", "put", 2)]
+            assert next_changes(changes, 4) == [("c", "put", 1), ("d", "put", 1), ("a", "put", 2), ("aa", "put", 2)]
 
-    def test_news_from_before_the_state_was_read_are_not_told_behind_it(
+    def test_changes_older_than_the_initial_state_are_not_reported_after_it(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """A gap while the state is read: an answer that was asked for before it must not count as one for after."""
@@ -418,13 +430,13 @@ class TestGaps:
 
         def slow_page(*asked: Any) -> Any:
             nonlocal pages
-            if asked[-1] == 1:  # a watch that begins has its prefix looked at so
+            if asked[-1] == 1:  # a new watch validates its prefix with this call
                 return page(*asked)
             pages += 1
             if pages == 1:
                 servers.silence(0, 1, 2)
                 store.put("a", "missed")
-                forget(servers)
+                drop_histories(servers)
                 later.enter_context(meanwhile(0.1, servers.silence))
             else:
                 time.sleep(0.1)
@@ -444,7 +456,7 @@ class TestGaps:
             assert next(changes).value == "last"
         assert pages > 1
 
-    def test_whatever_happens_a_reader_has_what_the_store_has(
+    def test_under_random_faults_the_reader_ends_with_the_stores_state(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Pages of two keys, histories that are forgotten, members that fall silent, and writers meanwhile."""
@@ -476,7 +488,7 @@ class TestGaps:
             else:
                 store.put(key, turn)
             if rng.random() < 0.03:
-                forget(servers)
+                drop_histories(servers)
             if rng.random() < 0.05:
                 servers.silence(rng.randrange(3))
         servers.silence()
@@ -500,7 +512,7 @@ class TestBeginning:
     ) -> None:
         since = store.put("job/1", 1)
         store.delete("job/1")
-        forget(servers)
+        drop_histories(servers)
         with pytest.raises(kv.HistoryGone, match=f"after version {since}") as caught:
             api.run(api.store.watch, "job/", since=since)
         assert pickle.loads(pickle.dumps(caught.value)).outcome == "not_done"
@@ -533,7 +545,7 @@ class TestBeginning:
         servers.silence(0, 1, 2)
         store.delete("a")
         store.put("b", 1)
-        forget(servers)
+        drop_histories(servers)
         servers.silence()
         for _ in range(2):
             with pytest.raises(kv.HistoryGone):
@@ -559,7 +571,7 @@ class TestBeginning:
         assert (api.next(changes).key, changes.synced) == ("job/later", True)
 
 
-class TestACrowd:
+class TestManyWatchers:
     def lines_to_wake(self, count: int) -> int:
         """Counts the lines that hub and servers run to wake so many waiters, one after the other."""
         files = {watch_hub.__file__, change_log.__file__, watch_messages.__file__}
@@ -616,7 +628,7 @@ class TestACrowd:
             assert not next(changes).after_gap
 
 
-class TestWaiting:
+class TestWaitFor:
     @pytest.mark.long
     @pytest.mark.parametrize("timeout_s", [0, 0.001])
     def test_a_short_wait_finds_what_is_there(
@@ -639,7 +651,7 @@ class TestWaiting:
 
         assert api.run(api.store.wait_for, "a", write_after_the_first_read, timeout_s=0.2) == 1
 
-    def test_for_a_key_and_for_a_value(self, store: kv.Client) -> None:
+    def test_wait_for_waits_for_a_key_or_a_predicate(self, store: kv.Client) -> None:
         store.put("ab", "a neighbour")
         with meanwhile(0.05, lambda: [store.put("a", number) for number in range(4)]):
             assert store.wait_for("a") is not None
@@ -647,12 +659,12 @@ class TestWaiting:
         with meanwhile(0.05, store.delete, "a"):
             assert store.wait_for("a", lambda value: value is None) is None
 
-    def test_ends_in_time(self, store: kv.Client) -> None:
+    def test_wait_for_raises_at_its_timeout(self, store: kv.Client) -> None:
         with pytest.raises(kv.Timeout) as caught:
             store.wait_for("a", timeout_s=0.1)
         assert caught.value.outcome == "not_done"
 
-    def test_waits_for_an_answer_as_long_as_the_client_does(self, servers: WatchedServers) -> None:
+    def test_the_first_answer_is_awaited_for_the_clients_timeout(self, servers: WatchedServers) -> None:
         servers.answering = False
         with kv.Client("test", timeout_s=0.3, make_client=lambda: GroupClient("test", servers)) as store:
             began_s = time.monotonic()
@@ -661,7 +673,7 @@ class TestWaiting:
         assert 0.25 < time.monotonic() - began_s < LONG_S / 2
         assert caught.value.outcome == "not_done"
 
-    def test_waits_through_an_outage(self, servers: WatchedServers) -> None:
+    def test_wait_for_outlasts_an_outage(self, servers: WatchedServers) -> None:
         with kv.Client("test", timeout_s=0.1, make_client=lambda: GroupClient("test", servers)) as store:
             store.put("a", 1, timeout_s=LONG_S)
             servers.answering = False
@@ -670,7 +682,7 @@ class TestWaiting:
 
 
 class TestInACoroutine:
-    def test_changes_and_waiting(self, store: kv.Client) -> None:
+    def test_watch_and_wait_for_work_in_coroutines(self, store: kv.Client) -> None:
         async def main() -> list[Any]:
             await store.aio.put("a", 1)
             seen = []
@@ -688,7 +700,7 @@ class TestInACoroutine:
         assert asyncio.run(main()) == [1, 2, 3]
 
     def test_a_blocking_watch_in_a_coroutine_is_rejected(self, store: kv.Client) -> None:
-        """Also one that reads no state first: it would hold up the loop without an end."""
+        """Even with `since`, which needs no initial read: the watch would block the loop indefinitely."""
         since = store.put("a", 1)
 
         async def main() -> None:
@@ -698,10 +710,10 @@ class TestInACoroutine:
         asyncio.run(main())
 
     @pytest.mark.long
-    def test_who_gives_up_and_comes_back_misses_nothing(
+    def test_a_cancelled_anext_loses_no_change(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """While what is there is read, at the beginning and after a gap."""
+        """The cancellation comes while the state is read, at the start and after a gap."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
 
         async def main() -> None:
@@ -716,12 +728,12 @@ class TestInACoroutine:
                     assert (change.value, change.after_gap) == (number, number == 2)
                     servers.silence(0, 1, 2)
                     await store.aio.put("a", 2)
-                    forget(servers)
+                    drop_histories(servers)
                     servers.silence()
 
         asyncio.run(main())
 
-    def test_a_watch_of_a_loop_that_is_over_is_forgotten(self, store: kv.Client) -> None:
+    def test_a_watch_of_a_closed_event_loop_is_unregistered(self, store: kv.Client) -> None:
         async def main() -> kv.AsyncWatch:
             await store.aio.put("a", 1)
             changes = store.aio.watch()
@@ -736,8 +748,8 @@ class TestInACoroutine:
             time.sleep(0.01)
 
 
-class TestAServersSlots:
-    def test_who_waits_for_a_majority_takes_one_too(self) -> None:
+class TestAServersLimitOnWatchCalls:
+    def test_calls_that_wait_for_a_majority_count_towards_the_limit(self) -> None:
         """A server that is cut off answers none of them for two seconds, and needs slots for others meanwhile."""
         machine = KVMachine(Limits())
         answers: list[bytes] = []
@@ -754,9 +766,9 @@ class TestAServersSlots:
 
 
 class TestHistory:
-    """What a server keeps."""
+    """The change history that a server keeps for watches."""
 
-    def test_is_bounded_where_a_value_is_appended_to_and_read_in_turns(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_history_stays_bounded_when_appends_and_reads_alternate(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """Each read joins the parts of the value, and each change would hold a copy of its own."""
         monkeypatch.setattr(change_log, "BYTES_MAX", 100_000)
         limits = Limits()
@@ -771,7 +783,9 @@ class TestHistory:
         held = {id(part): len(part) for rope in ropes for part in rope.parts}
         assert sum(held.values()) <= change_log.BYTES_MAX
 
-    def test_loses_only_its_oldest_changes_and_knows_which(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_the_history_drops_its_oldest_changes_and_knows_where_it_is_complete(
+        self, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
         monkeypatch.setattr(change_log, "BYTES_MAX", 1_000 * change_log.CHANGE_BYTES)
         changes = change_log.ChangeLog(0)
         for number in range(1, 1_100):

@@ -1,4 +1,7 @@
-"""The work of one entry is bounded where leases, queues and transactions meet (hazards.md#million-at-once)."""
+"""Commands that combine leases, queues and transactions do bounded work per log entry (hazards.md#million-at-once).
+
+`Store` applies commands directly to one `KVMachine`, without Raft or a client.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ def cpu_s(call: Callable[[], object]) -> float:
 
 
 @pytest.mark.parametrize("end", ENDS)
-def test_the_keys_of_claims_beyond_the_share_go_with_the_next_entry(store: QueueStore, end: str) -> None:
+def test_keys_of_ended_claims_beyond_the_budget_are_removed_by_the_next_entry(store: QueueStore, end: str) -> None:
     claims = [claim_with_keys(store, 3) for _ in range(3)]
     for claim in claims:
         ENDS[end](store, claim)
@@ -62,7 +65,7 @@ def test_the_keys_of_claims_beyond_the_share_go_with_the_next_entry(store: Queue
     assert [(item.state, item.tries) for item in store.state().items] == items
 
 
-def test_a_claim_whose_keys_may_stay_makes_no_room_for_the_next(
+def test_a_claim_with_too_many_keys_does_not_free_its_lease_for_the_next(
     store: QueueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raft_actors.kv.server.leases.LEASES_MAX", 1)

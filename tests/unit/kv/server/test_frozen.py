@@ -1,4 +1,7 @@
-"""A snapshot is the state at the call, whatever happens while it is read; taking one costs the same for any state."""
+"""A `KVMachine` snapshot shows the state at the call, even if writes happen while it is read, and copies nothing.
+
+`Frozen` does this by saving a key's old value just before a change. The tests compare it with a plain copy.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +18,7 @@ from raft_actors.kv.server.machine import KVMachine
 from tests.support.kv.store import Store
 
 
-class Twin:
+class Table:
     """Keys and values as the machine has them, and readers that are told before each change."""
 
     def __init__(self) -> None:
@@ -37,7 +40,7 @@ class Twin:
             self.keys.remove(key)
 
     def freeze(self) -> tuple[Frozen, list[tuple[bytes, Rope]]]:
-        """A reader, and the dumb copy of what it has to read."""
+        """Returns a `Frozen` reader, and a plain copy of what it must yield."""
         frozen = Frozen(self.keys, self.values.get)
         self.readers.append(frozen)
         return frozen, sorted(self.values.items())
@@ -49,20 +52,20 @@ class Twin:
 
 @pytest.mark.parametrize("block", [2, 3, 8, 1024])
 @pytest.mark.parametrize("seed", range(60))
-def test_it_reads_what_a_copy_would_have(seed, block, monkeypatch):
+def test_frozen_equals_a_copy_despite_random_changes(seed, block, monkeypatch):
     """Several readers at once, each at another place, while few keys are written and removed again and again."""
     monkeypatch.setattr("raft_actors.application.frozen.BLOCK_KEYS_MAX", block)
-    rng, twin = random.Random(seed), Twin()
+    rng, table = random.Random(seed), Table()
     names = [b"%03d" % number for number in range(rng.choice((1, 5, 40)))]
     reading = []
     for _ in range(400):
         chance = rng.random()
         if chance < 0.4:
-            twin.put(rng.choice(names))
+            table.put(rng.choice(names))
         elif chance < 0.65:
-            twin.remove(rng.choice(names))
+            table.remove(rng.choice(names))
         elif chance < 0.7 and len(reading) < 4:
-            frozen, expected = twin.freeze()
+            frozen, expected = table.freeze()
             reading.append((frozen.items(), expected, []))
         elif reading:
             items, expected, read = rng.choice(reading)
@@ -75,7 +78,7 @@ def test_it_reads_what_a_copy_would_have(seed, block, monkeypatch):
         assert [*read, *items] == expected
 
 
-def test_the_machine_tells_of_every_kind_of_change():
+def test_no_kind_of_write_changes_a_running_snapshot():
     store = Store()
     for key in "abcdefgh":
         store.put(key, f"{key} before")
@@ -90,7 +93,7 @@ def test_the_machine_tells_of_every_kind_of_change():
     assert list(chunks) == before
 
 
-def test_a_restore_does_not_disturb_who_reads():
+def test_a_restore_does_not_change_a_running_snapshot():
     store, other = Store(), Store()
     store.put("a", 1)
     other.put("b", 2)
@@ -101,7 +104,7 @@ def test_a_restore_does_not_disturb_who_reads():
 
 
 @pytest.mark.long
-def test_who_stops_reading_costs_nothing_more():
+def test_a_dropped_snapshot_is_unregistered():
     store = Store()
     store.put("a", 1)
     chunks = store.machine.snapshot()
@@ -111,8 +114,8 @@ def test_who_stops_reading_costs_nothing_more():
     assert store.machine._keys._frozen == []
 
 
-def test_taking_one_allocates_the_same_for_any_state():
-    """What a clock would say, in bytes."""
+def test_starting_a_snapshot_allocates_the_same_for_any_state_size():
+    """Allocations stand in for time, which would make the test flaky."""
 
     def cost(count: int) -> int:
         machine = KVMachine(Limits())

@@ -1,4 +1,8 @@
-"""Numbers of writes are not given again by a store that is recreated or continues from an earlier state (ADR 16)."""
+"""A restored or recreated store (a new *generation*) never reuses a version number (ADR 16).
+
+Each generation begins with a *skip* command, which raises the write counter according to the wall clock. `Store`
+applies commands directly to one `KVMachine`, without Raft or a client.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +23,7 @@ SECOND_US = 1_000_000
 
 
 def store_from(saved: list[bytes], now_us: int) -> Store:
-    """A store that continues from a snapshot, as a seeded directory does."""
+    """Returns a store that is restored from the snapshot at wall time `now_us`."""
     store = Store()
     store.machine.restore(map(memoryview, saved))
     store.apply(encode_skip(now_us, from_a_state=True))
@@ -34,7 +38,7 @@ def created(now_us: int) -> Store:
 
 class TestAnotherGeneration:
     @pytest.mark.parametrize("first", [Store, lambda: created(NOW_US)], ids=["of an earlier version", "created"])
-    def test_rejects_a_condition_from_the_one_before(self, first: Callable[[], Store]) -> None:
+    def test_a_version_from_the_lost_history_matches_nothing(self, first: Callable[[], Store]) -> None:
         store = first()
         store.put("a", 1)
         saved = store.snapshot()
@@ -48,21 +52,21 @@ class TestAnotherGeneration:
         with pytest.raises(VersionMismatch):
             again.put("a", "mine", if_version=theirs)
 
-    def test_keeps_the_versions_of_what_it_continues_with(self) -> None:
-        """Who read a value before, and finds it unchanged, may replace it."""
+    def test_restored_keys_keep_their_versions(self) -> None:
+        """So a conditional write still succeeds if the value is unchanged."""
         store = Store()
         version = store.put("a", 1)
         restored = store_from(store.snapshot(), NOW_US)
         assert restored.put("a", 2, if_version=version) == NOW_US + 1
 
-    def test_of_a_store_that_was_deleted_continues_above_it(self) -> None:
+    def test_a_recreated_store_starts_above_the_deleted_stores_versions(self) -> None:
         old = created(NOW_US).put("a", 1)
         store = created(NOW_US + SECOND_US)
         assert store.put("a", "theirs") > old
         with pytest.raises(VersionMismatch):
             store.put("a", "mine", if_version=old)
 
-    def test_two_servers_that_begin_it_at_once_do_no_harm(self) -> None:
+    def test_a_second_skip_never_lowers_the_counter(self) -> None:
         """Each puts a skip before what it proposes, until it has applied one; the log may bring an earlier one late."""
         store = created(NOW_US)
         first = store.put("a", 1)
@@ -82,7 +86,7 @@ def test_a_fence_rises_across_a_restore() -> None:
 class TestAClockThatIsWrong:
     @pytest.mark.long
     @pytest.mark.parametrize("now_us", [0, NOW_US, 2**63, 2**70], ids=["1970", "behind", "far ahead", "absurd"])
-    def test_a_thousand_restores_stay_exact_and_rise(self, now_us: int) -> None:
+    def test_versions_rise_and_stay_below_2_to_the_53_over_a_thousand_restores(self, now_us: int) -> None:
         """Each one continues from the state that the one before left, whose numbers are above this clock."""
         store = created(now_us)
         numbers = [store.put("a", 0)]
@@ -92,7 +96,7 @@ class TestAClockThatIsWrong:
         assert numbers == sorted(set(numbers))
         assert numbers[-1] < 2**53
 
-    def test_two_restores_of_one_state_differ_behind_it_too(self) -> None:
+    def test_two_restores_of_one_backup_differ_even_if_the_clock_is_behind(self) -> None:
         store = created(NOW_US)
         store.put("a", 1)
         saved = store.snapshot()
@@ -100,7 +104,7 @@ class TestAClockThatIsWrong:
         one, other = (store_from(saved, behind_us + seconds * SECOND_US).put("a", 2) for seconds in (0, 10))
         assert other - one == 10 * SECOND_US
 
-    def test_numbers_never_fall_and_end_where_floats_do(self) -> None:
+    def test_a_skip_is_capped_where_floats_stop_being_exact(self) -> None:
         store = Store()
         for _ in range(3):
             store.apply(b"\x05" + b"\xff" * 20)  # what no client sends
@@ -121,7 +125,7 @@ def test_an_ordinary_start_changes_no_number() -> None:
 class TestAGenerationWithAnArchive:
     @staticmethod
     def first_version(floor_us: int, generations: int = 1, *, has_survivors: bool = False) -> int:
-        """Of a generation that continues from a state whose newest number is `NOW_US`."""
+        """Returns the first version after restoring an archive whose newest version is `NOW_US`."""
         store = created(NOW_US)
         for command in KVServer.first_commands(
             Succession(floor_us=floor_us, generations=generations, has_survivors=has_survivors)
@@ -131,11 +135,11 @@ class TestAGenerationWithAnArchive:
         return store.put("a", 1)
 
     @pytest.mark.parametrize("ahead_us", [-(10**15), -1, 0, 1, GAP, 10**15])
-    def test_begins_a_gap_above_both_its_floor_and_the_archive(self, ahead_us: int) -> None:
+    def test_versions_begin_a_gap_above_both_the_floor_and_the_archive(self, ahead_us: int) -> None:
         assert self.first_version(NOW_US + ahead_us) == max(NOW_US, NOW_US + ahead_us) + GAP + 1
 
-    def test_begins_above_a_generation_that_uploaded_nothing_whatever_the_clocks(self) -> None:
+    def test_versions_begin_above_a_generation_that_uploaded_nothing(self) -> None:
         assert self.first_version(0, generations=2) == self.first_version(0, generations=1) + GAP
 
-    def test_pauses_grants_for_holders_that_may_live(self) -> None:
+    def test_grants_pause_if_old_holders_may_still_be_alive(self) -> None:
         self.first_version(NOW_US, has_survivors=True)

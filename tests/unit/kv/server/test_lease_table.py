@@ -1,4 +1,7 @@
-"""Leases in the machine: log time ends them, and their keys go (schedules 23 and 27)."""
+"""Leases in the state machine: they expire by log time, and their keys are deleted with them.
+
+`Store` applies commands directly to one `KVMachine`, without Raft or a client.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +53,7 @@ class TestTime:
         assert store.renew(left, kept) == [left]
         assert store.machine.next_due_ms == 2 * (TTL_MS + GRACE_MS)
 
-    def test_what_is_over_ends_before_the_commands_of_an_entry(self) -> None:
+    def test_a_lease_expires_before_the_commands_of_the_same_entry(self) -> None:
         """The renewal in this entry was sent when its holder had to take the lease for lost."""
         store = Store()
         lease = store.grant(TTL_MS)
@@ -73,7 +76,10 @@ class TestTime:
 
 class TestKeys:
     def test_a_key_belongs_to_the_lease_of_its_last_write(self) -> None:
-        """Schedule 27: a hangs, b takes its key over; the end of a leaves it alone."""
+        """The holder of lease a hangs, and lease b takes over its key.
+
+        The end of a must not delete it (schedule 27).
+        """
         store = Store()
         a, b = store.grant(TTL_MS), store.grant(2 * TTL_MS)
         for key in ("taken", "freed", "appended", "committed"):
@@ -87,7 +93,7 @@ class TestKeys:
         assert store.end(b)
         assert store.scan() == {"freed": "permanently"}
 
-    def test_a_key_that_was_deleted_is_none_of_it_any_more(self) -> None:
+    def test_a_deleted_key_leaves_its_lease(self) -> None:
         store = Store()
         lease = store.grant()
         store.put("a", 1, lease=lease)
@@ -118,15 +124,15 @@ class TestKeys:
             with pytest.raises(LeaseEnded):
                 write()
         assert store.snapshot() == before
-        store.commit([], {"a": 1}, {"b": 1}, leases={"b": ended})  # what is not done needs no lease
+        store.commit([], {"a": 1}, {"b": 1}, leases={"b": ended})  # the lease of a key that is not written is ignored
 
-    def test_each_key_that_goes_takes_a_number(self) -> None:
+    def test_each_removed_key_counts_as_a_write(self) -> None:
         store = Store()
         lease = store.grant()
         store.put_many({"b": 1, "a": 1}, lease=lease)
         before = store.machine.write_count
         store.pass_time(2 * TTL_MS)
-        assert store.machine.write_count == before + 3  # and the end itself one
+        assert store.machine.write_count == before + 3  # two keys, and the end of the lease itself
 
 
 class TestBounds:
@@ -168,7 +174,7 @@ class TestBounds:
             store.renew(lease)
         assert len(store.machine._leases._deadlines._heap) < 200
 
-    def test_a_lease_that_nobody_granted(self) -> None:
+    def test_an_unknown_lease_counts_as_ended(self) -> None:
         with pytest.raises(LeaseEnded):
             Store().put("a", 1, lease=2**60)
         assert Store().apply(encode_for_lease(Opcode.END_LEASE, 5)) == Store().apply(
@@ -178,7 +184,7 @@ class TestBounds:
 
 @dataclass
 class Model:
-    """What the documentation says, in the plainest Python."""
+    """A plain reference model of leases."""
 
     now_ms: int = 0
     ends_ms: dict[int, int] = field(default_factory=dict)
@@ -210,7 +216,7 @@ STEPS = st.lists(
 @pytest.mark.long
 @settings(max_examples=300)
 @given(STEPS)
-def test_against_a_dumb_twin(steps: list[tuple[str, int, str]]) -> None:
+def test_random_steps_agree_with_the_model(steps: list[tuple[str, int, str]]) -> None:
     store, model = Store(), Model()
     granted: list[int] = []
     for what, number, key in steps:

@@ -1,4 +1,7 @@
-"""What each call means (the table of calls in the documentation), one sentence per test."""
+"""The basic commands of `KVMachine`, the store's state machine: put, append, delete, get, scan, and versions.
+
+`Store` applies commands directly to one `KVMachine`, without Raft or a client.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from tests.support.kv.store import GONE, Store
 SMALL = Limits(key_bytes_max=8, value_bytes_max=20, batch_bytes_max=400)
 ANY_VERSION = b"\xff" * 8
 NO_LEASE = b"\0" * 8
-"""As the bytes of a command say it."""
+"""The encoding of "no lease" in a command."""
 
 
 @pytest.fixture
@@ -34,7 +37,7 @@ def store() -> Store:
 
 
 class TestVersionsAreNumbersOfWrites:
-    def test_they_rise_by_one_over_all_keys(self, store: Store) -> None:
+    def test_versions_rise_by_one_across_all_keys(self, store: Store) -> None:
         assert [store.put("a", 1), store.put("b", 1), store.append("c", "x"), store.put("a", 2)] == [1, 2, 3, 4]
         assert store.get_versioned("a", "b", "x") == [Versioned(2, 4), Versioned(1, 2), None]
 
@@ -42,7 +45,7 @@ class TestVersionsAreNumbersOfWrites:
         assert store.put_many({"b": 1, "a": 2}) == {"b": 1, "a": 2}
         assert store.put("c", 3) == 3
 
-    def test_a_delete_that_removes_is_a_write_and_one_that_does_not_is_none(self, store: Store) -> None:
+    def test_only_a_delete_of_an_existing_key_counts_as_a_write(self, store: Store) -> None:
         store.put("a", 1)
         assert store.delete("a") is True
         assert store.delete("a") is False
@@ -64,7 +67,7 @@ class TestVersionsAreNumbersOfWrites:
 
 
 class TestSize:
-    def test_is_that_of_all_keys_and_values_whatever_was_done(self, store: Store) -> None:
+    def test_size_bytes_tracks_all_keys_and_values(self, store: Store) -> None:
         def size() -> int:
             return store.machine.size_bytes
 
@@ -94,7 +97,7 @@ class TestIfVersion:
         assert (caught.value.current, caught.value.expected) == (version, 0)
         assert store.get("a") == 1
 
-    def test_only_the_version_that_is_there_is_replaced(self, store: Store) -> None:
+    def test_a_put_needs_the_current_version(self, store: Store) -> None:
         store.put("a", 1)
         assert store.put("a", 2, if_version=1) == 2
         with pytest.raises(VersionMismatch, match="version 2, not 1"):
@@ -106,7 +109,7 @@ class TestIfVersion:
             store.put("a", 1, if_version=3)
         assert caught.value.current == 0
 
-    def test_a_delete_may_ask_for_it(self, store: Store) -> None:
+    def test_a_delete_can_be_conditional(self, store: Store) -> None:
         store.put("a", 1)
         with pytest.raises(VersionMismatch):
             store.delete("a", if_version=7)
@@ -118,7 +121,7 @@ class TestIfVersion:
 
 class TestAppend:
     @pytest.mark.parametrize(("one", "other"), [("a", "é"), (b"a", b"b"), ([1, (2,)], ["x"])])
-    def test_it_creates_then_extends(self, store: Store, one: Any, other: Any) -> None:
+    def test_append_creates_and_then_extends(self, store: Store, one: Any, other: Any) -> None:
         assert store.append("k", one) == 1
         assert store.append("k", other) == 2
         assert store.get_versioned("k") == [Versioned(one + other, 2)]
@@ -144,7 +147,7 @@ class TestAppend:
         assert (caught.value.stored, caught.value.given) == names
         assert store.snapshot() == before
 
-    def test_the_whole_counts_against_the_limit(self, store: Store) -> None:
+    def test_the_whole_value_counts_against_the_limit(self, store: Store) -> None:
         store.append("k", "x" * 15)
         store.append("k", "x" * 5)
         with error_cases.VALUE_TOO_LARGE.raises() as caught:
@@ -152,7 +155,7 @@ class TestAppend:
         assert (caught.value.size_bytes, caught.value.size_bytes_max) == (21, 20)
         assert store.get("k") == "x" * 20
 
-    def test_ten_bytes_to_a_megabyte_allocate_what_ten_bytes_to_nothing_do(self) -> None:
+    def test_an_append_to_a_large_value_allocates_no_more_than_to_an_empty_one(self) -> None:
         """From the command's bytes to the result's: nothing on the way copies the value."""
         store = Store()
         store.put("large", b"." * 1_000_000)
@@ -193,14 +196,16 @@ class TestRejectionsChangeNothing:
             (lambda s: s.put("a", 2, if_version=9), VersionMismatch),
         ],
     )
-    def test_each(self, store: Store, call: Callable[[Store], object], rejection: error_cases.Expected) -> None:
+    def test_a_rejected_command_leaves_the_state_unchanged(
+        self, store: Store, call: Callable[[Store], object], rejection: error_cases.Expected
+    ) -> None:
         store.put("a", 1)
         before = store.snapshot()
         with error_cases.raises(rejection):
             call(store)
         assert store.snapshot() == before
 
-    def test_what_a_foreign_client_sends_as_a_key_is_checked_again(self, store: Store) -> None:
+    def test_the_machine_validates_keys_itself(self, store: Store) -> None:
         value = b"\x00\xc0"
         for key in (b"", b"\xff"):
             size = len(key).to_bytes(4, "little")
@@ -225,7 +230,7 @@ class TestRejectionsChangeNothing:
             b"\1" + ANY_VERSION + b"\1\0\0",  # its head is cut off
             b"\1" + ANY_VERSION + b"\1\0\0\0a",  # no value
             b"\1" + ANY_VERSION + b"\1\0\0\0a\x09",  # a value of no kind
-            b"\1" + ANY_VERSION + b"\xff\xff\xff\xffa\0\xc0",  # a key longer than all
+            b"\1" + ANY_VERSION + b"\xff\xff\xff\xffa\0\xc0",  # a key length beyond the end of the command
             b"\2\1\0\0",
             b"\2\1\0\0\0a",
             b"\2\1\0\0\0a\x09",

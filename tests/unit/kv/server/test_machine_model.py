@@ -1,4 +1,4 @@
-"""The machine against its dumb twin, a dict of Python values: any calls, the same answers and rejections."""
+"""Property tests: on random calls, `KVMachine` gives the same results and rejections as `Model`, a plain dict."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ CALLS = st.one_of(
 
 
 class Model:
-    """What the documentation says, in the plainest Python."""
+    """The documented behaviour of the store, on a dict."""
 
     def __init__(self) -> None:
         self.items: dict[str, Versioned[Any]] = {}
@@ -157,7 +157,7 @@ class TestTheMachineIsADict:
     @pytest.mark.slow
     @settings(max_examples=200)
     @given(st.lists(CALLS, max_size=25), st.integers(0, 25))
-    def test_any_calls(self, calls: list[tuple[Any, ...]], read_at: int) -> None:
+    def test_random_calls_agree_with_the_model(self, calls: list[tuple[Any, ...]], read_at: int) -> None:
         store, model = Store(LIMITS), Model()
         for number, (name, *arguments) in enumerate(calls):
             answer = perform(store, name, tuple(arguments))
@@ -184,7 +184,7 @@ class TestARange:
         st.one_of(st.none(), KEYS),
         st.integers(1, 5),
     )
-    def test_is_unchanged_if_it_has_the_same_keys_in_the_same_versions(
+    def test_a_range_condition_holds_exactly_if_keys_and_versions_are_unchanged(
         self, before: list[Any], after: list[Any], prefix: str, start_after: str | None, limit: int
     ) -> None:
         store = Store(LIMITS)
@@ -241,14 +241,14 @@ class Recorder(Store):
 
 class TestNothingAClientSendsStopsAMember:
     @given(st.binary(max_size=60))
-    def test_any_bytes_are_answered(self, junk: bytes) -> None:
+    def test_random_bytes_never_raise(self, junk: bytes) -> None:
         machine = KVMachine(LIMITS)
         assert machine.apply(1, junk)
         assert machine.query(junk)
 
     @settings(max_examples=30)
     @given(CALLS, st.data())
-    def test_a_command_with_one_byte_changed_is_answered_the_same_by_all(
+    def test_a_corrupted_command_has_the_same_effect_on_two_machines(
         self, call: tuple[Any, ...], data: st.DataObject
     ) -> None:
         recorder = Recorder(LIMITS)

@@ -1,4 +1,4 @@
-"""The machine beside the plain models (tests/support/model), without Raft, so that its states get deep."""
+"""Runs long sequences of random commands on `KVMachine`, and compares it with the models in tests/support/model."""
 
 from __future__ import annotations
 

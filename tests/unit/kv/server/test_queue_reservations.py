@@ -1,4 +1,8 @@
-"""Turns, pauses, keys and purges of queues in the machine (hazards.md#dead-waiter)."""
+"""Queues in the state machine: reservations for waiters, retry backoff, and deduplication keys.
+
+A *reservation* keeps an item, or capacity for one, for the first waiter for a second, so that a dead waiter blocks the
+others only briefly (hazards.md#dead-waiter). `QueueStore` applies commands directly to one `KVMachine`.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ class TestConsumers:
         assert value_of(store.claim(wait=Wait(waiters[0]))) == "a"
         assert (store.state().consumers, notified(store, waiters)) == (7, [0])
 
-    def test_as_many_have_a_reservation_as_there_are_items_and_others_take_the_rest(self, store: QueueStore) -> None:
+    def test_each_waiter_reserves_one_item_and_others_may_claim_the_rest(self, store: QueueStore) -> None:
         waiters = [store.wait() for _ in range(16)]
         store.enqueue(*range(20))
         assert notified(store, waiters) == list(range(16))
@@ -75,7 +79,7 @@ class TestConsumers:
         assert (value_of(granted), granted and granted.items[0].tries) == ("a", 1)
 
     def test_consumers_that_are_always_late_still_get_items(self, store: QueueStore) -> None:
-        """The one whose reservation has come to nothing keeps its position."""
+        """A waiter whose reservation has expired keeps its position."""
         slow, second, third = (store.wait(process) for process in range(3))
         store.enqueue("a")
         store.pass_time(RESERVATION_MS)
@@ -113,7 +117,7 @@ class TestConsumers:
 
 
 class TestProducers:
-    def test_room_is_kept_for_the_first_waiter(self, store: QueueStore) -> None:
+    def test_free_capacity_is_reserved_for_the_first_waiter(self, store: QueueStore) -> None:
         store.enqueue("a", maxsize=1)
         waiters = [waiter_of(store) for _ in range(3)]
         assert store.take() == "a"
@@ -142,8 +146,8 @@ class TestProducers:
         assert notified(store, waiters)[-1] == RESERVATIONS_MAX
 
 
-class TestPauses:
-    def test_double_up_to_the_longest(self, store: QueueStore) -> None:
+class TestBackoff:
+    def test_the_backoff_doubles_up_to_its_maximum(self, store: QueueStore) -> None:
         store.enqueue("a", tries=9)
         for pause_s in (1, 2, 4, 8, 16, 32, 60, 60):
             store.release(store.claimed(), FAILED)
@@ -156,7 +160,7 @@ class TestPauses:
         assert [(item.state, item.tries, item.error) for item in store.state().items] == [("dead", 9, "boom")]
         assert store.machine.next_due_ms is None
 
-    def test_an_expired_claim_has_none(self, store: QueueStore) -> None:
+    def test_an_expired_claim_causes_no_backoff(self, store: QueueStore) -> None:
         store.enqueue("a")
         store.claim()
         store.pass_time(OVER_MS)
@@ -169,7 +173,7 @@ class TestPauses:
         store.pass_time(500)
         assert notified(store, waiters) == [0]
 
-    def test_one_entry_ends_a_bounded_number(self, store: QueueStore) -> None:
+    def test_one_entry_releases_a_bounded_number_of_delayed_items(self, store: QueueStore) -> None:
         step = DUE_WORK_MAX // DUE_WORK
         store.enqueue(*range(step + 1), delay_ms=1)
         store.pass_time(1)
@@ -180,7 +184,7 @@ class TestPauses:
 
 
 class TestKeys:
-    def test_one_is_taken_while_its_item_is_unfinished(self, store: QueueStore) -> None:
+    def test_a_key_is_taken_while_its_item_is_unfinished(self, store: QueueStore) -> None:
         assert store.enqueue("a", "twice", key="k", maxsize=1, tries=2) == 1
         held = store.claimed()
         assert store.enqueue("claimed", key="k") == 0
@@ -194,7 +198,7 @@ class TestKeys:
         assert store.purge(PurgeMode.RETRY_DEAD).handled == 1
         assert store.enqueue("retried", key="k") == 0
 
-    def test_in_one_plan_an_acknowledgement_frees_key_and_room(self, store: QueueStore) -> None:
+    def test_an_ack_frees_key_and_capacity_for_an_enqueue_in_the_same_commit(self, store: QueueStore) -> None:
         store.enqueue("a", key="k", maxsize=1)
         held, before = store.claimed(), store.snapshot()
         with pytest.raises(Full):
@@ -250,7 +254,7 @@ def test_no_waiter_is_passed_over_and_a_restored_member_continues_alike(steps: l
     assert (list(store.machine._keys.walk(ITEM, None)), store.machine.next_due_ms) == ([], None)
 
 
-def test_a_waiter_lets_no_settings_into_a_full_store() -> None:
+def test_a_waiter_does_not_let_new_settings_bypass_the_quota() -> None:
     store = QueueStore(Limits(state_bytes_max=1))
     store.wait()
     with pytest.raises(StoreFull):

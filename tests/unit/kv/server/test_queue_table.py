@@ -1,4 +1,7 @@
-"""Queues and counters in the machine (schedule 33)."""
+"""Queues and counters in the state machine. `QueueStore` applies commands directly to one `KVMachine`.
+
+A consumer *claims* an item under a lease, and then acknowledges it. `state()[:3]` is (waiting, claimed, dead).
+"""
 
 from __future__ import annotations
 
@@ -35,7 +38,7 @@ def store() -> QueueStore:
 
 
 class TestAQueue:
-    def test_gives_items_in_order_and_each_to_one(self, store: QueueStore) -> None:
+    def test_items_are_claimed_in_order_and_each_once(self, store: QueueStore) -> None:
         store.enqueue("a", "b")
         store.enqueue("c")
         store.enqueue("other", name="q2")
@@ -86,7 +89,7 @@ class TestAQueue:
         with pytest.raises(ClaimLost):
             store.acknowledge(store.grant())
 
-    def test_what_was_claimed_too_often_is_a_dead_letter(self, store: QueueStore) -> None:
+    def test_an_item_that_used_up_its_tries_is_a_dead_letter(self, store: QueueStore) -> None:
         store.enqueue("poison", "a")
         for tries in (1, 2):
             claimed = store.claim(tries=2)
@@ -97,12 +100,12 @@ class TestAQueue:
         assert store.claim() is None
         (dead,) = store.state().items
         assert (dead.state, dead.tries, dead.value) == ("dead", 2, to_encoded("poison"))
-        store.enqueue("b", maxsize=1)  # a dead letter takes no room
+        store.enqueue("b", maxsize=1)  # a dead letter does not count towards maxsize
         assert store.purge(PurgeMode.RETRY_DEAD).handled == 1
         claimed = store.claim()
         assert (value_of(claimed), claimed and claimed.items[0].tries) == ("poison", 1)
 
-    def test_forgets_what_it_is_told_to(self, store: QueueStore) -> None:
+    def test_purge_drops_only_the_requested_kind_of_item(self, store: QueueStore) -> None:
         store.enqueue("dead", "claimed", "a", "b")
         dead = store.claim(tries=1)
         assert dead is not None
@@ -117,7 +120,7 @@ class TestAQueue:
         assert not list(store.machine._keys.walk(ITEM, None))
 
     def test_members_drop_the_same_dead_letters(self, store: QueueStore, monkeypatch: pytest.MonkeyPatch) -> None:
-        """They die in another order than they came; a snapshot holds them in that of their keys."""
+        """Items become dead letters out of order, while a restored member has them in key order."""
         monkeypatch.setattr("raft_actors.kv.server.queues.PURGED_MAX", 1)
         store.enqueue("a", "b")
         for claimed in reversed([store.claim(tries=1), store.claim(tries=1)]):
@@ -128,14 +131,14 @@ class TestAQueue:
         assert [decode(item.value) for item in store.state().items if item.value] == ["b"]
         assert copy.snapshot() == store.snapshot()
 
-    def test_tells_how_many_it_has_without_showing_them(self, store: QueueStore) -> None:
-        """Who asks again and again whether a queue is empty must not be sent megabytes."""
+    def test_counts_can_be_read_without_the_items(self, store: QueueStore) -> None:
+        """Polling whether a queue is empty must not transfer megabytes."""
         store.enqueue("a", "b")
         state = decode_queue(store.machine.query(encode_queue_query(b"q", 0)))
         assert (state.waiting, state.items) == (2, [])
         assert len(store.state().items) == 2
 
-    def test_takes_all_or_none_beyond_its_bound(self, store: QueueStore) -> None:
+    def test_a_batch_beyond_maxsize_is_rejected_as_a_whole(self, store: QueueStore) -> None:
         store.enqueue("a", maxsize=2)
         with pytest.raises(Full) as full:
             store.enqueue("b", "c", maxsize=2)
@@ -143,7 +146,7 @@ class TestAQueue:
         store.enqueue("b", maxsize=2)
         assert (store.take(), store.take(), store.take()) == ("a", "b", None)
 
-    def test_a_large_value_is_read_afterwards(self, store: QueueStore) -> None:
+    def test_a_large_item_is_fetched_by_a_separate_query(self, store: QueueStore) -> None:
         """Sessions keep the results of commands, and many claims travel together."""
         store.enqueue("x" * 5000)
         claimed = store.claim()
@@ -155,7 +158,7 @@ class TestAQueue:
         with pytest.raises(ClaimLost):
             decode_items(store.machine.query(encode_claimed_query(claimed.lease_id, 0)))
 
-    def test_no_client_sees_or_touches_its_keys(self, store: QueueStore) -> None:
+    def test_clients_cannot_read_or_write_a_queues_internal_keys(self, store: QueueStore) -> None:
         store.put("a", 1)
         store.enqueue("x")
         assert store.scan() == {"a": 1}
@@ -189,7 +192,7 @@ STEPS = st.lists(
 @settings(max_examples=200)
 @given(STEPS)
 def test_no_item_is_lost_or_done_twice(steps: list[tuple[str, int]]) -> None:
-    """Against a list of what waits and a dict of what is claimed; a copy continues as the first one does."""
+    """Random steps against a plain model. A machine restored from a snapshot must behave the same."""
     store, numbers, waiting, claims = QueueStore(), iter(range(1000)), deque[int](), dict[int, int]()
     ended: list[int] = []
     for step, number in steps:
@@ -226,7 +229,7 @@ class TestACounter:
     def add(self, store: Store, amount: int, key: str = "n") -> Added:
         return decode_added(store.apply(encode_add(key, amount, limits=GENEROUS)))
 
-    def test_adds_to_the_int_that_is_there(self, store: QueueStore) -> None:
+    def test_add_changes_the_stored_int(self, store: QueueStore) -> None:
         assert self.add(store, 2) == (1, 0, 2)
         assert self.add(store, -5) == (2, 1, -3)
         assert store.get("n") == -3
@@ -234,19 +237,19 @@ class TestACounter:
         assert self.add(store, 2).value == 42
 
     @pytest.mark.parametrize("value", ["1", 1.0, True, None, [1], {"a": 1}, (1,), 2**64])
-    def test_rejects_what_is_no_int(self, store: QueueStore, value: object) -> None:
+    def test_add_rejects_a_value_that_is_not_an_int(self, store: QueueStore, value: object) -> None:
         store.put("n", value)
         with error_cases.NOT_A_NUMBER.raises():
             self.add(store, 1)
         assert store.get("n") == value
 
-    def test_stays_within_64_bits(self, store: QueueStore) -> None:
+    def test_add_rejects_a_64_bit_overflow(self, store: QueueStore) -> None:
         self.add(store, 2**63 - 1)
         with error_cases.COUNTER_OVERFLOW.raises():
             self.add(store, 1)
         assert self.add(store, -1).value == 2**63 - 2
 
-    def test_is_a_key_like_any_other(self, store: QueueStore) -> None:
+    def test_a_counter_is_an_ordinary_key(self, store: QueueStore) -> None:
         with error_cases.KEY_INVALID.raises():
             decode_added(store.apply(encode_add("n", 1, limits=GENEROUS)[:-1] + b"\xff"))
         lease = store.grant()

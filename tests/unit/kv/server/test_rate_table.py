@@ -1,4 +1,8 @@
-"""Rate limiters in the machine, and the settings of a name with them as the example."""
+"""Rate limiters (token buckets) in the state machine, and how their settings are stored and changed.
+
+`Limiters` applies commands directly to one `KVMachine`; `take` returns the tokens left. Buckets are kept in a table of
+fixed size, and beyond that as internal keys. Most tests run with both.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +62,7 @@ def limiters(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) ->
 
 
 class TestABucket:
-    def test_gives_a_burst_and_then_as_many_as_come(self, limiters: Limiters) -> None:
+    def test_a_bucket_allows_a_burst_and_then_refills_at_its_rate(self, limiters: Limiters) -> None:
         assert [limiters.take() for _ in range(5)] == [4, 3, 2, 1, 0]
         assert limiters.wait_ms() == 100
         limiters.pass_time(100)
@@ -68,13 +72,13 @@ class TestABucket:
         with pytest.raises(InvalidArgument, match=r"6 tokens .* holds at most 5"):
             limiters.take(6)
 
-    def test_promises_nothing_to_those_it_rejects(self, limiters: Limiters) -> None:
+    def test_a_rejected_take_reserves_nothing(self, limiters: Limiters) -> None:
         limiters.take(5)
         assert [limiters.wait_ms(count) for count in (1, 1, 3, 1)] == [100, 100, 300, 100]
 
     @settings(max_examples=100)
     @given(st.lists(st.tuples(st.integers(0, 400), st.integers(1, 5)), max_size=30))
-    def test_never_gives_more_than_its_rate(self, calls: list[tuple[int, int]]) -> None:
+    def test_the_rate_is_never_exceeded(self, calls: list[tuple[int, int]]) -> None:
         limiters, twin, now_ms, taken = Limiters(), Limiters(), 0, list[tuple[int, int]]()
         for pause_ms, count in calls:
             now_ms += pause_ms
@@ -92,7 +96,7 @@ class TestABucket:
                 within = sum(count for at_ms, count in taken if begin_ms <= at_ms <= end_ms)
                 assert within <= 5 + (end_ms - begin_ms) / 100 or begin_ms > end_ms
 
-    def test_is_forgotten_when_it_is_full(self, limiters: Limiters) -> None:
+    def test_a_full_bucket_is_forgotten(self, limiters: Limiters) -> None:
         for name in ("a", "b"):
             limiters.take(name=name)
         limiters.pass_time(60)
@@ -168,7 +172,7 @@ class TestBeyondTheTable:
 
 
 class TestSettings:
-    def test_other_ones_are_rejected_at_the_first_use_and_followed_later(self, limiters: Limiters) -> None:
+    def test_differing_settings_are_rejected_at_first_use_and_ignored_later(self, limiters: Limiters) -> None:
         limiters.take(1, {"per_s": 100 / DAY_S, "burst": 10})
         before = limiters.snapshot()
         with pytest.raises(InvalidArgument, match=r"not 100: .* configure\(per_s=100\)"):
@@ -184,7 +188,7 @@ class TestSettings:
         assert limiters.take(1, {"per_s": 10.0, "burst": 3}) == 2
         assert limiters.names() == {"x": {"per_s": 10, "burst": 3}}
 
-    def test_a_rate_must_come_from_somewhere(self, limiters: Limiters) -> None:
+    def test_a_take_without_any_known_rate_is_rejected(self, limiters: Limiters) -> None:
         limiters.configure(burst=3)
         with pytest.raises(InvalidArgument, match="no per_s"):
             limiters.take(1, {})
@@ -205,7 +209,7 @@ class TestSettings:
         limiters.configure(burst=2)
         assert limiters.take(1, {}) == 1
 
-    def test_only_a_change_outlasts_the_use(self, limiters: Limiters) -> None:
+    def test_only_configured_settings_outlast_an_idle_bucket(self, limiters: Limiters) -> None:
         limiters.take()
         limiters.configure(per_s=2)
         limiters.pass_time(60_000)

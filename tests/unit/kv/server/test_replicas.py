@@ -1,6 +1,8 @@
-"""Random commands of every opcode, some of them damaged, on two machines: one applies the whole log, and the other is
-restored from a snapshot before every entry. The budgets of an entry are small, so that most snapshots find work left
-over."""
+"""A replica restored from a snapshot behaves exactly like one that applied the whole log.
+
+Two `KVMachine`s get the same random commands, some of them corrupted, and one is restored before every entry. The work
+budgets per entry are made small, so that most snapshots contain unfinished work.
+"""
 
 from __future__ import annotations
 
@@ -240,7 +242,9 @@ def test_a_restored_replica_continues_like_one_that_applied_the_log(seed: int) -
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_an_earlier_point_reads_as_it_did_until_it_is_gone(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_point_gives_the_same_data_until_its_history_is_dropped(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raft_actors.kv.server.past.BYTES_MAX", 20_000)
     machine, compared_count = KVMachine(Limits()), 0
     traffic, pages = Traffic(seed, machine), dict[int, bytes]()
@@ -275,7 +279,7 @@ def test_waiters_that_leave_before_they_are_admitted_leave_nothing_due() -> None
     assert store.machine.next_due_ms == restored.next_due_ms == 5_150
 
 
-def test_no_request_reaches_a_key_of_the_store_itself() -> None:
+def test_no_request_can_reach_an_internal_key() -> None:
     store = QueueStore()
     store.enqueue(1)
     key = max(store.machine._keys.order)

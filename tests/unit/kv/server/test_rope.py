@@ -1,4 +1,4 @@
-"""Appending copies what was appended, not what was there. Bytes are counted, no clock is asked."""
+"""`Rope` stores a value in parts, so that an append does not copy the whole value. Cost is measured in bytes copied."""
 
 from __future__ import annotations
 

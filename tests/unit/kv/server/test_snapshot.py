@@ -1,4 +1,7 @@
-"""A snapshot is the state: equal states give equal bytes, damaged bytes change nothing."""
+"""`KVMachine.snapshot` and `restore`: equal states give equal bytes, and a damaged snapshot changes nothing.
+
+`Store` applies commands directly to one `KVMachine`, without Raft or a client.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +68,7 @@ class TestRoundTrip:
         store.machine = restored(store.snapshot())
         second = enter()
         store.machine = restored(store.snapshot())
-        store.end(second.lease_id)  # who has heard goes first
+        store.end(second.lease_id)  # the party that already knows of the opening leaves first
         told = decode_position(store.machine.query(encode_for_lease(Opcode.STANDING, first.lease_id)))
         assert (told.before_count, second.before_count, told.cohort) == (0, 1, second.cohort)
         assert enter().cohort == 0
@@ -77,7 +80,7 @@ class TestRoundTrip:
         header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 0, 0, 1])
         assert b"".join(store.snapshot()) == header + b"\xc4\x01k\xc4\x1a\x01" + bytes(23) + b"\x01v"
 
-    def test_how_a_value_was_built_does_not_show(self) -> None:
+    def test_put_and_append_give_the_same_snapshot_for_the_same_value(self) -> None:
         one, other = Store(), Store()
         one.put("a", "xyz")
         one.put("a", "xyz")
@@ -98,7 +101,7 @@ class TestRoundTrip:
         assert pack_many(unpack_many(whole)) == whole
         assert restored([whole]).size_bytes == put.machine.size_bytes
 
-    def test_a_long_value_is_not_copied_and_a_short_one_is_no_object_of_the_collector(self) -> None:
+    def test_a_long_value_is_not_copied_and_a_short_one_is_not_tracked_by_gc(self) -> None:
         store = Store()
         store.put_many({"long": bytes(100_000), "short": 1})
         for machine in (store.machine, restored(store.snapshot())):
@@ -121,14 +124,14 @@ class TestRoundTrip:
         contenders = bytes((Opcode.CONTENDERS,))
         assert restored(store.snapshot()).query(contenders) == store.machine.query(contenders)
 
-    def test_it_may_be_cut_anywhere(self) -> None:
+    def test_a_snapshot_may_be_split_anywhere(self) -> None:
         store = filled()
         whole = b"".join(store.snapshot())
         for size in (1, 7, len(whole) - 1, len(whole)):
             cut = [whole[at : at + size] for at in range(0, len(whole), size)]
             assert b"".join(restored(cut).snapshot()) == whole
 
-    def test_it_is_the_state_at_the_call_whatever_is_applied_meanwhile(self) -> None:
+    def test_later_writes_do_not_change_a_running_snapshot(self) -> None:
         store = filled()
         before = store.snapshot()
         chunks = store.machine.snapshot()
@@ -159,7 +162,7 @@ def with_field(at: int, field: object) -> bytes:
 
 
 class TestDamageChangesNothing:
-    def test_the_undamaged_one_is_taken(self) -> None:
+    def test_the_undamaged_snapshot_is_accepted(self) -> None:
         assert len(restored([with_field(0, GOOD[0])])) == 2
 
     @pytest.mark.parametrize(
@@ -206,14 +209,14 @@ class TestDamageChangesNothing:
             with_field(0, GOOD[0]) + b"\x01",
         ],
     )
-    def test_each_field(self, snapshot: bytes) -> None:
+    def test_each_invalid_field_is_rejected(self, snapshot: bytes) -> None:
         store = filled()
         before = store.snapshot()
         with pytest.raises(StorageError, match="restore another one"):
             store.machine.restore(iter([memoryview(snapshot)]))
         assert store.snapshot() == before
 
-    def test_cut_off_anywhere(self) -> None:
+    def test_every_truncation_is_rejected(self) -> None:
         whole = with_field(0, GOOD[0])
         for size in range(len(whole)):
             with error_cases.SNAPSHOT_MALFORMED.raises():

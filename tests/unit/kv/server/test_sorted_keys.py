@@ -1,4 +1,4 @@
-"""`SortedKeys` against its dumb twin, a list that is sorted again each time."""
+"""`SortedKeys`, a sorted set stored in blocks, compared with a plain sorted list."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def small_blocks() -> object:
 class TestSortedKeysAreASortedList:
     @settings(max_examples=40)
     @given(st.sets(KEYS, max_size=20), st.lists(KEYS, max_size=60), st.lists(KEYS, max_size=6))
-    def test_after_any_changes(self, initial: set[bytes], toggled: list[bytes], starts: list[bytes]) -> None:
+    def test_random_changes_agree_with_a_sorted_list(
+        self, initial: set[bytes], toggled: list[bytes], starts: list[bytes]
+    ) -> None:
         twin = sorted(initial)
         keys = SortedKeys(twin)
         for key in toggled:
@@ -46,7 +48,7 @@ class TestSortedKeysAreASortedList:
             assert max(map(len, keys._blocks)) <= 4
         assert list(keys) == [b"%03d" % number for number in range(100)]
 
-    def test_removing_what_is_not_there_is_our_own_bug(self) -> None:
+    def test_removing_a_missing_key_fails_an_assertion(self) -> None:
         keys = SortedKeys([b"b"])
         for missing in (b"a", b"c"):
             with pytest.raises(AssertionError):

@@ -1,4 +1,7 @@
-"""Who is admitted to a lock, a semaphore or a barrier, and that a restored replica continues like the others."""
+"""Locks, semaphores and barriers in the state machine: who is admitted, and when.
+
+`Store` applies commands directly to one `KVMachine`, without Raft or a client.
+"""
 
 from __future__ import annotations
 
@@ -54,7 +57,7 @@ class Replicas(Store):
 
 @dataclass
 class Model:
-    """One name. `holding` and `waiting` map leases to whether they want the lock."""
+    """A reference model of one semaphore. `holding` and `waiting` map each lease to whether it wants all permits."""
 
     permits: int = 1
     is_paused: bool = False
@@ -142,7 +145,7 @@ def test_a_burst_of_callers_is_admitted_in_steps(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.parametrize("is_first_late", [False, True])
-def test_a_withdrawal_at_a_barrier_gives_both_or_neither(is_first_late: bool) -> None:
+def test_a_withdrawal_from_a_barrier_lets_both_parties_pass_or_neither(is_first_late: bool) -> None:
     store = Replicas()
 
     def withdraw(lease: int) -> bool:
@@ -174,22 +177,24 @@ class TestASilentParty:
 
     @pytest.mark.parametrize("opcode", [Opcode.STANDING_V2, Opcode.WITHDRAW_V2])
     @pytest.mark.parametrize(("silent_ms", "opens"), [(2_000, True), (2_001, False)])
-    def test_counts_for_two_seconds(self, store: Replicas, opcode: Opcode, silent_ms: int, opens: bool) -> None:
+    def test_a_silent_party_counts_for_two_seconds(
+        self, store: Replicas, opcode: Opcode, silent_ms: int, opens: bool
+    ) -> None:
         store.pass_time(silent_ms)
         assert self.passes(store, opcode, self.slow) == opens
 
-    def test_counts_again_when_it_confirms(self, store: Replicas) -> None:
+    def test_a_silent_party_counts_again_when_it_confirms(self, store: Replicas) -> None:
         store.pass_time(3_000)
         assert not self.passes(store, Opcode.STANDING_V2, self.slow)
         assert self.passes(store, Opcode.STANDING_V2, self.dead)
 
-    def test_is_not_silent_while_its_lease_is_renewed(self, store: Replicas) -> None:
+    def test_a_party_is_not_silent_while_its_lease_is_renewed(self, store: Replicas) -> None:
         store.pass_time(2_500)
         store.renew(self.dead)
         store.pass_time(3_000)
         assert self.passes(store, Opcode.STANDING_V2, self.slow)
 
     @pytest.mark.parametrize("opcode", [Opcode.STANDING, Opcode.WITHDRAW])
-    def test_still_counts_in_older_logs(self, store: Replicas, opcode: Opcode) -> None:
+    def test_a_silent_party_still_counts_for_the_commands_of_older_logs(self, store: Replicas, opcode: Opcode) -> None:
         store.pass_time(3_000)
         assert self.passes(store, opcode, self.slow)
