@@ -21,16 +21,19 @@ from tests.simulation.sim.collector import each_seed
 SEEDS: Final = 200
 REAL_TIME_SEEDS: Final = 10
 SEEDS_PER_TEST: Final = 10
+MORE_SEEDS_PER_TEST: Final = {"figure8": 50}
+"""Ten seeds of this row miss a leader that commits an old entry by counting replicas."""
 PARTS: Final = [
     pytest.param(
         row,
-        range(first, min(first + SEEDS_PER_TEST, last + 1)),
+        range(first, min(first + step, last + 1)),
         id=f"{row.name}-{first}",
         marks=[pytest.mark.catalogue] if first > 1 else [],
     )
     for row in ALL_ROWS
     for last in (REAL_TIME_SEEDS if row.real_time else SEEDS,)
-    for first in range(1, last + 1, SEEDS_PER_TEST)
+    for step in (MORE_SEEDS_PER_TEST.get(row.name, SEEDS_PER_TEST),)
+    for first in range(1, last + 1, step)
 ]
 
 
