@@ -1,7 +1,7 @@
 """`raft-analysis`, the same as `python -m raft_actors.analysis`: analyzes recorded runs from a shell.
 
-Here:   the commands and their output. Data goes to stdout, messages to stderr, and a failure has a nonzero exit code.
-Never:  computing anything.
+A *run* is the directory of operations and events that a store records if it is started with `record_dir`. Data goes to
+stdout, messages to stderr, and a failure has a nonzero exit code.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ def check_command(
     Exit code: 0 if the run is linearizable; 1 if it is not; 2 after an error, such as a missing run; 3 if the check
     could not decide, for example within --time-budget and --memory-budget.
     """
-    loaded, verdict = _judged(run, time_budget, memory_budget)
+    loaded, verdict = _load_and_check(run, time_budget, memory_budget)
     code = EXIT_CODES[verdict.judgement.value]
     with preserve_exit_code(code):
         click.echo(_render_verdict(output, verdict))
@@ -168,7 +168,7 @@ def report_command(run: Path, other: Path | None, output: Path | None, time_budg
             analysis.write_comparison(analysis.load_run(run), analysis.load_run(other), path)
         else:
             path = output or run / "report.html"
-            analysis.write_report(*_judged(run, time_budget, memory_budget), path)
+            analysis.write_report(*_load_and_check(run, time_budget, memory_budget), path)
     except (RunError, ImportError, OSError) as error:
         raise click.ClickException(str(error)) from error
     click.echo(path)
@@ -203,7 +203,9 @@ def _dump_rows(output: str, table: pd.DataFrame) -> str:
     return _dump(output, {"differences": _plain(table)})
 
 
-def _judged(path: Path, time_budget_s: float, memory_budget_mb: int) -> tuple[analysis.Run, analysis.RunVerdict]:
+def _load_and_check(
+    path: Path, time_budget_s: float, memory_budget_mb: int
+) -> tuple[analysis.Run, analysis.RunVerdict]:
     """Loads and checks the run, with a progress bar on stderr. Returns the run and its verdict."""
     try:
         run = analysis.load_run(path)

@@ -1,6 +1,7 @@
-"""Checks the arguments of the public functions, which accept a run or the frame of the run that they need.
+"""Argument checks shared by the public functions of `raft_actors.analysis`.
 
-See also: files (load.py), numbers.
+A `Run` is a store's recorded activity, as several pandas dataframes (*frames*). Most functions accept either the whole
+run or the one frame that they need: both `summary(run)` and `summary(run.ops)` work.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Loads a run's directory into five validated frames.
+"""Loads a recorded run from its directory into pandas dataframes (*frames*), and validates them.
 
-See also: what the numbers say (analysis/stats/summary.py); how a run is written (raft_actors/recording).
-
-Reads whatever is there: parquet where a frame was converted, JSON lines otherwise. A run that was cut off loads as far
-as it goes and says so in its `meta`.
+A *run* is what a store records if it is started with `record_dir`: one table each for operations, events, faults, RPCs
+and samples (raft_actors/recording/schema.py). A table is stored as JSON lines, until `close_run` converts it to
+parquet. An interrupted run loads as far as it goes, and says so in its `meta`.
 """
 
 from __future__ import annotations
@@ -59,7 +58,7 @@ OPS_ALWAYS: Final = (
     "term",
     "consistency",
 )
-"""Columns of `ops` that each run has: without them it could not be sorted, described or drawn."""
+"""The columns of `ops` that are always loaded, because sorting, describing and plotting a run need them."""
 MEMBER: Final = re.compile(r"0|[1-9][0-9]{0,17}")
 HAS_PARQUET: Final = read_schema is not None
 
@@ -261,8 +260,7 @@ def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tu
 
 
 def _read_lines(path: Path, frame: FrameSchema) -> tuple[Columns, int, int]:
-    """Returns a spool's columns, its row count, and the number of lines that are not JSON: damaged lines, or the torn
-    last line of a run that was cut off."""
+    """Returns the columns of a JSON lines file, its row count, and the number of damaged or truncated lines."""
     columns: Columns = {}
     wanted = {column.key for column in frame.columns}
     row_count = unreadable_count = 0

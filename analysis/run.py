@@ -1,6 +1,7 @@
-"""A loaded run: five frames, and what is known of it.
+"""`Run`: a store's recorded activity as five pandas dataframes, plus metadata. `load_run` returns it.
 
-See also: files (load.py), what the numbers say (analysis/stats/summary.py).
+The frames hold the clients' operations, the members' events, the injected faults, the RPCs, and periodic samples of
+each member. This file also works out whether the recording is incomplete (its *gaps*).
 """
 
 from __future__ import annotations
@@ -104,7 +105,7 @@ class Run:
 
 
 def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
-    """Why rows of these frames may be missing."""
+    """Returns the reasons why rows of these frames may be missing."""
     if not run.meta["closed"]:
         yield "the run was cut off or is still being written: rows may be missing"
     for name in names:
@@ -117,7 +118,7 @@ def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
 
 
 def void(run: Run) -> Iterator[str]:
-    """Why the run shows nothing, if a fault did nothing."""
+    """Says why the run proves nothing about fault tolerance, if an injected fault had no effect."""
     if run.ineffective:
         yield f"the run is void: faults that did nothing: {', '.join(run.ineffective)}"
 

@@ -1,6 +1,6 @@
-"""How numbers, tables and faults are written, so that the terminal, the pictures and the page agree to the digit.
+"""Formats numbers, tables and fault names, so that the terminal, the plots and the HTML report show the same text.
 
-Never:  an import of pandas: the command line loads without it.
+pandas is not imported at run time, because the command line must load without it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""`python -m raft_actors.kv`, the same as `raft-kv`.
-
-Here:   nothing but the call.
-See also: commands (kv/cli/main.py).
-"""
+"""`python -m raft_actors.kv`, the same as `raft-kv`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
 """Starting, finding, inspecting and stopping a store: `kv.start`, `connect`, `status`, `membership`, `shutdown`.
 
-See also: what keeps a group alive (raft_actors/cluster), single operations (kv/client.py).
+A store is a Raft *group* whose state machine is the key-value store, so these functions wrap those of
+raft_actors/cluster. The *archive* is the optional copy of the store at `storage_path`.
 """
 
 from __future__ import annotations

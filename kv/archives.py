@@ -1,6 +1,7 @@
 """Inspects, verifies and deletes a store's archive without Ray: `inspect_archive`, `verify_archive`, `delete_archive`.
 
-See also: how an archive is surveyed, read and deleted (raft_actors/archive/survey.py, reading.py, deleting.py).
+The *archive* is the log and snapshots that a store uploads to its `storage_path`. Its *owner* is the one running store
+that may write it. These public functions wrap raft_actors/archive.
 """
 
 from __future__ import annotations

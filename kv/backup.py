@@ -1,9 +1,8 @@
-"""Saving a store to a file, starting a new store from a file, and recovering from a permanent loss of quorum:
-`save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`, `recover_from_archive`.
+"""The public functions for backup and disaster recovery of a store.
 
-See also: the file format and its checksums (raft_actors/storage/backups.py), writing and reading a backup
-          (raft_actors/cluster/caller/backup.py), bootstrapping a new cluster from one member
-          (raft_actors/cluster/caller/recovery.py).
+`save_snapshot` writes a backup file, and `restore_snapshot` starts a new store from one. If a majority of the members
+is permanently lost, `plan_recovery` and `recover` rebuild the store from one member's data, and `recover_from_archive`
+from its `storage_path`. `SavedStore` reads the keys of a backup, for `raft-kv dump`.
 """
 
 from __future__ import annotations
@@ -183,7 +182,7 @@ def restore_snapshot(
     )
     start_timeout_s = limit_s(start_timeout_s)
     with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_timeout_s):
-        wanted = _as_in_the_file(config, reader)
+        wanted = _config_with_saved_limits(config, reader)
         verified(reader.verify())
         options = store_options(
             name,
@@ -217,7 +216,7 @@ def _started(
         return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=timeout_s)
 
 
-def _as_in_the_file(config: Config | None, reader: BackupReader) -> Config:
+def _config_with_saved_limits(config: Config | None, reader: BackupReader) -> Config:
     """Returns `config` with the limits that the saved store was created with.
 
     Raises `BackupError` for a file that this code cannot use, and `ConfigError` if `config` sets

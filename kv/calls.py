@@ -1,6 +1,7 @@
 """Lets each client call be written once, and then run both in a blocking thread and on an event loop.
 
-See also: the calls themselves (client.py, kv/recipes/lock.py, kv/recipes/queue.py, kv/recipes/watch.py).
+For example, client.py defines `put` once; `blocking`, `submitted` and `awaited` turn it into `store.put`,
+`store.submit_put` and `store.aio.put`. Locks, queues and watches (kv/recipes) are built in the same way.
 
 A call that needs one request is written as a function that returns the request. A call with several steps is written as
 a coroutine function that waits only through a `Waiter`. A `LoopWaiter` awaits. A `ThreadWaiter` blocks and never

@@ -1,7 +1,6 @@
 """The store's client. It encodes and decodes Python values, and sends each call to the current leader.
 
-See also: waiting for results (calls.py); retries, sessions, threads and recording (raft_actors/client); building
-requests and decoding answers (kv/protocol/requests.py); executing commands (kv/server/machine.py).
+kv/protocol/requests.py builds the requests, and raft_actors/client batches, sends and retries them.
 
 Each call is written once, as a function that returns its request, and becomes three methods: `put` blocks, `submit_put`
 returns a future, and `aio.put` is awaited. Values are decoded in the thread that receives them (for a coroutine, the

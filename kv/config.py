@@ -1,7 +1,7 @@
 """The settings of a store, and the encoding of those settings that are replicated.
 
-Never:  where members run or keep their data (these are arguments of `kv.start`); limits that differ between processes.
-        Every setting that `apply` reads must come from the log.
+Users pass a `Config` to `kv.start`. Its `Limits` decide which commands are rejected, so they must be equal on all
+members. They are therefore stored in the *genesis*, the first record of the Raft log.
 """
 
 from __future__ import annotations

@@ -1,7 +1,4 @@
-"""`kv.connect`, which returns a client of a running store. This module imports only what a client needs.
-
-See also: starting, inspecting and stopping a store (admin.py).
-"""
+"""`kv.connect`, which returns a client of a running store. This module imports only what a client needs."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The errors of the key-value store, and the rejections that its state machine can return (ADR 48).
 
-See also: the base classes, and the errors that all groups share (raft_actors/errors.py); how a rejection is encoded in
-a result (kv/protocol/results.py); where the limits are checked (config.py, kv/server/machine.py).
+The classes are what users catch; their bases are in raft_actors/errors.py. A `Rejection` is one specific reason, with
+its error class and message template.
 
 Messages contain sizes, versions and types, but never keys or values, because errors end up in logs.
 """

@@ -1,6 +1,6 @@
 """The pytest fixtures of the store. pytest loads this plugin wherever raft-actors is installed.
 
-Never:  hooks, options, markers, autouse fixtures, or an import of Ray before a test needs a store.
+So the plugin must not affect other tests: it has only opt-in fixtures, and imports Ray only when a test needs a store.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The registry of stand-ins: test stores that replace stores on Ray. It is empty outside such tests.
 
-See also: the in-memory store, which is the only kind of stand-in (kv/testing/memory.py).
+`testing.memory_store` registers an in-memory store here. `kv.connect` and `kv.start` check the registry first, so the
+code under test gets that store without being changed.
 """
 
 from __future__ import annotations

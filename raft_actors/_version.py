@@ -1,7 +1,4 @@
-"""The version of this distribution, in the one place that the package and its builder both read.
-
-Never:  anything that imports something.
-"""
+"""The version of this distribution. The package and its build backend both read it, so this file imports nothing."""
 
 from typing import Final
 

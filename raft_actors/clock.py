@@ -1,6 +1,6 @@
 """Monotonic time in milliseconds, and the interface through which tests and the simulator pass in their own.
 
-Never:  wall time; log time, which all members agree on (core/log_time.py).
+Leases are timed by a second clock, which keeps running while the machine is suspended.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The Raft and archive settings of a group, and their validation.
 
-Never:  limits of sessions and values. Every setting that `apply` reads is part of the replicated state, and is stored
-        in the genesis record.
+`RaftConfig` has the timeouts and size limits that users may tune. The *archive* is the bucket or folder at
+`storage_path`, to which the leader uploads the log. `ArchiveOptions` is what one *start* (launch) of the group passes
+to its members about the archive. `ArchiveSettings` are the retention and upload settings, which can change at run time.
 """
 
 from __future__ import annotations

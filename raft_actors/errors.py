@@ -1,8 +1,7 @@
 """The root of the error tree, and the errors that every group can raise (ADR 48).
 
-See also: the errors of the store (kv/errors.py), of durable actors (kv/durable_actors/errors.py) and of Serve tasks
-          (serve/errors.py).
-Never:  errors for bugs (an AssertionError, which stops the member), or for results of consensus (returned as values).
+kv/errors.py, kv/durable_actors/errors.py and serve/errors.py add subclasses. A bug in the library raises AssertionError
+instead, which stops the member.
 
 The docstring of a public class is its row in docs/reference/errors.md: the first paragraph says when the error is
 raised, and the paragraph "What to do:" follows. Stored pickles name `_rebuild`: never rename or move it.

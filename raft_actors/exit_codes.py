@@ -1,6 +1,8 @@
-"""Shell commands that answer a question with their exit code: 0 is yes and 1 is no, as with grep.
+"""Click classes for *questions*: commands whose exit code is their answer, 0 for yes and 1 for no, as with grep.
 
-Python and click exit with 1 on any error. Where 1 is an answer (no such key, no quorum, no order), a script would
+Examples are `raft-kv get` (does the key exist?) and `raft-analysis check` (is the run linearizable?).
+
+Python and click exit with 1 on any error. Where 1 is an answer (no such key, no quorum), a script would
 mistake a crash for a no. So a question that fails without an answer exits with `UNANSWERED`.
 """
 
@@ -44,7 +46,7 @@ def preserve_exit_code(code: int) -> Iterator[None]:
     except BaseException as failure:
         if code != NO:
             raise
-        _write_no_more()
+        _discard_stdout()
         with contextlib.suppress(OSError):
             click.echo(
                 "Error: the command's answer is no (exit code 1), but its output is incomplete because writing "
@@ -70,7 +72,7 @@ class Questions(click.Group):
 
 def _unanswered(failure: BaseException) -> Unanswered:
     if isinstance(failure, OSError):
-        _write_no_more()
+        _discard_stdout()
     elif isinstance(failure, Exception) and not isinstance(failure, click.ClickException | click.Abort | MemoryError):
         traceback.print_exception(failure)
     return Unanswered(_sentence(failure))
@@ -88,7 +90,7 @@ def _sentence(failure: BaseException) -> str:
             return str(failure) or type(failure).__name__
 
 
-def _write_no_more() -> None:
+def _discard_stdout() -> None:
     """Discard stdout. After a failed write (closed pipe, full disk) Python would flush again and exit with 120."""
     with contextlib.suppress(OSError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

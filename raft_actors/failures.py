@@ -1,6 +1,4 @@
-"""The exceptions that a member's or a keeper's retry loops meet again and again.
-
-See also: what follows from them (cluster/keeper/plan.py, cluster/caller/lifecycle.py).
+"""Tracks exceptions that keep recurring in the background retry loops of an actor, so that users get to see them.
 
 A loop that survives every exception can hide one forever. So each such loop records its exceptions here, and the
 process reports those that repeat in its answer to `status`. From there they reach `start`, `status` and `doctor`.

@@ -1,4 +1,8 @@
-"""Settings and measurements of a member's process: of its interpreter and of its machine."""
+"""Process-level utilities for the actors of a member, mostly to keep their pauses short and their memory small.
+
+In order: thread switching and CPU priority, garbage collector tuning, returning freed memory to the system, logging
+setup, checks of Unix socket peers, and two metrics (`StallGauge`, `RequestTimes`).
+"""
 
 from __future__ import annotations
 
@@ -192,7 +196,7 @@ def log_to_stderr() -> None:
 
 
 def same_user(connection: socket.socket) -> bool:
-    """Whether the process at the other end of a Unix socket runs as our user: no other user has business there."""
+    """Whether the process at the other end of a Unix socket runs as our Unix user."""
     _, uid = _credentials(connection)
     return uid == os.getuid()
 

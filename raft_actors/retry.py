@@ -1,6 +1,6 @@
 """Exponential backoff: the pauses between attempts, and the time of the next attempt.
 
-Never:  a clock or a sleep. Callers wait in their own way: in a thread, on an event loop, or by a timer.
+These classes only compute times. The caller does the waiting: in a thread, on an event loop, or by a timer.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What members need of the operating system and of Python's build, tried once before they rely on it.
+"""Preflight checks that a node's operating system and Python build have the calls that members need.
 
-See also: calls that have a fallback (they stay with their caller), the disk (storage/inspection.py).
+A missing feature then fails the start with a clear error, instead of crashing a member later.
 
 A build of Python has only the calls that its build machine had, a seccomp profile or a sandbox's kernel rejects others,
 and a FIPS build lacks hashes. docs/reference/deployment.md lists every such call, with its check or its fallback.

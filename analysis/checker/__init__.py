@@ -1,1 +1,1 @@
-"""Whether a run's history is linearizable. verdict.py combines the search with the check by versions."""
+"""Linearizability checkers for the operations that a store's clients have recorded. Start with verdict.py."""

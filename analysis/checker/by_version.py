@@ -1,6 +1,8 @@
-"""A second checker, for millions of calls: do the write numbers in a run's answers form one order?
+"""A linearizability checker that needs no search, because it uses the version numbers in the store's answers.
 
-Never:  a search (search.py), what a call does to a key in full (model.py), files, pandas.
+For example, if a put returned version 7, and a get that began afterwards saw version 5 of that key, the history is
+illegal. This scales to millions of calls. verdict.py calls `judge_by_version` first, and runs the general search
+(search.py) on the keys that stay undecided. A *call* is one operation on one key (history.py).
 
 The store numbers its writes with one counter over all keys, and a version is that number. So the order of the writes is
 known without a search; it remains to check that reads, values and the clock agree with it. Numbers may be missing: they
@@ -8,11 +10,11 @@ belong to writes that are not in the history.
 
 Positions. A call at position p takes effect after the write numbered p and before the next write; the write numbered v
 is at v itself. A call that saw version v of a key has a position in [v, next known number of this key). A call that
-found the key missing is below the key's first number, or where a removal explains it (index.py). The parts of
-an operation (calls with one `op_id`) take effect atomically: a read's interval is the intersection of its parts'
+found the key missing is below the key's first number, or where a removal explains it (index.py). The parts of an
+operation (calls with one `op_id`) take effect atomically: a read's interval is the intersection of its parts'
 intervals. A put_many or a commit takes consecutive numbers, and no other call takes effect between them. A commit's
-conditions must hold right before its first number. The judge knows the numbers of acknowledged writes, and those that a
-call saw or named in a condition that held.
+conditions must hold right before its first number. The checker knows the numbers of acknowledged writes, and those that
+a call saw or named in a condition that held.
 
 The clock. One sweep over invocations. A call's floor is the largest position of the calls that returned before it
 began. A write needs a number above its floor; a read takes the smallest position in its interval that is not below its
@@ -22,9 +24,9 @@ first, then its reads by invocation) gives an order; otherwise no order exists.
 
 Unknown outcomes. A put of unknown outcome that no read saw is left out: it need not have happened, and no answer needs
 it. A number that was seen but never acknowledged belongs to such a put, with the value seen and a floor below the
-number. The judge sorts the puts that wrote the same value by their floors, and hands out the numbers in that order. If
-this matching fails, all do, because no matching changes a floor. A conditional put fits only one number, and takes it
-first. Unknown appends and deletes are left out too: an order without them is a valid order.
+number. The checker sorts the puts that wrote the same value by their floors, and hands out the numbers in that order.
+If this matching fails, all do, because no matching changes a floor. A conditional put fits only one number, and takes
+it first. Unknown appends and deletes are left out too: an order without them is a valid order.
 
 Undecided keys. A key is undecided if something left out or not recorded could explain a call that otherwise fits no
 order: a removal with an unknown number, a type rejection, an unrecorded value that matters, or a put_many of unknown
@@ -103,7 +105,7 @@ def judge_by_version(calls: Iterable[Call], *, begins_empty: bool = True) -> Ord
 
 
 class _Order:
-    """Positions of all operations, once it is known which numbers there are."""
+    """Assigns each operation a position in the order of writes, once all write numbers are known."""
 
     def __init__(self, index: AnswersIndex) -> None:
         self._index = index
@@ -150,7 +152,7 @@ class _Order:
                 own = self._joined(key, value, writer) if is_append else writer.value
             if not fits(own, read):
                 fault = f"{key.name}: version {number} was {own!r:.80} and was read as {read!r:.80}"
-                self._unless_hidden(
+                self._fail_or_leave_undecided(
                     is_append, key, fault, self._index.call_of(key.previous[number]), writer, key.observers[number]
                 )
             elif is_append and own is UNSEEN and read is not UNSEEN:
@@ -164,7 +166,7 @@ class _Order:
             )
         if not is_there:
             fault = f"{key.name}: number {number} removed what was not there"
-            self._unless_hidden(True, key, fault, self._index.call_of(_number_before(key, number)), delete)
+            self._fail_or_leave_undecided(True, key, fault, self._index.call_of(_number_before(key, number)), delete)
 
     def _joined(self, key: KeyAnswers, before: Hashable, append: Call) -> Hashable:
         """Returns the value after an append; UNSEEN if it is unknown."""
@@ -181,12 +183,16 @@ class _Order:
         elif (whole := joined(before, given)) is not None:
             return whole
         else:
-            self._unless_hidden(True, key, f"{key.name}: {given!r:.80} cannot be appended to {before!r:.80}", append)
+            self._fail_or_leave_undecided(
+                True, key, f"{key.name}: {given!r:.80} cannot be appended to {before!r:.80}", append
+            )
         return UNSEEN
 
-    def _unless_hidden(self, needs_value: bool, key: KeyAnswers, fault: str, *shown: Call | None) -> None:
-        """Raises `NoOrder`, unless a write that no answer names may have made what was appended to or removed: then the
-        key is undecided."""
+    def _fail_or_leave_undecided(self, needs_value: bool, key: KeyAnswers, fault: str, *shown: Call | None) -> None:
+        """Raises `NoOrder`, unless an unrecorded write could explain the mismatch.
+
+        In that case marks the key as undecided.
+        """
         first = self._index.writers.get(key.numbers[0])
         was_there = (
             not self._index.begins_empty
@@ -271,7 +277,7 @@ class _Order:
         self._doubt_missing(operation, position)
 
     def _doubt_missing(self, operation: OperationAnswers, position: int) -> None:
-        """Leaves a key to the other judge if the operation found it missing where no known removal says so."""
+        """Marks a key as undecided if the operation found it missing and no known removal explains that."""
         for call in operation.calls:
             key = self._index.keys[call.key]
             newest = _number_before(key, position + 1)
@@ -279,7 +285,7 @@ class _Order:
                 self._index.undecided.add(key.name)  # a removal of unknown number explains it
 
     def _outside(self, position: int) -> int:
-        """The position, or the end of the put_many that it is inside of."""
+        """Returns the position; if it falls within a put_many's numbers, returns that put_many's last number."""
         at = bisect_right(self._ranges, (position, NEVER)) - 1
         return max(position, self._ranges[at][1]) if at >= 0 else position
 
@@ -294,7 +300,7 @@ class _Order:
         return key.missing_intervals[min(at, len(key.missing_intervals) - 1)]
 
     def _shown(self, holder: OperationAnswers | None, floor: int) -> list[Call | None]:
-        """The calls that explain a floor: one that returned with this position, and the one that wrote its number."""
+        """The calls that explain a floor: one that returned at this position, and the write with that number."""
         if holder is None:
             return []
         seen = max(

@@ -1,8 +1,8 @@
-"""A vectorised form of the version checker (by_version.py) for runs of only puts, gets and deletes. It checks a
-million calls in seconds.
+"""A fast NumPy version of the linearizability check in by_version.py, for runs of only puts, gets and deletes.
 
-Here:   `plain_calls`. It either confirms an order or leaves the run to the other checkers, which find any violation.
-Never:  any other operation; faults and their reasons.
+verdict.py tries `plain_calls` first. It confirms a correct run of a million calls in seconds, and leaves any other run
+to the full checkers. The store numbers all writes with one counter, and a key's version is that number. So each call
+can be given a *position* in the order of writes, which must agree with real time.
 
 Write v has position v. A call that saw a version comes after that write and before the key's next; a call that found
 the key missing goes where the key is missing. No call may be below its floor, the largest position of the calls that
@@ -41,7 +41,7 @@ def plain_calls(ops: pd.DataFrame) -> pd.Series[int] | None:
 
 
 class _Calls:
-    """Acknowledged calls, as arrays with an element for each; and the writes among them, by key and number."""
+    """The acknowledged calls as NumPy arrays, with an index of the writes by key and write number."""
 
     def __init__(self, known: pd.DataFrame) -> None:
         self._keys = known["key"].cat.codes.to_numpy().astype("int64")
@@ -83,7 +83,7 @@ class _Calls:
         return np.where(is_there, self._versions[writer], 0)
 
     def _fit_the_writes(self) -> bool:
-        """Whether a put wrote what was seen, deletes removed what was there, and conditions held."""
+        """Whether each read saw a value that a put wrote, each delete found its key, and each condition held."""
         seen = np.flatnonzero(~self._writes & (self._versions > 0))
         indexes = self._next_write(self._keys[seen], self._versions[seen])
         if (self._held(self._keys[seen], indexes) != self._versions[seen]).any():

@@ -1,6 +1,7 @@
 """Describes a call in a few words, and explains a linearizability violation where the reason is simple.
 
-See also: pictures (analysis/plots/violation.py), verdicts (search.py).
+The checker's text output and the timeline plot (analysis/plots/violation.py) use these texts. A *call* is one operation
+on one key. A *failing prefix* is a history up to the first return after which no valid order of the calls exists.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ def plain(text: str) -> str:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reason:
-    """Why there is no order."""
+    """An explanation of a linearizability violation."""
 
     text: str
     calls: tuple[Call, ...]
@@ -130,7 +131,7 @@ def why(calls: Sequence[Call], *, is_smallest: bool = True) -> Reason:
 
 
 def _contradiction(last: Call, other: Call, calls: Sequence[Call]) -> str | None:
-    """Versions of a key rise, a version has one value, and what was written stays until it is deleted."""
+    """Looks for two calls that break a simple rule: versions rise, a version has one value, keys stay until deleted."""
     this, that = f"{_name(last)} {_observation(last)}", f"{_name(other)} {_observation(other)}"
     version, other_version = _version(last.result), _version(other.result)
     if version and version == other_version and isinstance(last.result, Found):

@@ -1,6 +1,8 @@
-"""What clients asked for and what they were told: the calls of a history, one key each.
+"""Converts the recorded operations of a store's clients into a *history*, the input of the linearizability checkers.
 
-See also: whether a history makes sense (search.py), what an operation does (model.py).
+A history is a list of `Call`s. Each is one operation on one key, with its start and end time, arguments and result, so
+a `put_many` of three keys becomes three calls. Values are recorded as *fingerprints*, hashes that support append.
+`lanes` lays overlapping calls out in rows, for plots and exports.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ _ADD: Final = "add"
 _DELETE_PREFIX: Final = "delete_prefix"
 _SEVERAL_READ: Final = ("get_many", "scan")
 COMPUTED: Final = ("VersionMismatch", "TypeMismatch")
-"""Rejections that the store computed from what a key holds."""
+"""The error codes that depend on the key's content, and so are results that a checker can verify."""
 
 
 class Op(Enum):
@@ -89,7 +91,7 @@ def joined(value: Hashable, appended: Hashable) -> Hashable | None:
 
 
 def may_end_in(value: Hashable, appended: Hashable) -> bool:
-    """Whether an append can have made the value, whatever was there before."""
+    """Whether the value can be the result of this append to some earlier value."""
     if isinstance(value, Fingerprint) and isinstance(appended, Fingerprint):
         return value.may_end_in(appended)
     size = size_of(appended)
@@ -360,7 +362,7 @@ def _calls(row: Mapping[str, Any], keys: Sequence[str], gone: Mapping[str, int])
 
 
 def _committed(row: Mapping[str, Any], call: Callable[..., Call]) -> Iterator[Call]:
-    """The calls of a commit: what it changed, each key under its own condition, and what it depended on besides."""
+    """Returns the calls of a commit: a conditional write for each changed key, and a read for each other condition."""
     parts, conditions = row.get("parts") or {}, row.get("conditions") or {}
     is_done = row["status"] == Outcome.OK.value
     for key, (version, fingerprint) in parts.items():

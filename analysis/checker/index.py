@@ -1,6 +1,9 @@
-"""An index of all answers of a history: by key, by operation, by the number of the write.
+"""The first phase of the version-based linearizability checker (by_version.py): finds which call wrote each version.
 
-See also: the clock and values; why matching versions to puts of unknown outcome is exact (by_version.py).
+The store numbers all writes with one counter, and a key's version is that *write number*. A *position* is a place in
+that order. `AnswersIndex` groups the recorded calls by key, operation and write number. A read may have seen version 9
+although no client was told that it wrote 9. The functions below match such *unacknowledged* versions to puts whose
+outcome is unknown, for example after a timeout. A contradiction raises `NoOrder`.
 """
 
 from __future__ import annotations
@@ -252,7 +255,7 @@ def _joined(spans: list[Span]) -> list[Span]:
 
 
 class _Clock:
-    """Bounds the numbers that had been reached at a moment."""
+    """Uses real time to bound the store's write counter at a given moment."""
 
     def __init__(self, index: AnswersIndex) -> None:
         operations = index.operations.values()
@@ -262,11 +265,11 @@ class _Clock:
         self._ceilings = list(accumulate((lowest for _, lowest in self._begun), min, initial=NEVER))
 
     def floor(self, moment: int) -> int:
-        """The largest number reached by calls that had returned."""
+        """Returns the highest write number seen by a call that had returned by then."""
         return self._floors[bisect_left(self._ended, (moment,))]
 
     def ceiling(self, moment: int) -> int:
-        """The lowest number of a write that began later."""
+        """Returns the lowest write number of a write that began after that moment."""
         return self._ceilings[bisect_left(self._begun, -moment, key=lambda begun: -begun[0])]
 
 

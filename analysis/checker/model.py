@@ -1,6 +1,7 @@
-"""What the store does with one key, as a checker of histories sees it: versions are known from answers alone.
+"""The sequential specification of one key, against which the linearizability search (search.py) checks a history.
 
-Never:  orders of calls (search.py), the store's own code.
+Like a Porcupine model, `KeyModel.step` takes a state and a recorded call, and returns the next state, or None if the
+call's result is impossible in that state. The model shares no code with the store.
 
 A version is the store's write number: unique, rising with every write of any key. Other keys' writes are not seen
 here, so of a key's version only this is known: what an answer said, and that later writes have higher ones. A write
@@ -39,9 +40,9 @@ ANYTHING: Final = 1
 """The value number of a key about which nothing is known yet; the key may also be missing."""
 UNHEARD: Final = -1
 BEGINNING: Final[State] = (MISSING, 0, 0)
-"""State of a key in a store that was made with the history."""
+"""The initial state of a key if the store was empty when the history began."""
 RESUMED: Final[State] = (ANYTHING, UNHEARD, 0)
-"""State of a key in a store that was there before the history."""
+"""The initial state of a key if the store may have had data before the history."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,7 +155,7 @@ class KeyModel:
     # -- versions and types -------------------------------------------------------------------------------------------
 
     def _at_version(self, state: State, version: int) -> State | None:
-        """The state, if its version can be this one."""
+        """Returns the state narrowed to this version, or None if the key cannot have that version."""
         number, known, lowest = state
         if known == version:
             return state

@@ -1,6 +1,7 @@
 """Exports a history for a second opinion from Porcupine, an independent checker (github.com/anishathalye/porcupine).
 
-Never:  a model in Go, a verdict; calls that were not done, which no checker needs.
+A *history* is the recorded operations of a store's clients. Calls that definitely had no effect are left out. The user
+supplies the model in Go.
 
 `json.Unmarshal` reads each line into an `Operation`, and ignores our extra field `Client`:
 

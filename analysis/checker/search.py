@@ -1,6 +1,8 @@
-"""Is there an order in which every call took effect at one moment between its invocation and its return?
+"""A linearizability checker that searches by backtracking, as Porcupine and Knossos do.
 
-Never:  what a call does (model.py), files, pandas.
+For each key it looks for an order in which every call takes effect at one moment between its invocation and its return,
+and gets the result that model.py prescribes. If there is none, it reports the smallest *failing prefix* of the history.
+verdict.py calls it.
 
 The search: a call may go next if it was invoked before the first return among the calls that have not taken effect. Try
 such a call and continue; at a return that cannot be passed, backtrack. A pair (calls that took effect, state) is never
@@ -16,7 +18,7 @@ visited twice. The search is iterative, because histories are longer than Python
   nothing), is taken at once, and nothing else is tried in its place: in any order that works without it here, it can
   be moved here.
 
-What is judged, and what is not. A history is linearizable exactly if its projection on each key is (Herlihy & Wing),
+Scope. A history is linearizable exactly if its projection on each key is (Herlihy & Wing),
 as long as each call concerns one key. put_many, get_many and scan concern several: hand in one call per key with the
 times of the whole. Each key's projection is then judged; that the parts happened at *one* moment is not, nor is the
 order of versions between keys: by_version.py judges these.
@@ -138,7 +140,7 @@ def judge_key(
     budget = _Budget(end_s, steps_max, states_max)
     relevant = _relevant(calls)
     beginning = BEGINNING if begins_empty else RESUMED
-    answer = _answer(relevant, beginning, budget)
+    answer = _search_within_memory(relevant, beginning, budget)
     judgement = Judgement.UNKNOWN if answer is None else Judgement.OK if answer else Judgement.ILLEGAL
     steps = budget.steps
     failing: tuple[Call, ...] = ()
@@ -183,7 +185,7 @@ def _smallest_failing(calls: Sequence[Call], beginning: State, budget: _Budget) 
     decided = True
     while low < high:
         middle = (low + high) // 2
-        answer = _answer(_relevant(_prefix(calls, returns[middle])), beginning, budget)
+        answer = _search_within_memory(_relevant(_prefix(calls, returns[middle])), beginning, budget)
         if answer is None:
             decided = False
             break
@@ -214,7 +216,7 @@ def _return_of(call: Call) -> int:
 
 
 class _Budget:
-    """How much may be searched, and what ran out."""
+    """The limits of one search, and which of them was reached."""
 
     def __init__(self, end_s: float | None, steps_max: int | None, states_max: int) -> None:
         """`end_s` is a deadline by `time.monotonic`."""
@@ -277,7 +279,7 @@ class _Events:
         return following[self._invocation[number]]
 
 
-def _answer(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
+def _search_within_memory(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | None:
     """Runs `_search`, treating MemoryError as a spent budget, so that violations found elsewhere still count."""
     try:
         return _search(calls, beginning, budget)
@@ -311,7 +313,7 @@ def _search(calls: Sequence[Call], beginning: State, budget: _Budget) -> bool | 
         number = -1
         if next_open < 0 and (candidate := events.call[position]) >= 0:
             number, position = candidate, events.following[position]
-        else:  # at a return that cannot be passed: what is open may have happened before it
+        else:  # at the return of an unplaced call: try the calls of unknown outcome
             next_open = max(next_open, 0)
             until = events.time[_first_return(events)]
             while next_open < len(open_calls) and effects >> open_calls[next_open] & 1:

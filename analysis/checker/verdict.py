@@ -1,6 +1,7 @@
 """Checks whether a run is linearizable: could one store that does one thing at a time have given these answers?
 
-See also: how histories are judged (search.py, by_version.py), files, figures.
+A *run* is a recording of all clients' operations, and `check_run` is the entry point. The store numbers all writes with
+one counter, and returns that *write number* as the key's version.
 
 Two checkers complement each other. The search (search.py) uses only the calls, key by key, and may run out of
 time. The write numbers (by_version.py) decide a whole run at once, across keys, except for keys whose writes have no
@@ -107,7 +108,7 @@ def check_run(
     """
     frame_of(require_run(run), "ops", *_COLUMNS)
     states_max = memory_budget_mb * 1_000_000 // STATE_BYTES
-    judge = partial(_judged, states_max=states_max, progress=progress)
+    judge = partial(_check_with_one_clock, states_max=states_max, progress=progress)
     bound_ns = run.meta.get("clock_bounds_ns", {}).get("ops", 0)
     if not bound_ns:
         return judge(run, time_budget_s=time_budget_s)
@@ -134,7 +135,7 @@ def _shortened(ops: pd.DataFrame, by_ns: int) -> pd.DataFrame:
     return ops.assign(t_invoke=ops["t_invoke"] + by_ns, t_return=ops["t_return"] - by_ns)
 
 
-def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progress | None) -> RunVerdict:
+def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, progress: Progress | None) -> RunVerdict:
     """`check_run` where all calls were stamped by one clock."""
     gaps = list(_gaps(run))
     if (counts := plain_calls(run.ops)) is not None:
@@ -146,7 +147,7 @@ def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progre
     del rows  # they are as large as all that follows
     begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
     order = judge_by_version(calls, begins_empty=begins_empty)
-    # The numbers alone have shown an order of all keys but those that they leave undecided.
+    # The write numbers have decided most keys. Only the others need the search.
     only_keys = None if order.judgement is Judgement.ILLEGAL else frozenset(order.undecided_keys)
     verdicts = _search(calls, only_keys, begins_empty, time_budget_s, states_max, progress)
     if blind_writes:
@@ -186,7 +187,7 @@ def _judged(run: Run, *, time_budget_s: float, states_max: int, progress: Progre
 
 
 def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:
-    """The verdict where the numbers alone have shown that there is an order."""
+    """Returns the verdict for a run that the fast checker has confirmed."""
     reasons = gaps if (run.ops["status"] == "ok").any() else [*gaps, _NO_RESULTS]
     keys = [
         Verdict(key=str(key), judgement=Judgement.OK, call_count=count, steps=0)

@@ -1,1 +1,1 @@
-"""Figures of a run, and the page that holds them."""
+"""Matplotlib figures of a recorded run, and the HTML report that contains them."""

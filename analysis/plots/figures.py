@@ -1,7 +1,6 @@
-"""Pictures of a run: operations, members and faults over time, on axes that are given or new.
+"""Matplotlib plots of a recorded run: throughput, latency, the members' roles, replication lag and resource use.
 
-See also: numbers (analysis/stats/summary.py, analysis/stats/series.py, analysis/stats/outages.py); the order of single
-          calls (violation.py).
+Users call these in notebooks, and report.py puts them into the HTML report. analysis/stats computes the numbers.
 
 Each `plot_` function takes a run, else it raises `ConfigError`; it draws one picture and returns its axes. Those over
 time shade and name the faults and mark each change of leader (time_axis.py). A value that holds for a window is drawn
@@ -70,7 +69,7 @@ LAYERS: Final = 8
 LINE_CHARACTERS: Final = 160
 """Characters in a line of a run's conditions: more are cut off at the picture's edge."""
 LAG_AXIS_MIN: Final = 20
-"""Entries that the axis of the lag spans at least: a busy store is always a few behind, which is no finding."""
+"""The minimum height of the lag axis, in entries. A lag of a few entries is normal, and should look small."""
 LEGEND_ROWS_MAX: Final = 12
 TERM_WIDTH: Final = 0.06
 """Minimum width of a term that gets a label, as a fraction of the picture's width."""
@@ -180,7 +179,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
 
 
 def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
-    """NaN before the first and after the last window with such an operation: lines at 0 would hide each other."""
+    """Blanks the windows before the first and after the last such operation, so that lines at 0 do not overlap."""
     return rates.where((rates.cumsum() > 0) & (rates[::-1].cumsum()[::-1] > 0))
 
 

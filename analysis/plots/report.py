@@ -1,9 +1,8 @@
 """Writes a run's report as one self-contained HTML page, which needs no network.
 
-Here:   `write_report`: the verdict first, then pictures, tables that sort, and what the run was made on.
-        `write_comparison`: a similar page for two runs.
-See also: computing anything (analysis/stats/summary.py, analysis/stats/outages.py, analysis/checker/verdict.py),
-          drawing (figures.py).
+A *run* is a store's recorded activity. `write_report` shows the result of the linearizability check, then plots,
+sortable tables and the run's setup. `write_comparison` compares the speed of two runs. `raft-analysis report` calls
+both.
 """
 
 from __future__ import annotations
@@ -245,7 +244,7 @@ def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[t
 
 
 def _shown_fault(verdict: RunVerdict) -> Iterator[str]:
-    """The calls that have no order."""
+    """Renders the calls of each linearizability violation."""
     if verdict.judgement is not Judgement.ILLEGAL:
         return
     shown: list[Verdict | OrderVerdict] = [verdict.order] if verdict.order.calls else []
@@ -255,7 +254,7 @@ def _shown_fault(verdict: RunVerdict) -> Iterator[str]:
 
 
 def _longest_silence(run: Run, faults: pd.DataFrame) -> tuple[str, str]:
-    """The longest silence of the whole run: a store may be silent without a fault, too."""
+    """Describes the run's longest time without an acknowledgement, whether or not a fault caused it."""
     if _lacks_operations(run):
         return "open", "The longest gap in the answers to writes or reads is not available: rows are missing."
     longest = longest_gap(run)
@@ -308,7 +307,7 @@ def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
 
 
 def _head(name: str, is_number: bool) -> str:
-    """A long name may break near its middle, where the table would be wider than the page otherwise."""
+    """Renders a column heading. A long one may wrap near its middle, to keep the table within the page."""
     cut = name.find("_", len(name) // 2 - 2, -2) + 1 if len(name) > HEAD_CHARACTERS else 0
     text = "<wbr>".join(html.escape(part) for part in (name[:cut], name[cut:]) if part)
     kind = "" if is_number else ' class="text"'
@@ -327,7 +326,7 @@ def _cell(column: str, value: Any, is_number: bool) -> str:
 
 
 def _readable(meta: dict[str, Any]) -> dict[str, Any]:
-    """What a reader wants to know of the run."""
+    """Returns the run's metadata in the form that the page shows."""
     lasted = {} if meta.get("t_end") is None else {"lasted": f"{meta['t_end'] / 1e9:,.1f} s"}
     began = pd.Timestamp(meta["utc_start_ns"], unit="ns").strftime("%Y-%m-%d %H:%M:%S UTC")
     return {name: value for name, value in meta.items() if name not in INTERNAL} | {"recorded from": began} | lasted

@@ -1,6 +1,6 @@
-"""The time axis of a picture: each fault shaded and named, and a line for each new leader.
+"""Annotates a plot's time axis: shades and labels each injected fault, and draws a line at each change of leader.
 
-See also: what is drawn over that axis (figures.py), what a fault cost (analysis/stats/outages.py).
+figures.py calls this for every plot over time. A fault's label includes its *gap*: how long clients got no answer.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ ROW_PT: Final = 23
 ROWS_MAX: Final = 3
 """Rows of labels. Faults that need more are named by their colours, in the legend."""
 NEARBY_NS: Final = 1_000_000_000
-"""A label names a gap that began during the fault, or this soon after its start."""
+"""A fault's label shows a gap only if the gap began during the fault, or this soon after its start."""
 AXES_SHARE: Final = 0.85
 """The share of its width that the axes keep beside their legend: labels are placed before the layout is known."""
 

@@ -1,6 +1,6 @@
-"""A picture of a history that has no order: each client's requests and answers over time.
+"""Draws a linearizability violation as a timeline of each client's calls, like Porcupine's visualiser.
 
-Never:  verdicts (analysis/checker/search.py), words (analysis/checker/explain.py), pyplot and its global state, runs.
+The input is the *failing prefix* that analysis/checker/search.py found: the calls for which no valid order exists.
 
 How to read it. One lane per client, more where its calls overlap. A bar reaches from a call's invocation to its return;
 one that ends in a tip is of unknown outcome and may take effect at any later time, or never. The red frame marks the
@@ -302,7 +302,7 @@ def _draw_bar(axes: Axes, bar: Bar, made: Layout, width: float) -> None:
 
 
 def _draw_time(axes: Axes, made: Layout) -> None:
-    """Ticks at moments, as many as fit; and the line after which there is no order."""
+    """Draws the ticks of the time axis, and a line at the moment from which no valid order exists."""
     moments = sorted(made.x)
     first, last = moments[0], moments[-1]
     unit, size = unit_of(last - first)

@@ -1,1 +1,1 @@
-"""Numbers from a run's frames: rates, latencies, outages, replication, and comparisons of two runs."""
+"""Statistics of a recorded run: rates, latencies, outages, replication, and comparisons of two runs."""

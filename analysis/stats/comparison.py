@@ -1,6 +1,6 @@
-"""Whether one run was faster than another, as far as their numbers can tell.
+"""Tests whether the latencies of two recorded runs differ significantly (`raft-analysis compare`).
 
-Never:  whether the two runs had the same machine and settings; their meta says that (figures.conditions).
+It does not check that both runs had the same machine and settings.
 
 A slow disk slows down all operations of a second, and often those of the following seconds. The block bootstrap (Efron)
 therefore resamples a few long blocks of whole seconds, not single operations. The spread is itself estimated from few

@@ -1,6 +1,4 @@
-"""Outages: how long nothing was acknowledged after each fault, and around each change of leader.
-
-See also: pictures (analysis/plots/figures.py), latencies and rates (summary.py).
+"""Measures, from a recorded run, how long the store was unavailable after each injected fault or change of leader.
 
 A *gap* is the time between two successive acknowledgements, counted from when a client first waited: idle time is no
 outage. The last gap ends with the run. An operation is *acknowledged* when the store has committed and computed it;
@@ -250,7 +248,7 @@ class _Gaps:
         """A shorter gap may be the skew between two clients' clocks."""
 
     def longest(self, start: int, until: int) -> dict[str, Any]:
-        """Returns the columns of `GAP`: the period's longest gap, and what the other kind waited meanwhile."""
+        """Returns the columns of `GAP`: the period's longest gap, and how long writes and reads each waited then."""
         writes, reads = self._writes.longest(start, until), self._reads.longest(start, until)
         if writes.lasted_ns >= max(1, reads.lasted_ns):
             reads = self._reads.longest(writes.begin + 1, writes.end)

@@ -1,8 +1,6 @@
-"""How members work together: elections, how far they are behind, and the calls between them.
+"""Raft statistics of a recorded run: elections, replication lag, RPC latency and batch sizes.
 
-See also: pictures (analysis/plots/figures.py), the operations of clients (summary.py, series.py).
-
-Each function takes a run or the frame that it names. It raises `ConfigError` for anything else.
+Each public function takes a `Run`, or the one dataframe of it that the function needs, and returns a dataframe.
 """
 
 from __future__ import annotations
@@ -85,7 +83,7 @@ def _newest(times: Any, indexes: Any) -> Any:
 
 
 def _run_of(frame: pd.DataFrame) -> list[str]:
-    """The column that tells runs apart, where `concat` made the frame: their terms, indexes and times are their own."""
+    """Returns the column `run` if the frame joins several runs (`concat`), so that each is evaluated separately."""
     return ["run"] if "run" in frame else []
 
 

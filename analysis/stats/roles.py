@@ -1,6 +1,6 @@
-"""What each member was over time: its roles, and when it was down or paused.
+"""Reconstructs each member's timeline from a recorded run: when it was leader, follower, down, paused and so on.
 
-See also: pictures (analysis/plots/figures.py).
+analysis/plots/figures.py draws these spans.
 
 A member that is killed or paused records no event. These states come from the faults, and for a death that was not
 injected from the end of the member's samples.

@@ -1,10 +1,8 @@
-"""A run over time, and the distribution of its latencies: a run or its frame in, frames out.
+"""Time series of a recorded run's throughput and latency quantiles, and the cumulative distribution of its latencies.
 
-See also: pictures (analysis/plots/figures.py), numbers of a whole run (summary.py).
-
-An operation counts in the window in which it ended, and a window is labelled with its end: no effect stands before its
-cause. A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not average the
-quantiles of several windows: recompute them from the operations.
+An operation counts in the window in which it ended, and a window is labelled with its end: an outage then never appears
+before its fault. A quantile needs enough operations: p99 a hundred, p99.9 a thousand; with fewer it is NaN. Do not
+average the quantiles of several windows: recompute them from the operations.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Numbers of a run for its users: how long operations took, how they ended, and how many there were in a second.
+"""Summarises the client operations of a recorded run in one table: counts, outcomes, throughput and latency quantiles.
 
-See also: files; outages (outages.py); whether a history is correct (analysis/checker/verdict.py).
+For example, `summary(run, "op")` has one row per kind of operation, and `summary(run, "phase")` compares the operations
+during, after and away from injected faults. The other modules of analysis/stats share the quantile helpers.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`raft-kv archive list`, `owners`, `verify` and `delete`. They access the archive directly, without a Ray cluster.
 
-See also: the Python API behind the commands (kv/archives.py).
+The *archive* is the data that a store uploads to its --storage-path. The commands wrap kv/archives.py.
 """
 
 from __future__ import annotations

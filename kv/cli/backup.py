@@ -1,6 +1,6 @@
 """The commands for backup and disaster recovery: `raft-kv snapshot save`, `snapshot restore`, `dump` and `recover`.
 
-See also: the Python API behind the commands (kv/backup.py), the format of a dump (input_files.py).
+The commands wrap kv/backup.py. A backup is a binary snapshot; a *dump* is JSON lines (input_files.py).
 """
 
 from __future__ import annotations

@@ -1,7 +1,5 @@
 """`raft-kv bench`: measures a running store's throughput and latency, as seen from the machine that runs the command.
 
-See also: comparing stores or versions (tests/benchmarks).
-
 A closed loop starts an operation when another one completes, so it sends less to a slow store and measures capacity. An
 open loop starts operations on a schedule, as independent users do. Latency is then measured from the scheduled time, so
 it includes the time that an operation had to wait because the store stalled.

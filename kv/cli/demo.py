@@ -1,6 +1,6 @@
 """`raft-kv demo`: loads real data, kills the leader, restarts the store, deletes its disks, and checks for lost data.
 
-See also: the clients and the checks of their data (demo_setup.py), the statistics of the run (analysis).
+`run_demo` is the sequence of steps; the demo_*.py files have their parts.
 
 Progress goes to stderr, measurements and findings to stdout. The exit code is 0 only if every acknowledged write was
 found exactly once, and every job was done.

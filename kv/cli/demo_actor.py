@@ -1,6 +1,7 @@
 """A step of the demo: a durable actor is killed in the middle of its calls, and each call takes effect exactly once.
 
-Never:  using a recorded store: a killed client loses the newest rows of its history, so the run could not be checked.
+demo.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store must not be
+recording: a killed client loses its newest rows, so the recorded run could not be checked.
 """
 
 from __future__ import annotations

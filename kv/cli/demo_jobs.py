@@ -1,6 +1,7 @@
 """A step of the demo: Ray workers take jobs from a queue, one is killed while it holds a job, and no job is lost.
 
-Never:  using a recorded store: a killed client loses the newest rows of its history, so the run could not be checked.
+demo.py calls `run_jobs`. The store must not be recording: a killed client loses its newest rows, so the recorded run
+could not be checked.
 """
 
 from __future__ import annotations

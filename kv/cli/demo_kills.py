@@ -1,6 +1,6 @@
 """Kills a process on purpose, and keeps Ray's report of that death out of the output.
 
-Never:  which process is killed, and when (demo.py, demo_jobs.py, demo_actor.py); hiding any other report.
+`raft-kv demo` kills a leader, a worker and an actor. Ray's warnings about these deaths would look like real failures.
 """
 
 from __future__ import annotations

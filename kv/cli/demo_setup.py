@@ -1,7 +1,7 @@
-"""Building blocks of the demo: a temporary Ray cluster and store, test data, helpers that watch and kill members, and
-clients that record their calls.
+"""Building blocks of `raft-kv demo`, which demo.py puts together.
 
-See also: the sequence of steps and the display (demo.py); checking the recorded history (analysis/checker/search.py).
+In order: a temporary Ray cluster and store, test data (word counts of Python's standard library), helpers that watch
+and kill members, and clients that record their calls so that the demo can check for lost writes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """`raft-kv doctor`: runs the checks that an operator would make first when something is wrong.
 
-Never:  changing anything; printing the findings (main.py).
+`examine` checks the nodes' versions and disks, the members, the quota, the archive and Ray's security settings. It
+changes nothing, and returns `Findings`, which main.py prints.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     if found.runs:
         for row in found.nodes:
             row["relay"] = "runs" if row["node_id"] in with_relay else None
-        _judge_members(found, reports)
+        _add_member_problems(found, reports)
     return found
 
 
@@ -244,7 +245,7 @@ def _ms(action: Callable[[], object]) -> float:
 
 
 def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = STEP_S) -> None:
-    """Takes two steps: asks for the status, and measures round trips. `_judge_members` completes the members' rows."""
+    """Takes two steps: asks for the status, and measures round trips. `_add_member_problems` completes the rows."""
     members = group_status(found.group, step_s)
     actor_s = step_s / max(1, 2 * len(members))
     for member in members:
@@ -287,7 +288,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
         )
 
 
-def _judge_members(found: Findings, reports: Sequence[NodeReport]) -> None:
+def _add_member_problems(found: Findings, reports: Sequence[NodeReport]) -> None:
     """Adds what the nodes have reported to the members' rows, and each member's problems to the findings."""
     fsync = {row["node"]: row.get("fsync_ms") for row in found.nodes}
     paths = {row["directory_id"]: row["path"] for row in found.data}

@@ -1,6 +1,7 @@
 """Reads the input files of `raft-kv load`, and produces the lines of `raft-kv dump`.
 
-See also: opening files and writing to the store (load.py, backup.py), the JSON form of a value (render.py).
+The formats are CSV, JSON lines, plain text, and the *dump*: a whole store as JSON lines. load.py iterates over an
+`InputFile` and writes its items to the store.
 
 The format and the caller's options determine how a file is read; nothing is guessed. CSV has no signature, so its first
 lines are inspected before any is used. A header decides the columns and the delimiter. Without a header each line is a

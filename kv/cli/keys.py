@@ -1,6 +1,6 @@
 """The `raft-kv` commands for a store's contents: keys and values, locks and queues.
 
-See also: starting and stopping a store (main.py), output formats (render.py), importing files (load.py).
+Each command connects to the running store, calls `kv.Client`, and prints the result. main.py registers them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """`raft-kv load`: loads a file into the store.
 
-See also: what a file looks like (input_files.py).
+input_files.py parses the file. This module writes the items in pipelined batches, and reports where a load stopped.
 
 Puts are idempotent, so a load that stopped can be repeated once the cause is fixed. Queue items are not: they come last
 in a dump, and a repeated load duplicates those that were already enqueued.

@@ -3,7 +3,7 @@
 Data goes to stdout, and messages go to stderr. The exit code is nonzero after a failure or without a quorum. A
 membership change reports its progress on stderr, then prints the resulting members on stdout.
 
-See also: the Python API behind the commands (kv), output formats (render.py), global options (options.py).
+This file has the root command, the commands for a store's lifecycle and members, and the list of all other commands.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Shared parts of the `raft-kv` commands: the global options, the options of a start, and messages on stderr.
 
-See also: connecting to Ray (ray_connection.py), the list of commands (main.py), progress (progress.py).
+A command that is decorated with `command_options` receives a `Common`, with which it connects and prints its rows.
 """
 
 from __future__ import annotations

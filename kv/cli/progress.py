@@ -1,6 +1,6 @@
 """Shows the progress of a long operation, such as a start or a restore, on stderr.
 
-See also: the phases of a start (raft_actors/cluster/phases.py).
+The operation calls `on_progress` with *reports* of the form "PHASE: DETAIL", such as "starting members: 2 of 3 ready".
 
 On a terminal, one line shows the elapsed time and the latest report, and is updated in place. In a log, or if `rich` is
 not installed, each phase gets one line. A phase that takes long gets further lines, which say what it is waiting for.

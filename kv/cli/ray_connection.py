@@ -1,6 +1,7 @@
 """Connects a command to a running Ray cluster. Probes the cluster first, so that a failure is reported quickly.
 
-Never:  starting a Ray cluster; sending a token that `ray.init` would not send.
+The probe checks the address, TLS and the authentication token. It sends a token only if `ray.init` would, and a
+`raft-kv` command that connects through this module never starts a Ray cluster.
 
 Without the probe, `ray.init` would retry a failed connection for half a minute or more, and print pages of output.
 """
@@ -63,7 +64,7 @@ def connect_to_ray(address: str, timeout_s: float | None = None) -> None:
     if (found := _on_this_machine(probe_s) if named == "auto" else named) is not None:
         if named == "auto":
             label = f"{found!r} (on this machine)"
-        _greet(found, label, probe_s)
+        _require_grpc(found, label, probe_s)
         _ask(found, label, probe_s, ray_sends=named == "auto")
     ray_internals.hide_token_hints()
     try:
@@ -149,12 +150,12 @@ def _on_this_machine(probe_s: float) -> str | None:
     return found
 
 
-def _greet(address: str, label: str, probe_s: float) -> None:
+def _require_grpc(address: str, label: str, probe_s: float) -> None:
     """Raises `NoRay` unless the address speaks gRPC, with the same TLS setting as this process."""
     tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
     try:
         with socket.create_connection(_host_and_port(address), timeout=probe_s) as connection:
-            plain = _greets_plainly(connection)
+            plain = _speaks_plain_http2(connection)
     except TimeoutError as failure:
         raise NoRay(
             f"Ray's head at {label} has not answered for {probe_s:g} s. Check the address, the head node and the "
@@ -172,7 +173,7 @@ def _greet(address: str, label: str, probe_s: float) -> None:
         )
 
 
-def _greets_plainly(connection: socket.socket) -> bool:
+def _speaks_plain_http2(connection: socket.socket) -> bool:
     """Returns whether the server speaks HTTP/2 without TLS. Raises `TimeoutError` if the server sends nothing."""
     try:
         connection.sendall(HTTP2_PREFACE)

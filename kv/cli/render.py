@@ -1,6 +1,6 @@
 """Renders data as tables for people and as JSON or YAML for programs, and parses stored values from JSON.
 
-Never:  printing or fetching data; the store's own encoding (kv/protocol/values.py), on which the JSON does not depend.
+The `raft-kv` commands use this for `--format`, for `--json` values and for dumps.
 
 Stored values round-trip exactly. JSON covers None, bool, int, finite floats, str, list and dict. Any other value
 becomes an object with a single name that begins with `kv:`. docs/internals/formats.md has the table; the meaning of a

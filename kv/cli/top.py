@@ -1,6 +1,6 @@
 """`raft-kv top`: a live view of a running store, like `htop` for a machine.
 
-See also: polling the members (cluster/caller/lifecycle.py), metrics for Prometheus (cluster/keeper/metrics.py).
+It polls the members' status, and computes rates and latencies from the difference between two polls.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
 """What the store's client and server share: values, commands and results as bytes, and the requests that make them.
 
-See also: the state (server/), waiting (recipes/, calls.py).
+The client encodes a command, the state machine (kv/server) decodes it and encodes a result, and the client decodes
+that.
 """

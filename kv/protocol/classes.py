@@ -1,7 +1,8 @@
-"""Which class of this process a stored class name means (ADR 46).
+"""Finds the class in this process that a class name in a stored pickle refers to (ADR 46).
 
-Here:   `ClassName`; `name_of`, for a writer; `find`, for a reader; the record of classes built from stored definitions.
-Never:  a change to a class that the program made; bytes (pickles.py); an import of Ray.
+A value that one job has stored must be an instance of the reading job's own class, or `isinstance` and `==` fail. So
+pickles.py stores a class that cannot be imported as a `ClassName` (`name_of`), and resolves it with `find`. If the
+reader has no such class, a *stand-in* is built from the stored definition.
 
 A script defines `class State(Enum)`. Its driver finds `State` in `__main__`. In a Ray worker `__main__` is Ray's own
 program, and `State` has arrived by cloudpickle, with three consequences:

@@ -1,9 +1,10 @@
-"""Requests to the store as bytes: commands that change it and queries that do not.
+"""Encodes and decodes the store's requests on keys: *commands* such as put, and *queries* such as get and scan.
 
-Here:   for each command and query an encoder, which rejects early what the store would reject, and a decoder, which
-        trusts nothing. The first byte is the `Opcode`.
-See also: what a command does (kv/server/machine.py), results (results.py), sessions and batches of commands (the
-          application host).
+A request's first byte is its `Opcode`. The client calls the encoders, which reject early what the store would reject.
+The state machine (kv/server/machine.py) calls the decoders, which validate everything.
+
+The store numbers all writes with one counter, and a key's version is that *write number*. A *skip* command moves the
+counter forward when a store is created or restored (a new *generation*), so that no version is ever reused.
 
 Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
 """
@@ -60,7 +61,7 @@ class Opcode(IntEnum):
     RENEW = 8
     END_LEASE = 9
     ENTER = 10
-    """A command. As a query it returns what the entry would meet."""
+    """The command joins a wait queue. The query returns that queue's state."""
     FENCED = 11
     """A command or a query."""
     ADD = 12

@@ -1,6 +1,6 @@
 """What `Client.commit` takes besides keys and values: conditions, and the marker that deletes a key.
 
-See also: whether a condition holds (kv/server/machine.py).
+For example, `store.commit(compare=kv.version_of("a") == 3, then={"a": kv.MISSING})` deletes "a" if it has version 3.
 
 A missing key has the version 0, so `version_of(key) == 0` says that it is missing, and `version_of(key) < 5` holds for
 it. It has no value, not even None: `value_of(key) == x` never holds for it, `value_of(key) != x` always does. Only

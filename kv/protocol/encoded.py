@@ -1,9 +1,7 @@
 """The byte formats of stored values, and of the other fields in commands, results and snapshots.
 
-Here:   `ValueKind`, `Encoded`, `Versioned`; `Rope`, a value that grows by appends; `pack` and `unpack` for a row of few
-        fields, `pack_many` and `unpack_many` for as many as fit.
-See also: how a Python value becomes an `Encoded` and back (values.py): servers need this file, only clients that one;
-          what the fields mean (commands.py, results.py).
+`Encoded` is a value in its stored form; values.py converts it from and to a Python object. `Rope` is how a server holds
+a value that grows by appends. `pack` and `unpack` encode a *row*: a flat msgpack list of fields.
 
 A value is one byte for its kind, then its body. The bodies of the three kinds that can be appended to are made so that
 the body of `a + b` is body(a) + body(b): UTF-8 for str, the bytes themselves, and msgpack elements one after the other,

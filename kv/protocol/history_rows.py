@@ -1,8 +1,9 @@
-"""How a client's request is recorded: the columns of a run's `ops` (raft_actors/recording/schema.py).
+"""Describes each client request and its result as a table row, for a store that records its operations (`record_dir`).
 
-Columns are computed lazily, by functions: every call makes a request, but few calls are recorded.
+The linearizability checker (analysis) reads these rows. A value appears as its *fingerprint*, a hash. An operation on
+several keys lists them in the column `parts`. raft_actors/recording/schema.py defines the table, `ops`.
 
-See also: what is asked (requests.py), when a record is made (raft_actors/client), what is judged from it (analysis).
+requests.py attaches these functions to each request. They run only if the store is being recorded.
 """
 
 from __future__ import annotations

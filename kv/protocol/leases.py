@@ -1,8 +1,8 @@
-"""Commands and queries of leases and their wait queues, and of writes with a fence, as bytes.
+"""Encodes and decodes the requests for leases, locks, semaphores and barriers.
 
-See also: what they do (kv/server/machine.py, kv/server/wait_queues.py), renewing a lease (kv/recipes/renewal.py).
-
-Encoders reject early what the store would reject; decoders trust nothing, as those of commands.py and results.py.
+As in etcd, a *lease* lasts while its holder renews it. Each lock, semaphore or barrier has a *wait queue*. A caller
+that holds or waits (a *contender*) is a lease in that queue. A *fenced* command runs only while a given lease holds its
+lock or queue item. The client calls the encoders; kv/server/machine.py calls the decoders, which validate everything.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _RENEW: Final = bytes((Opcode.RENEW,))
 
 
 class ContenderRole(IntEnum):
-    """What a contender wants. The numbers are in the log: never give one another meaning."""
+    """What a contender waits for. The numbers are stored in the log, so their meanings must never change."""
 
     LOCK = 0
     """All permits of the semaphore of its name."""

@@ -1,9 +1,8 @@
-"""The named things of a store and their settings, as bytes (hazards.md#changed-settings).
+"""Encodes and decodes the settings of a store's named objects: semaphores, barriers, queues and rate limiters.
 
-See also: where settings are kept (kv/server/names.py), and when a handle sends them (kv/recipes/handle.py).
-
-Each command on a name carries the settings that its handle names, as a `Declared`. Encoders reject early what the
-store would reject; decoders trust nothing.
+For example, `store.semaphore("gpu", permits=4)` returns a *handle* with the setting `permits`. Each command of the
+handle carries its settings as a `Declared`, so that the store can reject a handle that disagrees with the stored ones
+(hazards.md#changed-settings). The client calls the encoders; the state machine calls the decoders.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ YEAR_S: Final = 366 * 86_400
 
 
 class NameKind(IntEnum):
-    """What a name stands for. The numbers are in the log: never give one another meaning."""
+    """The kind of a named object. The numbers are stored in the log, so their meanings must never change."""
 
     SEMAPHORE = 0
     """A lock takes all permits of the semaphore of its name."""
@@ -38,15 +37,17 @@ class NameKind(IntEnum):
 
 
 Settings: TypeAlias = Mapping[str, Any]
-"""Numbers, or pairs of numbers, by the name of the argument that sets them. A default is never among them."""
+"""Maps the name of each setting to a number or a pair of numbers. Defaults are left out."""
 
 
 class Declared(NamedTuple):
-    """The settings that a handle names."""
+    """The settings that were passed to a handle."""
 
     settings: Settings
     is_first_use: bool
-    """Whether the store must reject the command if it has other values. Later, the stored ones simply hold."""
+    """Whether the store rejects the command if its stored settings differ. After the first use, the stored settings
+    apply.
+    """
 
 
 class Named(NamedTuple):

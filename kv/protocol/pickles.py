@@ -1,8 +1,7 @@
-"""Pickles that outlive their writer's job (ADR 46).
+"""Pickles stored values so that a later job loads them as instances of its own classes (ADR 46).
 
-Here:   `dumps`, `pickler`, `loads` and `load_each`; the stored definition of a class; how enums, exceptions and
-        methods are stored.
-Never:  which class a name means (classes.py); the store's limits and errors (values.py); an import of Ray.
+values.py and durable actors call `dumps` and `loads`. classes.py finds the reader's class for a stored name. If there
+is none, a *stand-in* class is built from the stored definition. Enums, exceptions and methods get special reductions.
 
 cloudpickle writes a class of the user's script into the pickle, and every load builds that class or overwrites it.
 Here the pickle calls `_load_class` with the class's name, and with a definition that only a reader without such a class
@@ -199,7 +198,7 @@ def load_each(data: bytes, count: int, values: list[Any], find: Finder | None = 
     before the dump that failed. Runs the writer's code, unless `find` replaces every class and function."""
     names: dict[str, ClassName] = {}
     while True:  # as in `_load`
-        with contextlib.suppress(_Mistaken):
+        with contextlib.suppress(_WrongClassMatched):
             values.clear()
             unpickler = _Unpickler(io.BytesIO(data))
             builder = unpickler.builder = _Builder(names)
@@ -219,7 +218,7 @@ def _load_class(definition: bytes, *fields: Any) -> type:
 
 def _load(data: bytes, names: dict[str, ClassName]) -> Any:
     while True:  # each round but the last adds a class of the pickle to `names`
-        with contextlib.suppress(_Mistaken):
+        with contextlib.suppress(_WrongClassMatched):
             unpickler = _Unpickler(io.BytesIO(data))
             builder = unpickler.builder = _Builder(names)
             value = unpickler.load()
@@ -227,8 +226,8 @@ def _load(data: bytes, names: dict[str, ClassName]) -> Any:
             return value
 
 
-class _Mistaken(Exception):
-    """A class's attributes have shown that the class that was taken for it is another one."""
+class _WrongClassMatched(Exception):
+    """Restarts a load: a stored class's attributes show that it was matched to the wrong class of this process."""
 
 
 class _Unpickler(pickle.Unpickler):
@@ -300,7 +299,7 @@ class _Builder:
             set_state(cls, state)
         elif is_new and (found := classes.find(name := self._names[tracker_id])) is not cls:
             self._names[tracker_id] = name._replace(is_ambiguous=found is None and name.is_partial)
-            raise _Mistaken
+            raise _WrongClassMatched
 
     def complete(self) -> None:
         for tracker_id, cls in self._stand_ins.items():

@@ -1,6 +1,8 @@
-"""Commands and queries of queues, and their results, as bytes.
+"""Encodes and decodes the requests and results of the store's durable queues.
 
-See also: what they do (kv/server/queues.py), and who sends them when (kv/recipes/queue.py).
+The client (kv/recipes/queue_calls.py) sends them, and kv/server/queues.py executes them. A *claim* is a lease on the
+items that a consumer works on. A *waiter* is the lease of a blocked consumer or producer, and a *reservation* is its
+short-lived right to the next item or free place. A *dead letter* is an item that has used up its tries.
 
 A command is its opcode and the fields of its class, in order; a claim, which every member decodes for each item, has a
 fixed header. Encoders reject early what the store would reject; decoders trust nothing.
@@ -50,7 +52,7 @@ _CLAIM: Final = Struct(f"<BQHHQQ{PROCESS_BYTES}sBHH")
 
 
 class NewItem(NamedTuple):
-    """An item to add. Only a load or an item that is put back has the last two fields."""
+    """An item to enqueue. The last two fields are set only by `raft-kv load`, and for an item that is put back."""
 
     value: bytes
     """Encoded."""
@@ -92,7 +94,7 @@ class Dequeue(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """A consumer's or producer's part in a wait queue."""
+    """The part of a command that says whether the caller has been waiting, and whether it wants to keep waiting."""
 
     waiter: int = 0
     """The lease with which the caller has waited so far; it ends. 0: none."""
@@ -132,7 +134,7 @@ class Release(NamedTuple):
     error: bytes = b""
     """Kept if the item becomes a dead letter."""
     only: int = 0
-    """The number of the one item that all this holds for; the others return untried. 0: it holds for all."""
+    """If not 0, these fields apply only to the item with this number, and the others return without using a try."""
 
 
 UNTRIED: Final = Release(is_try=False)

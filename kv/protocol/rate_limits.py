@@ -1,6 +1,7 @@
-"""The command that takes tokens from a rate limiter, as bytes.
+"""Encodes and decodes the command that takes tokens from a rate limiter's token bucket.
 
-See also: the buckets (kv/server/rate_limits.py), and waiting for tokens (kv/recipes/rate_limiter.py).
+kv/recipes/rate_limiter.py sends it, with the settings that the caller gave (`Declared`). kv/server/rate_limits.py
+executes it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""What each call of a client asks of the store, and how its answer is read. Keys and numbers may be NumPy's.
+"""Turns each call of a `kv.Client` into a request: the bytes to send, and the function that decodes the answer.
 
-See also: sending and waiting (raft_actors/client), the bytes themselves (commands.py, results.py, values.py).
+For example, `Requests.put` checks and encodes the key and value, and returns a `StoreRequest` whose decoder yields the
+new version. The client and kv/recipes pass requests to raft_actors/client, which sends them. A request also knows how
+to describe itself if the store records its operations. NumPy scalars are accepted as keys and numbers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Answers of the store as bytes: results of commands and queries, rejections among them.
+"""Encodes and decodes the results of the store's commands and queries.
 
-Here:   an encoder for the machine and a decoder for the client, per result; the one table of rejection codes. The first
-        byte is 0 (`OK`) or such a code.
-Never:  texts on the wire: every member computes and hashes a result, so it holds codes and numbers alone.
+The state machine calls the encoders, and the client the decoders. A result's first byte is 0 (`OK`), or the code of a
+*rejection* such as a version mismatch. A rejection holds no message text, because all members must compute the same
+bytes. A *contender* is a lease that holds or waits for a lock, semaphore or barrier.
 
 Every decoder raises the rejection that the result holds, or `AnswerMalformed` (outcome unknown) when it holds neither
 that nor what was asked for.
@@ -121,7 +121,7 @@ class Contender(NamedTuple):
 
 
 class WaitQueueState(NamedTuple):
-    """What a new contender would meet."""
+    """The state of a lock's or semaphore's wait queue, as a new contender would find it."""
 
     is_free: bool
     """Whether it would not have to wait."""

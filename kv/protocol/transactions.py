@@ -1,8 +1,8 @@
-"""A transaction's reads and its commit as bytes, and their results.
+"""Encodes and decodes the two requests of a transaction (kv/recipes/transaction.py), and their results.
 
-See also: what they do (kv/server/machine.py), and who sends them when (kv/recipes/transaction.py).
-
-Both wrap plain requests. A *point* is a write number: the state at a point is the state after that write.
+`PointQuery` wraps a read, so that it sees the store at an earlier *point*, like a read at a revision in etcd. The store
+numbers its writes, and the state at point n is the state after write n. `Transact` wraps a commit together with counter
+additions and queue operations, which are applied atomically.
 """
 
 from __future__ import annotations

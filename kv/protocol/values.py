@@ -1,8 +1,7 @@
-"""Python values to and from what the store holds. Used by clients, and by servers for what is native.
+"""Converts Python values to the bytes that the store holds, and back.
 
-Here:   what is native and how it is encoded; when the rest may be pickled or opened, and the errors of that. A pickle
-        is logged once for each class.
-Never:  imported by kv/server/machine.py: the store compares, joins and returns values without knowing what they mean.
+Clients call `encode` and `decode`; the state machine treats values as bytes. Plain data has a *native* encoding, which
+runs no code when it is decoded. Everything else is pickled, if the client allows that.
 
 Native are None, bool, int64, float, str, bytes, list, dict with str keys, and tuple, of exactly these types
 (`type(x) is`), nested up to 64 levels: they come back exactly as they went in, NaNs, -0.0 and the order of a dict

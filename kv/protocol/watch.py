@@ -1,7 +1,8 @@
-"""The call with which a process asks a server for changes, and its answer, as bytes.
+"""Encodes and decodes the long poll with which a client process asks a server for changes, and the server's answer.
 
-See also: what a server keeps, and when it answers (kv/server/change_log.py); when a process asks
-          (kv/recipes/watch_hub.py).
+kv/recipes/watch_hub.py sends it, and kv/server/change_log.py answers. A *topic* is a watched key or prefix. A
+*position* is the number of the last write that a reader has seen, like a revision in etcd. `News` are the changes after
+it. Callers that wait for a lock or a queue are woken in the same way, through topics that no key can match.
 """
 
 from __future__ import annotations
@@ -119,8 +120,7 @@ class News(NamedTuple):
 
 
 class Gone(NamedTuple):
-    """This server does not have the changes after `position`, the lowest of the call's positions for which that is
-    so."""
+    """The server no longer has the changes after `position`. It is the lowest such position of the call."""
 
     position: int
 

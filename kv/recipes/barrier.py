@@ -1,6 +1,7 @@
-"""Barriers: wait queues that let `parties` callers pass together.
+"""Distributed barriers, like `threading.Barrier`: callers (*parties*) wait until a given number of them has arrived.
 
-See also: joining a wait queue and waiting in it (wait_queue.py), and when a barrier opens (kv/server/wait_queues.py).
+This is the client's side. Each party is a lease in the barrier's wait queue in the store; wait_queue.py does the
+waiting.
 
 A lock that is granted after its caller gave up can be released again, but the opening of a barrier cannot be undone. So
 a party that cannot find out whether it was counted raises an error with the outcome "unknown", and never joins the next

@@ -1,6 +1,7 @@
 """Claims on queue items. A claim is a lease: an acknowledgement removes its items, and any other end requeues them.
 
-See also: how items are claimed (queue.py), the life cycle of a lease (lease.py).
+`Queue.claim` returns one of the public classes at the top. Each wraps a `HeldClaim`, which this process renews in the
+background (lease.py), and which decides whether a returned item has used up one of its *tries*.
 """
 
 from __future__ import annotations

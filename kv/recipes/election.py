@@ -1,6 +1,6 @@
 """Leader elections. Candidates wait for a lock without a timeout, and the lock's holder is the leader.
 
-See also: the lock (lock.py).
+This is `store.election(name)`, for users' own processes. It is unrelated to Raft's elections.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The client's side of leases. Keys that are written with a lease are deleted when the lease ends.
 
-See also: the renewal thread (renewal.py), and when a lease ends in the store (kv/server/leases.py).
+As in etcd, a lease expires unless it is renewed, which a background thread does (renewal.py). A *permit* (a held lock
+or semaphore) and a *claim* (a held queue item) are leases too.
 
 Every lease, permit and claim has one `HeldLease`, which goes through these phases:
 

@@ -1,7 +1,6 @@
 """Locks and semaphores that expire if their holder dies.
 
-See also: how a caller waits (wait_queue.py), who holds a permit (kv/server/wait_queues.py), the life cycle of a lease
-(lease.py).
+These are the client's classes behind `store.lock` and `store.semaphore`. wait_queue.py implements the waiting.
 
 Each caller that holds or waits (a contender) has a lease. A permit is the lease of a contender that the store has
 admitted, and releasing the permit ends that lease.

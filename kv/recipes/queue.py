@@ -1,7 +1,6 @@
 """Durable queues. Each item stays in the store until a consumer acknowledges it (hazards.md#lost-item).
 
-See also: how a call waits for its reservation (queue_calls.py), a claimed item (claim.py), and the store's side of a
-queue (kv/server/queues.py).
+These are the public classes behind `store.queue`. queue_calls.py implements their calls.
 
 A consumer claims an item, and the claim is a lease. If the consumer crashes, the next consumer gets the item, so an
 item may be processed twice. Where that matters, write the result with `fence=claim`: the store rejects the write once

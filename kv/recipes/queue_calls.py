@@ -1,6 +1,8 @@
 """The implementation of a queue's calls, written once for threads and coroutines (docs/internals/adr/0027).
 
-See also: the public methods (queue.py), a claimed item (claim.py), and who gets a reservation (kv/server/queues.py).
+`Queue` and `AsyncQueue` (queue.py) inherit from `QueueCalls`. A consumer sends a claim command. If the queue is empty,
+the store grants it a *waiter* lease instead. When an item arrives, the store gives the first waiter a *reservation* and
+notifies it, and the consumer claims again. Producers wait for free capacity in the same way.
 
 A call has two time limits. It waits for an item, or for free capacity, until its deadline `until_s`. It waits for the
 answer to each command until that deadline too, but at least for the client's timeout. The store's answer, not the

@@ -1,6 +1,6 @@
 """Rate limiters. One command checks for enough tokens and takes them (hazards.md#late-verdict).
 
-See also: the token buckets in the store (kv/server/rate_limits.py).
+This is the client's side of `store.rate_limiter`. The token bucket itself is in the store (kv/server/rate_limits.py).
 
 If there are too few tokens, the store rejects the command, changes nothing, and says how long to wait. So a caller that
 gives up has used no tokens. While tokens are scarce, the callers in one process wait in order, and only the first of
@@ -65,7 +65,7 @@ class _Takers:
             taker.may_ask = taker is next(iter(self._takers))
 
     def leave(self, taker: _Taker, tokens_left: int = 0) -> None:
-        """Lets the next taker ask, and with it all whom the remaining tokens would serve. May be called again."""
+        """Removes the taker, and wakes the next one and all that the remaining tokens would serve. Idempotent."""
         with self._lock:
             self._takers.pop(taker, None)
             if not self._takers:

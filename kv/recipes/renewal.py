@@ -1,7 +1,5 @@
 """The clock for leases, and the thread that renews all leases of a process.
 
-See also: the life cycle of a lease (lease.py), and when a lease ends in the store (kv/server/leases.py).
-
 A holder measures the TTL from before it sent the request that granted or renewed its lease, and the store waits longer
 than that (kv/server/leases.py). So the holder knows of an expiry before the store acts on it. Every check reads a clock
 that keeps running while the machine is suspended (hazards.md#stale-clock). No clock can reveal that a virtual machine

@@ -1,6 +1,7 @@
-"""Calls that process any number of keys in bounded steps of one command each (hazards.md#million-at-once).
+"""Runs a bulk operation, such as `delete_prefix`, as a series of small commands (*steps*) under one deadline.
 
-See also: what one step does (kv/server/keyspace.py).
+One command for a million keys would stall every member (hazards.md#million-at-once). If a step fails, the error says
+how many keys the earlier steps have handled.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""One reader's subscription to the watch hub, for changes ("news") to some keys, a wait queue or a queue.
+"""Lets one thread or asyncio task wait for changes in the store.
 
-See also: the thread that fetches the changes (watch_hub.py), and how a watch of keys reports them (watch.py).
+One *hub* thread per process fetches the changes (*news*) from the servers, and puts them into each reader's inbox
+(watch_hub.py). Watches read their inbox through a `Subscription`. Callers that wait for a lock, a barrier or a queue
+use `Notifications`. A *gap* means that the servers have discarded changes which the reader has not seen.
 """
 
 from __future__ import annotations

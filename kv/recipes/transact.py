@@ -1,6 +1,6 @@
 """`transact`: runs a function in a transaction, and retries after each conflict (hazards.md#state-that-never-existed).
 
-See also: the transaction (transaction.py).
+A *conflict* means that a key which the function has read was changed before the commit (transaction.py).
 
 When many callers change the same key at the same time, only one succeeds. So after a conflict, the callers in a process
 retry one at a time, using a local wait queue for each key that has caused a conflict. Between processes there is only a

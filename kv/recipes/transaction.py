@@ -1,7 +1,5 @@
 """Transactions: atomic reads and writes of several keys, with optimistic concurrency control.
 
-See also: retrying a function after a conflict (transact.py), and when a commit succeeds (kv/server/machine.py).
-
 A transaction takes no lock. It reads from the store as it runs, buffers its writes, and commits with one command, which
 applies the writes only if nothing that the transaction read has changed. The store checks keys by their versions, and
 scans by their ranges (kv/protocol/commands.py). Nothing is written before the commit, so any earlier failure has a

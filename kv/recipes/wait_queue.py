@@ -1,7 +1,6 @@
 """How a caller waits for a lock, a semaphore or a barrier (docs/internals/adr/0026).
 
-See also: the public classes (lock.py, barrier.py), who is admitted (kv/server/wait_queues.py), the life cycle of a
-lease (lease.py), notifications (subscription.py).
+This is the client's side, and the base class of those in lock.py and barrier.py.
 
 The store keeps a wait queue for each name, and each caller in it (a contender) is a lease. `WaitQueue._contend` is the
 whole algorithm. The caller joins the wait queue with one command. Unless that command grants the request, the caller

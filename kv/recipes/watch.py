@@ -1,7 +1,7 @@
 """Watches: iterators that yield the current keys under a prefix, and then every change to them, in order.
 
-See also: waiting for changes (subscription.py), fetching them from the servers (watch_hub.py), the history that servers
-keep (kv/server/change_log.py).
+This implements `store.watch` and `store.wait_for`. The changes arrive through a `Subscription` (subscription.py). A
+*write number* is like a revision in etcd: one counter numbers all writes, and a key's version is that number.
 
 A watch starts with the state at one point in time. To get that state, it reads the keys page by page, buffers
 concurrent changes, and applies them on top, up to a write number after the last page (hazards.md#paged-initial-state).

@@ -1,6 +1,8 @@
 """Fetches a store's changes for all watches of a process, one call at a time, and delivers them to each watch.
 
-See also: what a watch reports (watch.py), and what servers keep and when they answer (kv/server/change_log.py).
+The `Hub` is a thread that long-polls one server. Each watch (a *reader*) has a `WatchInbox`, and a *position*: the
+number of the last write that it has seen. The changes in one answer are *news*. A reader asks for *fresh* news if it
+needs every write that was acknowledged so far.
 
 The cost of a call depends on the number of changes, not on the number of readers. All readers that are up to date share
 one position in the history, the readers of a change are looked up by topic (a key or a prefix), and the server is sent

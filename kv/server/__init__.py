@@ -1,5 +1,4 @@
-"""What runs in the members only: the replicated state, and the actor that serves it.
+"""The server side of the key-value store: the replicated state machine, and the Ray actor that hosts it.
 
-machine.py applies each command to the keyspace and three tables. A lock is granted in leases.py, and an item is handed
-out in queues.py.
+Start with machine.py, which applies each command to the keys, leases, locks, queues and rate limiters.
 """

@@ -1,6 +1,8 @@
-"""The KV server: the co-located application actor, with the store's own methods for one attempt at one server.
+"""`KVServer`: the Ray actor that holds one member's copy of the key-value store.
 
-See also: retries and leader search (kv/client.py), batching and waiting (raft_actors/application/actor.py).
+Its base class (raft_actors/application/actor.py) applies the entries that the member's Raft peer commits, and serves
+`kv.Client`. This class adds watches, and the methods `get`, `put`, `append` and `delete` for calling one server
+directly through its actor handle. Unlike a client, those methods do not look for the leader.
 """
 
 from __future__ import annotations

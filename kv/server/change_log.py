@@ -1,7 +1,8 @@
 """A store's recent changes, which each server keeps for watchers, outside the replicated state.
 
-See also: how users see a change, and how a gap is handled (kv/recipes/watch.py); calls and answers as bytes
-          (kv/protocol/watch.py).
+`ChangeLog` is a bounded history of writes, and `Watchers` holds the clients' long polls until a change matches one of
+their *topics* (keys or prefixes). A watcher's *position* is the number of the last write that it has seen, like a
+revision in etcd. A restore begins a new *generation* of the store, in which old positions may be invalid.
 
 Only a server that has applied up to a watcher's position may judge that position (hazards.md#watch-position). A lagging
 server first catches up to a read index. A position that is still above its counter comes from another generation of the

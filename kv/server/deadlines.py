@@ -1,4 +1,7 @@
-"""An index of things by the log time at which they are due."""
+"""A priority queue of deadlines that can be changed or removed by key, for the store's state machine.
+
+Deadlines are in *log time*: the timestamps of log entries, in milliseconds, which are equal on all members.
+"""
 
 from __future__ import annotations
 

@@ -1,11 +1,13 @@
-"""The keys of the store with their values and expiries, their size, and the one counter that numbers the writes.
+"""The state machine's sorted map from keys to values, with versions, expiry and the size quota.
+
+machine.py makes every change of a key through `Keyspace`. One counter numbers all writes, like the revision in etcd,
+and a key's version is the number of its last write. Each change is also reported to watches (change_log.py), to
+transactions that read at an earlier write number (a *point*, past.py), and to snapshots in progress.
 
 The size is a formula over the keys and values, never a measurement, so that all members reject the same writes
 (hazards.md#counted-quota). A command that may grow the state adds up `growth_bytes` over its changes, and calls
 `require_capacity` before it changes anything. `write` itself rejects nothing: a claim or an expiry must pass a full
 store.
-
-See also: commands and limits (machine.py), when a lease ends (leases.py).
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Leases in the state machine: keys that disappear with their holder (hazards.md#idle-log-time,
-hazards.md#abandoned-waiter, hazards.md#starved-renewal, hazards.md#stalled-group, hazards.md#old-lease).
+"""The state machine's table of leases: their deadlines, and the keys that are deleted when a lease ends, as in etcd.
 
-See also: the wait queues that leases are in (wait_queues.py), their keys and the numbers of writes (machine.py). Time
-is the stamp of the entry that is applied (raft_actors/core/log_time.py).
+machine.py grants, renews and ends leases here. Locks and claims on queue items are leases too. Deadlines are in *log
+time*, the timestamps of log entries, so all members expire a lease at the same entry. A *void* lease has ended, but its
+keys are not deleted yet.
 
 A holder must know that its lease has expired before another process may act on that. It counts `ttl_ms` from before it
 sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
@@ -10,6 +10,9 @@ So the store never expires a lease first if the clocks of holder and leader drif
 
 A restore or a recovery makes all leases void at once, and pauses grants (hazards.md#holder-of-another-generation). The
 keys of void leases go in bounded steps, like those of expired ones.
+
+The failures that these rules prevent are hazards.md#idle-log-time, hazards.md#abandoned-waiter,
+hazards.md#starved-renewal, hazards.md#stalled-group and hazards.md#old-lease.
 """
 
 from __future__ import annotations
@@ -124,8 +127,10 @@ class LeaseTable:
         return min(filter(None, (self.paused_until_ms, self._deadlines.next_due_ms)), default=None)
 
     def require_capacity(self, ending: Iterable[int] = ()) -> None:
-        """Raises `OperationRejected` unless there is capacity for one more lease, or one of the leases `ending` frees
-        it. One that has clients' keys makes none, for it may stay as a void lease."""
+        """Raises `OperationRejected` if the table is full and none of the leases `ending` frees a place.
+
+        A lease with clients' keys frees none, because it may stay as a void lease.
+        """
         is_full = len(self._leases) + len(self._void) >= LEASES_MAX
         if is_full and not any(each in self._leases and not self._leases[each].keys for each in ending):
             raise TOO_MANY_LEASES.of(leases_max=LEASES_MAX)

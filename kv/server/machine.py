@@ -1,6 +1,8 @@
 """The state machine of the store: one command in, one result out, the same on every member.
 
-Never:  clocks, random numbers, pickles, sessions, Ray; limits that are not replicated; a look inside a value's body.
+Each member's server calls `apply` for committed commands, and `query` for reads. `KVMachine` decodes the request, and
+passes it to the keyspace or to the table of leases, wait queues (locks, semaphores, barriers), queues or rate limiters.
+It must be deterministic, so its only clock is the timestamp of the log entry (*log time*), and it never unpickles.
 
 `apply` validates everything before it changes anything; a rejection is a result like any other. One counter numbers the
 writes: +1 for each key written and for each key that a delete removes, also within one put_many. So a version is never
@@ -500,8 +502,8 @@ class KVMachine:
     def _end(self, lease_id: int, release: Release) -> int:
         """Ends a lease for any command. Returns the write number of its end, or 0 if it had already ended.
 
-        No client knows how many keys a lease has, and only its consumer knows the items, so entries are not cut by
-        them. Beyond the entry's share, the lease ends now and these go with a later entry (hazards.md#million-at-once).
+        One log entry may end many large leases. Once the entry's work budget is used up, a lease still ends now, but
+        its keys and items are removed by a later entry (hazards.md#million-at-once).
         """
         is_revoked = release is REVOKED
         key_count = self._leases.key_count(lease_id, with_queue_keys=is_revoked)
@@ -533,7 +535,7 @@ class KVMachine:
     # -- locks, semaphores and barriers -------------------------------------------------------------------------------
 
     def _enter(self, command: bytes) -> bytes:
-        """Grants a contender's lease. An entry that would have to wait, and may not, changes nothing."""
+        """Adds the caller to a wait queue under a new lease. Changes nothing if it would have to wait but may not."""
         entry = lease_commands.decode_enter(command)
         self._limits.check_ttl(entry.ttl_ms)
         table = self._waits.for_entry(entry)
@@ -551,7 +553,7 @@ class KVMachine:
         return self._position(command)
 
     def _withdraw(self, command: bytes) -> bytes:
-        """Like `_confirm`, and ends the lease unless it is granted: the result is the verdict on its caller's wait."""
+        """Like `_confirm`, but ends the lease unless it is granted. The result decides how the caller's wait ends."""
         lease_id = lease_commands.decode_for_lease(command)
         self._waits.barriers.confirm(lease_id)
         position = self._waits.position(lease_id, self.now_ms)
@@ -572,7 +574,7 @@ class KVMachine:
         return results.encode_position(self._waits.position(lease_commands.decode_for_lease(query), self.now_ms))
 
     def _wait_queue(self, query: bytes) -> bytes:
-        """Returns what an entry would meet: the fields of a `WaitQueueState`."""
+        """Returns the state of a wait queue as a new caller would find it: the fields of a `WaitQueueState`."""
         entry = lease_commands.decode_enter(query)
         table = self._waits.for_entry(entry)
         pause_ms = 0 if entry.role is ContenderRole.PARTY else self._leases.pause_ms(self.now_ms)

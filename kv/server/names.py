@@ -1,8 +1,8 @@
-"""The settings of named things in the state machine: one name has one set of them (hazards.md#changed-settings).
+"""Stores the settings of named objects in the state machine, such as a semaphore's permits or a queue's `maxsize`.
 
-Settings that *last* are those of a queue, and those that a change has set. Each name keeps them under one internal key
-until it is deleted. Any other setting lives in the table of its kind while the thing is in use, and then takes no
-space.
+A queue's settings, and any that `configure` has set, are *lasting*: `NameTable` keeps them under an internal key until
+the object is deleted. Other settings exist only while the object is in use. Each command also carries the settings of
+the client's object (its *handle*), which `merged` checks against the stored ones (hazards.md#changed-settings).
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raft_actors.kv.server.keyspace import Keyspace
 def merged(stored: Settings, declared: Declared, *, required: str | None = None) -> Settings:
     """Returns the settings in force for a command: the stored ones, and those that only its handle names.
 
-    Raises `InvalidArgument` at a handle's first use, and `InvalidArgument` if neither has the setting `required`.
+    Raises `InvalidArgument` if they differ at a handle's first use, or if neither has the setting `required`.
     """
     if declared.is_first_use:
         for setting, given in sorted(declared.settings.items()):
@@ -34,7 +34,7 @@ def merged(stored: Settings, declared: Declared, *, required: str | None = None)
 
 
 class NamedTable(Protocol):
-    """The table of one kind of named things, as the commands for all kinds use it."""
+    """The interface that the tables of semaphores, barriers, queues and rate limiters share."""
 
     def names_in_use(self) -> Iterable[bytes]:
         """The names that may have no key, in any order."""

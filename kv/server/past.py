@@ -1,9 +1,10 @@
-"""The values that recent writes have replaced, from which a server answers a transaction's reads at an earlier point.
+"""Keeps recently overwritten values, so that all reads of a transaction see the store at one moment (as in MVCC).
 
-See also: who asks, and what it does if the point is gone (kv/recipes/transaction.py).
+The store numbers its writes, and *point* n is the state after write n. keyspace.py records here what each write has
+replaced, and `PastView` undoes the writes after a point.
 
-This is no part of the replicated state. A server starts to keep it at a transaction's first read, and stops once no
-point that it has named is left in it.
+This history is bounded and not replicated. A server starts to keep it at a transaction's first read, and stops once all
+points that it has given to readers have been dropped.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The items and waiters of all queues, as keys of the store's own (docs/internals/adr/0027).
+"""Stores the contents of the durable queues as internal keys of the key-value store (docs/internals/adr/0027).
 
-See also: when an entry changes its state (queues.py).
+A queue *entry* is an item, or a *waiter*: a blocked consumer or producer. As keys, entries are covered by snapshots and
+the quota without further code. queues.py decides when an entry changes its state, for example from waiting to claimed.
 
 An entry's key holds all that is known of it except an item's value. So the keys of one state are in the order of
 delivery, and a change of state copies no value. Two indexes are keys too; only the counts are derived.

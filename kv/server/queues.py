@@ -1,12 +1,13 @@
-"""Queues in the state machine: who gets which item when, and what becomes of it (docs/internals/adr/0027).
+"""The state machine's logic for durable queues: enqueue, claim, acknowledge, retry (docs/internals/adr/0027).
 
-See also: how items and waiters are stored (queue_entries.py); the leases that hold them (leases.py, machine.py).
+machine.py calls `QueueTable`, and queue_entries.py stores the data. A *claim* is a consumer's lease on items.
 
 An item stays until its claim is acknowledged. A claim that ends otherwise returns the item to its old position, or
 makes it a dead letter after its last try. So an item may be processed twice, but is never lost (hazards.md#lost-item).
 
-A waiter gets a reservation, not an item (hazards.md#dead-waiter). Each change ends with `give_reservations`, so that as
-many reservations are out as there are items, or free capacity, and waiters.
+A *waiter* is a blocked consumer or producer. It may have died, so it is not handed an item, but a *reservation*: a
+short-lived right to claim or add one (hazards.md#dead-waiter). Each change ends with `give_reservations`, which matches
+the available items and free capacity with the first waiters.
 """
 
 from __future__ import annotations
@@ -50,9 +51,9 @@ from raft_actors.kv.server.queue_entries import ITEM_STATES, UNFINISHED, Entries
 RESERVATION_MS: Final = 1_000
 """How long a reservation is kept for its waiter."""
 DUE_WORK: Final = 6
-"""Moving an entry that is due costs as much as removing so many small keys."""
+"""The cost of moving one due queue entry, counted in removals of small keys."""
 SCANNED_PER_MOVE: Final = 32
-"""Reading so many waiters costs as much as moving one."""
+"""Reading this many waiters costs as much as moving one."""
 ITEM_OVERHEAD_BYTES: Final = 24
 """Overhead of one item in an answer, rounded up."""
 
@@ -183,8 +184,7 @@ class QueueTable:
     # -- claiming and giving back -------------------------------------------------------------------------------------
 
     def claimable(self, name: bytes, waiter: QueueEntry | None) -> int:
-        """How many items a consumer may take: those that no reservation reserves, and at least one if it had a
-        reservation."""
+        """How many items a consumer may claim: the unreserved ones, and at least one if it had a reservation."""
         counts = self._entries.counts(name)
         free = max(counts[EntryState.WAITING] - counts[CONSUMERS.has_reservation], _had_reservation(waiter, CONSUMERS))
         return min(free, counts[EntryState.WAITING])
@@ -247,7 +247,7 @@ class QueueTable:
         return next((entry for entry in entries if entry.name == name and entry.state not in ITEM_STATES), None)
 
     def give_reservations(self, name: bytes, now_ms: int) -> None:
-        """Notifies those whom a change of the queue concerns: the waiters that are next, or the callers of `join`."""
+        """After a change of the queue, notifies the next waiters, and the callers that wait for the queue to drain."""
         counts = self._entries.counts(name)
         if counts[EntryState.CONSUMER]:
             self._serve(name, CONSUMERS, counts[EntryState.WAITING], now_ms)

@@ -1,6 +1,8 @@
-"""Rate limiters in the state machine: token buckets that refill in log time (hazards.md#late-verdict).
+"""Rate limiters in the store's state machine: one token bucket per name (hazards.md#late-verdict).
 
-A bucket promises nothing ahead. Tokens are taken only by the command that finds them there, and are never given back.
+machine.py calls `RateTable`. Buckets refill by *log time*, the timestamps of log entries, so all members agree.
+
+Tokens cannot be reserved. Tokens are taken only by the command that finds them there, and are never given back.
 So in any T seconds of log time a limiter gives at most `burst + per_s * T`, whatever its callers do.
 
 The first `LIMITERS_MAX` buckets are in a table, which is fast and works in a store that has reached its quota. Each
@@ -100,7 +102,10 @@ class RateTable:
 
     @property
     def next_due_ms(self) -> int | None:
-        """When the next bucket is full. Until then log time is written down, or a restart would undo the refill."""
+        """When the next bucket is full.
+
+        Until then the leader keeps logging the time, or a restart would undo the refill.
+        """
         return self._full_at.next_due_ms
 
     def forget_full(self, now_ms: int) -> None:

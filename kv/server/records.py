@@ -1,7 +1,8 @@
-"""What the store keeps for one key, in memory and in a snapshot (docs/internals/adr/0036).
+"""The *record* that a server keeps for each key: its value, version, lease and expiry (docs/internals/adr/0036).
 
-A short value and its numbers are one `bytes`: that takes 40 % less memory for a small key than a `Rope`, the garbage
-collector ignores it, and a snapshot holds it as it is. A long value stays a `Rope`, so that nothing copies it.
+A short value is packed with those numbers into one `bytes` object. That takes 40 % less memory than an object with
+fields, the garbage collector ignores it, and a snapshot stores it unchanged. A long value is a `Rope`, an object that
+holds the value in parts, so that nothing copies it. keyspace.py and snapshot.py handle both through these functions.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The state of the store in a snapshot: its fields, and how they are read again.
+"""The snapshot format of the key-value state machine: packs the keys, and reads and validates a whole snapshot.
 
-See also: when a snapshot is made, and what becomes of one (machine.py); files (raft_actors/storage).
+A snapshot is a flat stream of msgpack fields: limits, counters, leases and rate limiters, then each key with its
+*record* (value, version, lease and expiry). `KVMachine` uses this file, and so does `raft-kv dump`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """The wait queues of locks, semaphores and barriers in the state machine (docs/internals/adr/0026).
 
-See also: the leases that wait in them (leases.py), and the caller's side (kv/recipes/wait_queue.py).
+machine.py calls these tables to decide who holds a lock and when a barrier opens. A *contender* is a caller that holds
+or waits, and is represented by a lease, so it leaves the queue if its process dies. An *entry* (`Enter`) is a request
+to join. A *cohort* is the parties that pass a barrier together.
 
-Each contender is a lease. A wait queue exists while it has contenders, and keeps its number of permits or parties for
-that long. A number that `configure` has set lasts (names.py).
+A wait queue exists while it has contenders, and keeps its number of permits or parties for that long. A number that
+`configure` has set is kept until it is deleted (names.py).
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ from raft_actors.kv.server.names import NameTable, merged
 
 ADMITTED_PER_COMMAND: Final = 100
 ADMITTED_PER_ENTRY: Final = 10_000
-"""The most waiters that one command, and the beginning of one entry, make holders. The rest follow in later entries."""
+"""The most waiters that one command, or the start of one log entry, admits. The rest follow in later log entries."""
 IS_IN: Final = 1
 """A flag in a contender's row: it holds a permit, or has confirmed its presence at a barrier."""
 IS_LOCK: Final = 2
@@ -39,7 +41,7 @@ class _WaitQueue:
     contenders: list[int] = field(default_factory=list)
     """Lease ids, ascending, which is the order of arrival."""
     holder_count: int = 0
-    """So many of the first contenders hold a permit."""
+    """The number of holders. They are the first contenders."""
     confirmed: set[int] = field(default_factory=set)
     """The parties that have confirmed their presence since the newest arrival."""
 
@@ -165,7 +167,7 @@ class SemaphoreTable(WaitQueueTable):
                 if row.rank & IS_LOCK:
                     self._locks.add(row.lease_id)
         self._backlog: set[bytes] = set()
-        """Exactly the names whose first waiter could hold, so that a snapshot need not list them."""
+        """The names whose first waiter could be admitted. It is derived from the state, so snapshots omit it."""
         self.resume()
 
     def row(self, row: LeaseRow) -> LeaseRow:
@@ -222,8 +224,11 @@ class SemaphoreTable(WaitQueueTable):
         return self._has_space(queue, queue.count, is_lock=queue.contenders[queue.holder_count] in self._locks)
 
     def _admit(self, name: bytes, queue: _WaitQueue, count_max: int = ADMITTED_PER_COMMAND, newest: int = 0) -> int:
-        """Makes the first waiters holders, and notifies each under its own name, so that a release does not wake all
-        waiters. The answer to its entry notifies `newest`. Returns how many they are."""
+        """Admits the first waiters, and returns their number.
+
+        Each is notified under its own name, so that a release does not wake all waiters. The contender `newest` needs
+        no notification: its command's result tells it.
+        """
         first = queue.holder_count
         self._backlog.discard(name)
         while self._may_admit(queue):

@@ -1,6 +1,7 @@
-"""A manual clock for tests. It is the log time of in-memory stores, and the clock by which holders check their leases.
+"""A manual clock for tests with in-memory stores: `clock.advance(60)` expires keys and leases without a real wait.
 
-Never:  timeouts. They use real seconds, so that a call that cannot succeed still ends.
+It drives both the store's replicated clock (*log time*) and the clock by which clients check their leases. Timeouts
+stay in real seconds, so that a call that cannot succeed still ends.
 
 The clock advances in steps (docs/internals/adr/0040). A step ends when the next event is due in a store, and never
 later than the next renewal. So events happen in the order of their times, and the lease of a live holder never expires.

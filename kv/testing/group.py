@@ -1,6 +1,7 @@
-"""A group without Raft: real application hosts on a log that commits immediately, and the `Servers` for their clients.
+"""An in-process replacement for a Raft group, on which `testing.memory_store` is built.
 
-Never:  Ray, a disk, the passing of log time (clock.py).
+`MemoryGroup` runs the real state machine and client sessions (`ApplicationHost`), but commits each entry at once,
+without Raft, Ray or a disk. `MemoryServers` lets the real client call it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
-"""The application beside a peer: a state machine, the sessions that apply its commands once, and waiting callers.
+"""The process that holds a member's state machine, applies committed commands exactly once, and answers clients.
 
-Here:   the protocol between a peer and its co-located application, and every decision of the application's side, pure.
-Never:  clocks, random numbers, threads, Ray. The actor around `ApplicationHost` only carries bytes and resolves
-        futures.
+Each member is two Ray actors on one node: the *peer* runs Raft, and the *application* (also called the server) is this
+package. Start with machine.py (the user's interface), then host.py (the logic, without I/O) and actor.py (the I/O).
 """

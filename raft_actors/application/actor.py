@@ -1,6 +1,9 @@
-"""The co-located application as a Ray actor: any state machine, behind an asyncio loop (docs/internals/adr/0005).
+"""The Ray actor that hosts one member's state machine and serves clients' calls (docs/internals/adr/0005).
 
-See also: what is applied, waiting callers, sessions (host.py and its parts), Raft.
+This actor is the member's *application*, or server. Raft runs in a second actor on the same node, the *peer*. The
+application *attaches* to the peer over a Unix socket, under a random *epoch* that identifies the connection. It then
+forwards clients' commands to the peer, and applies the committed entries that come back. `ApplicationHost` (host.py)
+makes the decisions; this file does the I/O and the timers.
 
 One event loop owns the host, so nothing here needs a lock, and a thousand waiting clients cost no thread. Ray runs the
 constructor without a loop, also after a restart, so the actor calls itself to begin (`run`).
@@ -72,9 +75,9 @@ T = TypeVar("T")
 LOG: Final = logging.getLogger("raft_actors.application")
 
 CALLS_MAX: Final = 4096
-"""Calls at a time (`max_concurrency`): waiting clients are cheap here, but not free."""
+"""Maximum concurrent calls (`max_concurrency`). A waiting call costs only a coroutine."""
 HOLDS_MAX: Final = CALLS_MAX // 4
-"""Calls that are held for waiting tasks at a time."""
+"""Maximum concurrent `hold` calls, with which waiting Ray tasks release their CPU (client/task_cpu.py)."""
 PEER_TIMEOUT_S: Final = 2.0
 """How long the co-located peer may take to answer an attach."""
 ATTACH_RETRY_S: Final = (0.05, 1.0)
@@ -363,7 +366,7 @@ class ApplicationActor:
                 self._schedule_check(EXPIRE_S)
                 self._renew_read_lease(now_ms)
             self._host.expire(monotonic_ms())
-            self._go_on()
+            self._propose_and_deliver()
 
     async def _give_memory_back_for_ever(self) -> None:
         """Return freed memory to the system. All members free it at the same entries, so the leader waits."""
@@ -434,17 +437,17 @@ class ApplicationActor:
             )
             return application_messages.Stopped(index=request.first_index, why=type(bug).__name__)
         finally:
-            self._go_on()
+            self._propose_and_deliver()
 
     def peer_rejects(self, number: int, rejection: application_messages.ProposeRejection) -> None:
         if self._host is not None:
             self._host.proposal_rejected(number, rejection)
-            self._go_on()
+            self._propose_and_deliver()
 
     def peer_lost_term(self, news: application_messages.TermLost) -> None:
         if self._host is not None:
             self._host.term_lost(news)
-            self._go_on()
+            self._propose_and_deliver()
 
     def peer_asks_slice(self, asked: application_messages.AskSlice, link: PeerLink) -> None:
         self._spawn(self._snapshots.give(self._host, asked, link))
@@ -497,14 +500,14 @@ class ApplicationActor:
 
     @contextlib.contextmanager
     def _together(self) -> Iterator[None]:
-        """The calls that begin within this block share a round. Otherwise the first would take one for itself."""
+        """Lets the calls that begin within this block share one round of replication or of heartbeats."""
         self._is_gathering = True
         try:
             with self._reads.together():
                 yield
         finally:
             self._is_gathering = False
-            self._go_on()
+            self._propose_and_deliver()
 
     async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
         """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot (ADR 30)."""
@@ -546,7 +549,7 @@ class ApplicationActor:
                 self._host.submit(ticket, attempt, monotonic_ms() + timeout_ms)
         except ApplicationStopped:  # this process proposes nothing any more
             self._waits.end(ticket, application_messages.NotLeader(leader=None))
-        self._go_on()
+        self._propose_and_deliver()
 
     def _query(self, data: bytes, reply: Reply) -> None:
         try:
@@ -694,7 +697,7 @@ class ApplicationActor:
             for ticket, answer in answers:
                 self._waits.end(ticket, answer)
 
-    def _go_on(self) -> None:
+    def _propose_and_deliver(self) -> None:
         """Propose as much as the pipeline accepts, then deliver answers."""
         host, link = self._host, self._link
         if host is not None and link is not None and not self._is_gathering:

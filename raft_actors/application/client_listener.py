@@ -1,6 +1,7 @@
 """The server's side of the socket between it and the clients on its own node (docs/internals/adr/0022).
 
-See also: what a call does (actor.py), the client's side (raft_actors/client/server_link.py).
+The *server* is the actor with a member's state machine. It accepts the same calls on this Unix socket as through Ray,
+one frame per call. raft_actors/client/server_link.py is the client's side.
 
 A Ray call costs ten times the CPU time of a frame. The socket's name is random and available only through Ray, so a
 client that knows it has asked the very process that listens, not a process that Ray has replaced.
@@ -25,7 +26,7 @@ from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_f
 LOG: Final = logging.getLogger("raft_actors.application")
 
 Reply: TypeAlias = Callable[[bytes | None], object]
-"""Takes the answer to one call. None: the method failed, and may have done something."""
+"""A callback for the answer to one call. None means that the method raised, and the outcome is unknown."""
 Method: TypeAlias = Callable[[bytes, Reply], None]
 """Begins a call, and replies now or later. A task for each call would cost three more iterations of the event loop."""
 

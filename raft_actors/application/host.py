@@ -1,14 +1,14 @@
-"""The application beside a peer, whatever its state machine: applies what is committed, and answers callers.
+"""`ApplicationHost` applies committed log entries to a state machine, and answers the clients that wait for them.
 
-Never:  threads, clocks, Ray. A shell carries bytes to and from it, resolves futures with `take_answers`, and calls
-        `expire` now and then.
+The host does no I/O and reads no clock. Its *shell* (actor.py, or a simulator) passes in clients' calls and the
+messages of the *peer*, the process that runs Raft. An *epoch* identifies one connection to that peer. An *attempt* is
+one try of a client to submit a batch of commands.
 
-After any call, also one that raised, the shell takes the answers: every ticket given to `submit` or `read` ends with
-exactly one, by its deadline at the latest.
+The shell names each waiting caller by a *ticket*. It calls `take_answers` after every call to the host, even one that
+raised, and `expire` periodically. Every ticket gets exactly one answer, by its deadline at the latest.
 
-The state hash is one hash that members share exactly if they applied the same entries to the same effect. It covers
-results, not only commands: a machine that is not deterministic answers differently long before anyone notices that its
-state differs.
+The host also keeps the *state hash*, a running hash of all applied entries and their results. Members compare it to
+detect a state machine that is not deterministic: such a machine's results differ long before a user notices.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
 delay all other callers of this member."""
 
 NOTHING_AGREED: Final = Checkpoint(index=LogIndex(0), state_hash=bytes(STATE_HASH_BYTES))
-"""How a snapshot says that no point was agreed."""
+"""Stored in a snapshot if the members have not yet agreed on any state hash."""
 
 PEER_GONE: Final = Unknown(why="this member's peer went away; ask another member")
 STOPPED: Final = Unknown(why="this member's state machine failed; ask another member")
@@ -234,7 +234,7 @@ class ApplicationHost:
         )
 
     def term_lost(self, notice: TermLost) -> None:
-        """The peer no longer leads; a notice of another epoch says nothing about this one."""
+        """Handles the peer's notice that it has lost leadership. A notice from an earlier epoch is ignored."""
         if notice.epoch == self.epoch:
             self._proposals.term_lost(notice.proposals)
 

@@ -1,12 +1,12 @@
-"""How many proposals a server keeps in flight (docs/internals/adr/0032).
+"""Adaptive batching: decides how many proposed log entries a server keeps in flight (docs/internals/adr/0032).
 
-Never:  what a proposal holds (proposals.py), clocks.
+proposals.py asks `has_space` before it proposes an entry. A *round* is the time from proposing an entry to applying it.
+Each round costs the members milliseconds of CPU time, whatever its size. So if the CPU is the bottleneck, small batches
+should wait and share the next entry. If a slow network or disk is the bottleneck, rounds should overlap.
 
-A round of replication costs the members milliseconds of CPU time, whatever it carries. So small batches wait for the
-round in flight, and share the next one. That is wrong where a round mostly waits for a link or a disk. Such a wait
-delays every round alike, while a busy CPU delays some much more than others. So the fastest recent round stands for the
-wait, and what the median round takes beyond it for the work. As many rounds may overlap as their work fits into the
-wait.
+I/O latency delays every round alike, while a busy CPU delays some rounds much more than others. So the fastest recent
+round estimates the I/O wait, and the median minus the fastest estimates the CPU work. The number of entries in flight
+is about the wait divided by the work.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from raft_actors.core.types import WriteClass
 
 ROUNDS_REMEMBERED: Final = 64
 WORK_MS_MIN: Final = 5
-"""The work of a round on members that are not busy."""
+"""The CPU work of one round on idle members, in milliseconds."""
 LATE_MS: Final = 200
 """No batch waits for a round that is older. It may be stuck, as when no majority has free space for its entry, and only
 the peer can reject the later batches with that reason."""
 LARGE_COMMANDS: Final = 128
 LARGE_BYTES: Final = 128 * 1024
-"""So much work costs more than its round does, and gains little by waiting for more."""
+"""A proposal of this size costs more than the round's overhead, so waiting for more commands gains little."""
 
 
 class _Round(NamedTuple):
@@ -45,7 +45,7 @@ class Pipeline:
         self._took_ms: deque[int] = deque(maxlen=ROUNDS_REMEMBERED)
 
     def has_space(self, write_class: WriteClass, command_count: int, size_bytes: int, now_ms: int) -> bool:
-        """Whether a proposal of this class may leave now, with so much work queued."""
+        """Whether another proposal of this write class may be sent now, given the amount of queued work."""
         ages_ms = [now_ms - each.began_ms for each in self._rounds.values() if each.write_class is write_class]
         if len(ages_ms) >= self._depth_max:
             return False

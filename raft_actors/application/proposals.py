@@ -1,7 +1,8 @@
-"""Attempts that wait for their batch, from their arrival to their one answer.
+"""Packs clients' writes into log entries, and tracks each write until it has an answer.
 
-Never:  what an entry does (host.py, sessions.py), how many are in flight (pipeline.py), queries (reads.py), clocks.
-        `now_ms` and deadlines are one monotonic clock of the caller.
+An *attempt* is one try of a client to submit a batch of commands. A *proposal* is a log entry with several attempts,
+which the server hands to its *peer*, the process that runs Raft. A *ticket* names a waiting caller. host.py drives this
+class and passes in the time.
 
 An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. The peer answers a proposal
 only to reject it. Otherwise the number comes back when the entry is applied here, and the attempt ends with the outcome

@@ -1,7 +1,8 @@
-"""Linearizable reads: requests for a read index, the read lease that spares them, and the queries that wait until their
-index is applied.
+"""The server's side of linearizable reads (dissertation §6.4).
 
-See also: which index that is (core/reads.py, core/read_lease.py), how a query is answered (passed in as `run`).
+Before it answers a read, the server asks its *peer*, the process that runs Raft, for the *read index*: the log index
+that the state must have reached. `ReadRounds` lets concurrent reads share that request. `Reads` holds each query until
+its index is applied. `ReadLease` lets reads with `consistency="lease"` skip the request for half a second.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ class Reads:
 
 
 Known: TypeAlias = Callable[[ReadAnswer | None], None]
-"""Takes the peer's answer to a request for the read index; None if there is none in time."""
+"""A callback for the peer's answer to a read index request. It gets None after a timeout."""
 
 
 class ReadRounds:
@@ -160,7 +161,7 @@ WANTED_MS: Final = 5_000
 
 
 class ReadLease:
-    """The read lease of one attachment (docs/internals/adr/0034).
+    """The server's read lease, which is valid for one connection to its peer (docs/internals/adr/0034).
 
     `now_ms` is read for each call, from a clock that runs while the machine sleeps (hazards.md#stale-clock).
     """
@@ -173,7 +174,7 @@ class ReadLease:
         self._is_asking = False
 
     def index_at(self, now_ms: int) -> LogIndex | None:
-        """Returns the index that a read must see which arrived before `now_ms`; None if the lease does not run."""
+        """Returns the read index for a read that arrived before `now_ms`; None without a valid lease."""
         return self._index if now_ms < self._ends_ms else None
 
     def want(self, now_ms: int) -> None:

@@ -1,6 +1,8 @@
-"""The server's side of a relay: begins the calls of a bundle, and keeps those that outlast its reply.
+"""Serves the client calls that reach a server through a relay (docs/internals/adr/0035).
 
-See also: what is said (protocol/bundles.py), the relay's side (relay/forwarder.py), docs/internals/adr/0035.
+A *relay* is an actor on the clients' node that forwards many calls in one Ray call, a *bundle* (relay/forwarder.py).
+The server replies as soon as any call of the bundle is answered. It keeps the unfinished calls here, and the relay
+*collects* them with a later bundle.
 """
 
 from __future__ import annotations

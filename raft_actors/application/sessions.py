@@ -1,6 +1,8 @@
-"""Exactly once: which batch of which client is applied, and whose results are remembered.
+"""Client sessions, which make a retried batch of commands take effect exactly once (dissertation §6.3).
 
-Never:  the machine (passed in as `run`), epochs, waiting, clocks. Time is what the log carries.
+A client numbers its batches (`sequence`), and says with `acked_below` which results it no longer needs. host.py passes
+each committed entry through `Sessions`, which runs a new batch and answers a duplicate from the stored results. The
+*window* is the limit on those results. `dropped_to` is the highest log index at which a dropped session was used.
 
 The rules, and what goes wrong without each:
 

@@ -1,6 +1,8 @@
-"""Snapshots on the application's event loop: sends the state to the peer in slices, and restores it from the peer.
+"""Moves snapshots between a member's two processes: the application, which has the state, and the Raft peer.
 
-See also: what a slice is (protocol/slices.py), what a state holds (host.py).
+Only the peer has files. To take a snapshot, it requests the state in *slices* (byte ranges with checksums), which
+`give` produces in short steps so that clients are still served. `restore` reads the slices back. They travel through
+Ray's object store, or inline if that is full. actor.py calls both.
 """
 
 from __future__ import annotations
@@ -105,8 +107,8 @@ IDLE_S_MAX: Final = 30.0
 
 
 @dataclass(slots=True)
-class _Giving:
-    """One state that the peer asks for."""
+class _OutgoingSnapshot:
+    """A snapshot that is being sent to the peer."""
 
     job: int
     slicer: StateSlicer
@@ -143,7 +145,7 @@ class SnapshotTransfer:
         self._peer_name = peer_name(group, member_id)
         self._peer: Any = None
         self._lookup: asyncio.Future[Any] | None = None
-        self._giving: _Giving | None = None
+        self._giving: _OutgoingSnapshot | None = None
         self._asked_s = 0.0
 
     def peer_gone(self) -> None:
@@ -171,7 +173,7 @@ class SnapshotTransfer:
                 self._giving = None
                 self._reject(asked.job, failure, link)
                 return
-            giving = self._giving = _Giving(asked.job, slicer, asked)
+            giving = self._giving = _OutgoingSnapshot(asked.job, slicer, asked)
         if giving is None or giving.job != asked.job:
             link.reject_slice(SliceRejected(job=asked.job, why="the application has no such state"))
             return
@@ -207,7 +209,7 @@ class SnapshotTransfer:
     def _reject(self, job: int, failure: Exception, link: SliceReceiver) -> None:
         link.reject_slice(SliceRejected(job=job, why=f"the state cannot be read: {type(failure).__name__}"))
 
-    async def _slice(self, giving: _Giving) -> tuple[Slice, bytes] | None:
+    async def _slice(self, giving: _OutgoingSnapshot) -> tuple[Slice, bytes] | None:
         """Returns the requested slice, shortened if gathering is slow so that the peer does not time out."""
         slicer = giving.slicer
         found = slicer.again(giving.asked.offset, giving.asked.bytes_max)

@@ -1,6 +1,7 @@
 """Maps a failed request to a cloud's object store to an error class and to advice for the operator.
 
-Never:  an import of obstore, or a server's text in a result, because the text may echo a key id or a token.
+For example, a 403 becomes `BucketForbidden`, with a sentence on what to check. cloud.py calls `advice_for` when a
+request fails. The advice never quotes the server's response, which may echo a key id or a token.
 """
 
 from __future__ import annotations

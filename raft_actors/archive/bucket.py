@@ -1,5 +1,7 @@
 """The storage interface that the archive needs: named objects, current listings, and create-if-absent.
 
+The *archive* is a group's off-cluster copy of its log and snapshots. folder.py and cloud.py provide the real storage.
+
 The calls are coroutines so that a simulation can pause or kill a process between any two calls. A real bucket blocks
 instead of suspending, so `complete` can run a coroutine that uses a real bucket without an event loop.
 """

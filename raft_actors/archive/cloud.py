@@ -1,9 +1,8 @@
 """S3, Google Cloud Storage and Azure Blob Storage as a bucket, through obstore. Imported only for their URIs.
 
-Never:  an exception of obstore, or its text, outside this file.
-
-Such an exception contains the server's response, which may echo key ids and session tokens, and the request's URL,
-which may be signed. Only the HTTP status and the error code are passed on.
+real_bucket.py wraps these blocking calls as a `Bucket`. No exception of obstore leaves this file: such an exception
+contains the server's response, which may echo key ids and session tokens, and the request's URL, which may be signed.
+Only the HTTP status and the error code are passed on.
 """
 
 from __future__ import annotations

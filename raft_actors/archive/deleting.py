@@ -1,7 +1,8 @@
-"""Deletes a whole archive.
+"""Deletes a whole archive: the log and snapshots that a group has uploaded to its `storage_path`.
 
-The deletion first acquires ownership with a marker that says `deleting`, and deletes that marker last. If the deletion
-is interrupted, a later start sees the marker and rejects the partial archive instead of restoring it.
+Only an archive's *owner* may change it, and a process becomes the owner by creating an *ownership marker* (owners.py).
+The deletion creates a marker that says `deleting`, and deletes that marker last. If the deletion is interrupted, a
+later start sees the marker and rejects the partial archive instead of restoring it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The contents of an archive's objects. Every later release must be able to read them (docs/internals/formats.md).
+"""Encodes and decodes the objects that a group stores in its archive (the bucket or folder at `storage_path`).
+
+There is one class per kind of object; __init__.py lists the kinds. A *generation* is everything that one start of the
+group, the archive's *owner*, uploads. Every later release must read these formats (docs/internals/formats.md).
 
 All objects have the same layout, given here with sizes in bytes:
 

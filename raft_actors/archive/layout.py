@@ -1,4 +1,7 @@
-"""The names of an archive's objects, and a listing sorted by kind. Names never change (docs/internals/formats.md).
+"""Builds and parses the names of the objects in an archive's bucket, and sorts a listing by kind of object.
+
+Each start of a group becomes the archive's *owner* under the next owner number, and what it uploads is one
+*generation*. __init__.py shows the names. They are a stored format and never change (docs/internals/formats.md).
 
 The names carry the indexes, terms and upload times. One listing is therefore enough to find the restore points, the
 index at which a new leader continues uploading, and the objects to delete. The upload time is in the name because the

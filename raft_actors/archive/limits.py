@@ -1,4 +1,8 @@
-"""The sizes and periods of an archive. Tests and simulations reduce them. Safety depends on none of them."""
+"""Tuning constants for uploading a group's log and snapshots to its archive, the bucket at `storage_path`.
+
+Tests and simulations reduce them; safety depends on none. The *owner* is the running group that writes the archive, a
+*segment* is an uploaded range of log entries, and a *restore point* is a snapshot plus the segments after it.
+"""
 
 from __future__ import annotations
 

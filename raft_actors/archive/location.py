@@ -1,9 +1,7 @@
 """Parses and validates the URI and `storage_options` of a bucket or shared folder, without any I/O.
 
-Never:  a secret in either.
-
-Both values appear in actors' arguments, messages and recorded runs. For the same reason, an error message never repeats
-a value that could be a secret.
+Neither value may hold a secret, because both appear in actors' arguments, messages and recorded runs. For the same
+reason, an error message never repeats a value that could be a secret.
 """
 
 from __future__ import annotations

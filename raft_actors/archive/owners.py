@@ -1,5 +1,8 @@
 """Ownership of an archive: waiting for the current owner, acquiring ownership, and checking for a successor.
 
+The archive is the bucket to which a group uploads its log. Only one cluster, the *owner*, may write it; what one owner
+uploads is a *generation*. A *flush* is a client call that returns once all earlier writes are in the archive.
+
 Why two clusters cannot both complete a flush
 ---------------------------------------------
 Cluster A is owner 7. It stalls for a minute, so cluster B concludes that A is dead and begins to take over as owner 8.

@@ -1,4 +1,10 @@
-"""Restore points, and how to find them among the objects of one generation. No I/O."""
+"""Finds the states that can be restored from the objects in an archive's bucket. No I/O.
+
+A *restore point* is a snapshot plus the log segments that follow it without a gap: a snapshot at index 100 and the
+segments 101-150 and 151-170 restore index 170. A *generation* is what one start of the group has uploaded. Its *record*
+says which earlier restore point it began from, and its *heartbeat* how far it has uploaded. survey.py builds one
+`GenerationObjects` per generation from a listing.
+"""
 
 from __future__ import annotations
 

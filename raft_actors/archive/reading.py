@@ -1,4 +1,8 @@
-"""Reads a restore point for a restore, and verifies a whole archive. Both read many objects concurrently."""
+"""Downloads a snapshot and the log after it (a *restore point*) from an archive, and checks archives for damage.
+
+A restore uses `PointReader`; `verify` reads the objects of all restore points. Both start from a `Survey`, the analysed
+listing of the bucket, and read many objects concurrently. The *owner* is the group that writes the archive.
+"""
 
 from __future__ import annotations
 

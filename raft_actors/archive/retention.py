@@ -1,4 +1,7 @@
-"""Decides which objects of an archive are garbage, as a pure function of one survey and the time (ADR 45).
+"""Decides which old snapshots and log segments to delete from an archive (ADR 45). No I/O.
+
+The uploader calls `garbage` with the time and a *survey*, the analysed listing of the bucket. A *state* is the store's
+content after one upload (timeline.py). A *generation* is what one start of the group, the *owner*, has uploaded.
 
 A state is kept for `retain_s` after it stops being the newest, whichever generation uploaded it. So a restore deletes
 nothing: restoring Monday's state on Tuesday only starts that period for Tuesday's last state. If the kept states exceed

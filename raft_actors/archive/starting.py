@@ -1,11 +1,15 @@
-"""How a start chooses between the members' local data and the archive, and acquires ownership.
+"""Decides where a starting group gets its state, from its local disks or from its archive, and acquires the archive.
+
+For example, after a restart the local data is resumed; on a new Ray cluster the archive is restored. Either way the
+start must become the *owner*, the one cluster that may write the archive, and so begins a new *generation* of uploads.
+A *survey* is an analysed listing of the bucket; __init__.py has the other terms. `Starter` takes these steps:
 
 1. Survey the archive and make a preliminary decision, so that a start that must be rejected changes nothing.
 2. Wait until the current owner has shut down or is considered dead.
 3. Create the next ownership marker (step B1 in owners.py).
 4. Survey the archive again and make the final decision (step B2). Only this survey is sure to show every flushed write.
 
-See also: the table of decisions (ADR 37), the code that carries out the plan (raft_actors/cluster).
+The result is a `StartPlan`, which raft_actors/cluster/restore carries out. ADR 37 has the table of decisions.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
-"""Surveys an archive without changing it: finds the highest restorable generation, its restore points, and its flaws.
+"""Lists an archive's bucket and works out what can be restored from it. Changes nothing.
 
-A survey works from a listing, plus the small objects in `owners/`. It finds missing segments and snapshot parts, but
-not damage inside them.
+The result, a `Survey`, is used by starts, by the uploader and by the archive commands. It names the newest restorable
+*generation* (the uploads of one start of the group), the *restore points* (a snapshot plus the log segments after it),
+and the *flaws* (missing or damaged objects).
 
-See also: finding damage inside an object (reading.py).
+A survey works from the listing and the small objects in `owners/`, so it finds missing segments and snapshot parts.
+Only reading.py finds damage inside them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Which state of the store was the archive's newest at each time, across all generations. No I/O.
+"""Point-in-time restore: maps a time to the state that the archive held at that time. No I/O.
 
 Suppose that an owner uploads a segment at 12:00:00 and the next segment at 12:00:05. The state at the end of the first
 segment is the newest from 12:00:00 until 12:00:05, so a restore to 12:00:03 gives that state.
@@ -11,7 +11,7 @@ That test misses one case: two leaders upload overlapping segments, and a clean-
 which leaves no gap. So a clean-up also publishes a *horizon* in the heartbeat, and no time before the horizon can be
 restored.
 
-See also: which states are kept (retention.py).
+survey.py and retention.py use the `Timeline`. It spans all *generations*: the uploads of each start of the group.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The fast path: a blocking caller sends the first attempt from its own thread (docs/internals/adr/0033).
 
-This avoids the two thread switches to and from the sender thread. While the engine is idle, it opens a `FastPath`,
+Normally a background *sender thread* (sender.py) makes all calls, as directed by the *engine* (engine.py), which
+batches and retries them. The fast path saves the two thread switches. While the engine is idle, it opens a `FastPath`,
 which allows one caller at a time to make a call. If that call does not succeed at once, the engine takes the operation
 over and retries it. The engine can close ("recall") the fast path at any moment.
 

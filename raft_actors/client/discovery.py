@@ -1,6 +1,7 @@
 """Finds a running group, and reads the options that a client needs in order to call it.
 
-See also: cluster/caller/lifecycle.py starts a group, and ray_servers.py finds its servers.
+`connect` calls this. The options come from the group's *keeper*, the named actor that supervises the members. The
+*recorder* is the actor that logs all operations of a group that was started with `record_dir`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The client's state machine: batches operations, finds the leader, retries, and manages the session.
 
-The engine uses no threads, clocks, Ray or futures. Its caller passes in randomness, and a monotonic time as `now_ms`.
+An *operation* is one command or query of a user. Operations travel in *batches*, and an *attempt* is one call that
+carries a batch. The *session* lets the group recognise a retried batch (operation.py). The engine does no I/O: the
+sender thread (sender.py) passes in operations, answers and the time, and makes the calls that `next_calls` returns.
 
 Sending. The engine builds batches only while it knows the leader. Otherwise it sends a read to all members at once. The
 leader's answer identifies the leader, and contains the applied index that a session opens with. New operations stay

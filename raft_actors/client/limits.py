@@ -1,6 +1,7 @@
 """Capacity limits and timeouts of one client.
 
-See also: application/settings.py has the limits of servers and the replicated limits.
+The client (engine.py) sends its users' commands and queries to a server in batches, one batch per call. *Urgent*
+commands, such as lease renewals, have reserved capacity so that they never wait behind a backlog.
 """
 
 from __future__ import annotations

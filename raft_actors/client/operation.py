@@ -1,6 +1,6 @@
 """A client's data structures: operations, the batches that carry them, and the session.
 
-See also: engine.py makes the decisions, and kv/protocol/requests.py and others define what a request means.
+An *operation* is one command or query of a user. engine.py packs operations into batches, and sends and retries them.
 
 The session ensures that each batch is applied at most once (Raft §8, dissertation §6.3). Each batch has a sequence
 number, and two more fields. `opens` is an applied index, with which the batch may open the session. `acked_below` tells

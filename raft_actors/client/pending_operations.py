@@ -1,6 +1,8 @@
 """The queue of unsent operations of one kind, and the calls of that kind that are in flight.
 
-See also: engine.py chooses the server for each batch, and interprets the answers.
+The client's engine (engine.py) keeps one such queue for writes, one for linearizable reads, and so on. `cut` takes the
+next *batch*, the operations that travel in one call. A write's *class* says how full a disk may be before the write is
+rejected; a batch holds one class only.
 """
 
 from __future__ import annotations

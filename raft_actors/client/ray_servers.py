@@ -7,7 +7,8 @@ thread also maintains the connection to the node's relay (relay_route.py).
 The sender thread and the threads that deliver answers never wait for a lock in this module. The thread that holds the
 lock may have to run a user's `__del__`, which may in turn wait for the sender thread.
 
-This module only transports bytes. Retries and sessions are in engine.py.
+The client's sender thread (sender.py) uses this as its transport. A *server* is the actor with a member's state
+machine. A *relay* is an actor that forwards the calls of one node's clients in bulk.
 """
 
 from __future__ import annotations

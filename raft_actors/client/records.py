@@ -1,6 +1,7 @@
-"""Builds one row per operation for a recorded run (recording/schema.py, frame `ops`).
+"""Logs each client operation as one table row, if the group was started with `record_dir`.
 
-The recorder decides where rows are stored. The caller passes in `measure`, which interprets results.
+A row says what was requested, when, and with which result (table `ops` in recording/schema.py). `raft_actors.analysis`
+later checks these rows for linearizability and computes latencies from them.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Decides whether calls to a server on another node go through this node's relay (docs/internals/adr/0035).
 
+A *relay* is an actor that takes the calls of a node's client processes over a Unix socket, and forwards many of them in
+one Ray call. That saves CPU time under load, but adds a hop. ray_servers.py keeps one `RelayRoute` per server.
+
 The relay is used only while this process is busy, and at least `BUSY_PROCESSES_MIN` processes of the node are busy with
 the same server.
 
 Calling threads only read and write single attributes here, so they never wait for a lock, and Ctrl-C cannot leave an
 update half done. All other work happens in `poll`, on the lookup thread, and only while this process is busy.
-
-This module does not use Ray, retry calls or interpret them.
 """
 
 from __future__ import annotations

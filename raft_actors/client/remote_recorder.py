@@ -1,6 +1,8 @@
 """Sends the rows that a process records to the group's recorder actor.
 
-See also: cluster/recorder.py has the actor that writes the run, and recording/schema.py defines the rows.
+A group that was started with `record_dir` logs every client operation as a table row, for later analysis; the whole
+recording is a *run*. Each process buffers its rows here, and a thread sends them to the actor that writes the files
+(cluster/recorder.py). Times are converted to that actor's clock.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ servers, which multiplies their work and delays answers further, until nothing g
 TCP's does (RFC 6298). It is the mean response time plus four deviations, at least twice the mean, and is doubled while
 no answer arrives in time. Late answers are included in the mean, because they show that the group is slow. Missing
 answers are not included, so a crashed leader is still suspected quickly.
-
-This module knows nothing about operations or calls.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ A calling thread encodes its operation and queues it. Only the sender thread tou
 corrupt the engine's state (hazards.md#ctrl-c). While the sender thread sleeps, a blocking caller may use the fast path,
 and send the first attempt itself (direct.py).
 
-See also: engine.py makes the decisions, ray_servers.py calls Ray, and futures.py runs user code.
+The *engine* (engine.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
 """
 
 from __future__ import annotations
@@ -430,16 +430,16 @@ class GroupClient:
 
     def _put(self, message: _Message) -> None:
         self._inbox.append(message)
-        self._ring()
+        self._wake_sender()
 
-    def _ring(self) -> None:
+    def _wake_sender(self) -> None:
         """Wake the sender thread, unless it has already emptied the inbox."""
         if self._inbox:
             self._wake()
 
     def _iteration_ended(self, loop: asyncio.AbstractEventLoop) -> None:
         self._waking_loops.discard(loop)
-        self._ring()
+        self._wake_sender()
 
     def _wake(self) -> None:
         if self._wakeup.empty():
@@ -507,7 +507,7 @@ class GroupClient:
                     return
                 self._inbox.popleft()
                 self._begin_call(call)
-                self._ring()
+                self._wake_sender()
         except queue.Empty:
             pass
         finally:

@@ -1,7 +1,7 @@
 """A client's Unix socket connection to a server on the same node (docs/internals/adr/0022).
 
-See also: ray_servers.py chooses the server, protocol/client_messages.py defines the messages, and
-application/client_listener.py is the server's side.
+A call on this socket costs much less CPU time than a Ray call, so ray_servers.py prefers it. Each call and each answer
+is one numbered frame. application/client_listener.py is the server's side.
 """
 
 from __future__ import annotations
@@ -124,10 +124,10 @@ class ServerLink:
         self._sending = threading.Lock()
         """Fault injection and pings send from other threads. A call that finds this lock held is not sent."""
         self._calls: Waits[IpcFrame] = Waits()
-        self._rests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._unsent: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         """Bytes that did not fit into the socket, and the frames after them. None stops the writer thread."""
-        self._rests_begun = self._rests_written = 0
-        """How many items callers have put into `_rests`, and how many the writer thread has sent. If the two are equal,
+        self._unsent_queued = self._unsent_written = 0
+        """How many items callers have added to `_unsent`, and how many the writer has sent. If the two are equal,
         a caller may write to the socket directly."""
         self._spare: list[_DirectConnection] = []
         """Idle connections for `exchange`. None of them has a partial or unanswered frame."""
@@ -137,7 +137,7 @@ class ServerLink:
         try:
             _LinkThread(target=self._read, name="raft-server-link", daemon=True).start()
         except RuntimeError:  # this process has no thread left
-            self._rests.put(None)
+            self._unsent.put(None)
             raise
 
     def call(self, kind: IpcKind, payload: bytes) -> Future[bytes]:
@@ -191,7 +191,7 @@ class ServerLink:
     def _send(self, frame: bytes) -> bool:
         """Send or queue the frame. Returns whether any of it may arrive."""
         sent_bytes = 0
-        if self._rests_begun == self._rests_written:
+        if self._unsent_queued == self._unsent_written:
             try:
                 sent_bytes = self._socket.send(frame, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
             except BlockingIOError:
@@ -199,17 +199,17 @@ class ServerLink:
             except OSError:
                 return False
         if sent_bytes < len(frame):
-            self._rests_begun += 1
-            self._rests.put(frame[sent_bytes:])
+            self._unsent_queued += 1
+            self._unsent.put(frame[sent_bytes:])
         return True
 
     # -- the reader and writer threads --------------------------------------------------------------------------------
 
     def _write(self) -> None:
         try:
-            while (rest := self._rests.get()) is not None:
+            while (rest := self._unsent.get()) is not None:
                 self._socket.sendall(rest, socket.MSG_NOSIGNAL)  # SIGPIPE could kill the user's program
-                self._rests_written += 1
+                self._unsent_written += 1
         except OSError:  # the reader thread fails the calls in flight
             self.close()
 
@@ -232,7 +232,7 @@ class ServerLink:
 
     def _end(self) -> None:
         self.close()
-        self._rests.put(None)
+        self._unsent.put(None)
         self._calls.end_all()
         self.ended.set_result(None)
 

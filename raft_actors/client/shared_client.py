@@ -1,7 +1,8 @@
 """Shares one `GroupClient` among all clients of the same group in a process.
 
-In this module, a *caller* is such a shared `GroupClient`. See also: engine.py (retries, sessions) and sender.py
-(threads, batches).
+A `GroupClient` (sender.py) owns a sender thread and a session, so sharing it saves threads and makes batches larger.
+This module calls the shared object a *caller*. `SharedClient` is a counted reference to it, and `Requester` adds one
+client's default timeout and recording.
 
 Two processes must never share a session, because they would use the same sequence numbers for different commands. So a
 forked child starts without callers, and a `SharedClient` creates a new caller in the child if Ray is usable there

@@ -1,7 +1,5 @@
 """Starts, finds, supervises and stops groups of Raft peers on a Ray cluster.
 
-Never:  the Raft protocol, on-disk formats, or the logic of a state machine.
-
 Each folder holds the code of one kind of process, and imports only from the lines below its own:
 
     caller/     the driver, task or actor that starts, changes, backs up or stops a group

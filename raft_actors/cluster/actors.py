@@ -1,6 +1,8 @@
-"""Finds, creates and kills a group's named actors.
+"""Finds, creates and kills the named Ray actors of a group's members.
 
-See also: where a member runs (placement.py), when a member is created (keeper/machine.py, keeper/plan.py).
+Each member is two actors on one node: the *peer* runs Raft, and the *server* holds the state machine. The *keeper*, the
+actor that supervises the group, manages them through `Actors`. A *pin* is the actor options that tie an actor to a
+node.
 
 Ray puts a constructor argument above 100 kB into its object store, where the argument is lost when the process that
 passed it exits. The actor then cannot restart. A state machine's class can be that large, for example if a script

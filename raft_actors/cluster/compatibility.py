@@ -1,6 +1,7 @@
 """Checks that a start's version and options fit the settings in a data directory or an archive. Does no I/O.
 
-See also: the keeper's other checks of a start (keeper/admission.py).
+A start runs these checks before it resumes or restores stored data. The *settings* are the state machine's limits and
+version, which are fixed when the group is created.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""The terms in which the keeper and its callers describe the state of a group's members.
+"""Types and constants that describe the state of a group's member actors.
 
-Never:  Ray. The keeper's decisions (keeper/plan.py) import this module, and the simulator runs them without Ray.
+The keeper (the actor that supervises the members) and its callers share them. They have a module of their own so that
+the keeper's decision logic can be imported, and simulated, without Ray.
 """
 
 from __future__ import annotations

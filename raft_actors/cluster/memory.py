@@ -1,6 +1,7 @@
 """Finds out whether Ray's memory monitor is killing an actor of ours (docs/internals/adr/0052).
 
-Never:  a task or a call to an actor. Only Ray's head is asked, because any process on the node may be the next victim.
+`status` uses this to explain why a member keeps restarting. Only Ray's head is asked, because a task or an actor on the
+affected node may be the monitor's next victim.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Inspects a Ray cluster: its live nodes, the state of an actor, and where a group's data directories are.
 
-Never:  choosing a member's node (placement.py); killing an actor that may still start.
+The keeper (the actor that supervises a group) uses this to find each member's data before it starts the member there. A
+*probe* is a Ray task that lists the group's directories on one node, and `survey` runs one on each node. A *pin* is the
+actor options that tie an actor to a node.
 """
 
 from __future__ import annotations

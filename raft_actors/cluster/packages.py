@@ -1,7 +1,8 @@
 """Sends this process's own packages to the nodes that lack them (docs/internals/adr/0052).
 
-Never:  installing raft-actors or a user's module from a package index, which may have other code under that name;
-        passing on the variables or the `working_dir` of a job.
+So a driver can start a group on nodes that have only Ray. raft-actors and the user's modules travel as files, because a
+package index may have other code under their names. The job's variables and `working_dir` are not passed on. The
+*keeper* is the actor that creates and supervises the group's members.
 
 There are two cases. A start inspects every node, and gives the keeper a runtime environment with whatever one of them
 lacks (`environment_for_keeper`). The members, probes and relays inherit that environment. Any process may also meet a

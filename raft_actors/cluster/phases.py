@@ -1,7 +1,6 @@
 """The phases of a group's start and of its keeper, as `on_progress` and `status` report them.
 
-See also: the loop that polls the keeper (caller/lifecycle.py), how the command line shows the phases
-          (kv/cli/progress.py).
+The *keeper* is the actor that creates and supervises the members. `start` polls it for its phase (caller/lifecycle.py).
 
 A report is one line of text, "PHASE" or "PHASE: DETAIL", such as "starting members: 2 of 3 ready". A start skips the
 phases that it does not need, and never reports an earlier phase after a later one.

@@ -1,6 +1,8 @@
 """Chooses each member's node, and warns of the failures that a new group's placement would not survive.
 
-Never:  inspecting nodes (nodes.py) or creating actors (actors.py). The functions here have no side effects.
+The keeper (the actor that supervises the members) calls these pure functions with the `NodeReport`s of nodes.py, which
+list the data directories on each node. A member with data must run where its data is; new members are spread over the
+machines. A *pin* is the Ray actor options that tie a member to its node.
 
 Members are pinned by address or by label, never by node id, because a machine gets a new node id when it restarts.
 """

@@ -1,6 +1,8 @@
-"""Records a run of a group. One actor writes the files, and a `RemoteRecorder` in each client process sends it rows.
+"""The actor that records a group's activity for later analysis, if the group was started with `record_dir`.
 
-See also: what a row means (raft_actors/recording/schema.py), the files (recording/recorder.py).
+A *run* is one such recording: a directory of tables (raft_actors/recording/schema.py) that `raft_actors.analysis` loads
+into pandas. Client processes send the actor one row per operation, and the actor polls the members for their events and
+gauges. All rows carry times of one clock, the recorder's.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Injects faults from any driver: `raft_actors.faults.connect(name)`.
+"""The public API of fault injection: `raft_actors.faults.connect(name)` returns a `Faults` handle, in any driver.
 
-See also: how faults are carried out (injector.py, node_agent.py).
+For example, `faults.isolate(0)` cuts member 0 off, and `faults.heal()` ends that. The handle forwards each call to the
+group's *injector* actor (injector.py). A member has two processes: its *peer* runs Raft, its *server* the state
+machine.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ Only: TypeAlias = Literal["peer", "server"]
 """One of a member's two processes."""
 
 TALK_S: Final = 15.0
-"""Seconds that the injector may take to bring a change to all processes."""
+"""Seconds that the injector may take to distribute a rule change to all processes."""
 FOR_S: Final = 60.0
 """Default duration of a process fault, in seconds."""
 POLL_S: Final = 0.02

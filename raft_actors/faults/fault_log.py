@@ -1,6 +1,7 @@
-"""The record of a run's faults: when each began and ended, and whether it took effect.
+"""The fault injector's list of the faults that it has injected: when each began and ended, and whether it took effect.
 
-Never:  injecting faults (injector.py, node_agent.py), clocks.
+injector.py keeps one `FaultLog`. A network fault is a set of *rules*, such as "drop 10 % of the messages from 0 to 1".
+A rule's *scope* is the messages that it matches, and it *touches* those that it drops, delays or duplicates.
 
 A fault that does nothing lets a test pass without testing anything. A network fault took effect if each of its rules
 touched at least one message in its scope while in force; it definitely did not if a rule let `CALLS_ENOUGH` messages

@@ -1,7 +1,8 @@
-"""A group's fault injector: an actor that holds the plan and distributes it to all processes.
+"""The fault injector: one actor per group, which holds the network fault rules and distributes them to all processes.
 
-See also: what a rule does (network/fault_rules.py, network/fault_plan.py), how calls travel (network/faulty_wire.py),
-          what is done to processes (process_faults.py).
+Users control it through `Faults` (control.py). Every member and client process *subscribes* by long polling: it sends a
+*report* with its message counts, and gets the current rules back as *orders*, which it applies to its own calls. Kills,
+pauses and disk faults are passed on to process_faults.py.
 
 A rule change returns once all awake processes have applied it, so later messages meet the new rules. A process is awake
 while it keeps polling for orders; otherwise it is dead or paused. A restarted process gets its orders before it sends

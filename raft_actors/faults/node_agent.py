@@ -1,6 +1,7 @@
 """An actor that injects process, disk and memory faults on its own machine. The faults are real, not simulated.
 
-See also: choosing the target and the time (process_faults.py).
+The fault injector (process_faults.py) creates one agent per Ray node, and tells it which pids to act on. A *lasting*
+fault has a duration, and a *subject* that says what it affects: the process's running, its disk, or the object store.
 
 The agent kills only Ray workers and the raylet that started it, each by pid and only after checking what the process
 is. A lasting fault is undone when it expires or on `end_all`. A pause or a disk failure expires on time even if the

@@ -1,6 +1,8 @@
-"""Process, disk and node faults: finds the target and its agent, and tracks each fault's end and effect.
+"""The part of the fault injector that kills, pauses and slows a member's processes, or breaks its disk or node.
 
-See also: signals and files (node_agent.py): an agent knows pids, and nothing of faults.
+For `kill(0)`, `ProcessFaults` finds the pids and the Ray node of member 0, asks that node's *agent* actor
+(node_agent.py) to send the signal, and logs whether the fault took effect. A *lasting* fault, such as a pause, is
+tracked until it ends. The argument `node` names a member (`0`) or its server (`"s0"`), as in the network rules.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""How a call reaches another process, with and without faults: names, lookups, bounds, and the fault model.
+"""Helpers for calling other processes through Ray: actor names, lookups, timeouts, and injected network faults.
 
-Never:  what a call means. Peers, servers and clients all use this folder, and know nothing of each other.
+Raft peers, servers and clients all use this package. It treats their messages as opaque bytes.
 """
 
 from __future__ import annotations

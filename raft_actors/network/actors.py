@@ -1,10 +1,10 @@
-"""This process's connection to Ray: its state, actor lookup by name, calls with timeouts, and the wire.
+"""Wrappers around Ray's API: checking the connection, finding and creating named actors, and calls with timeouts.
 
-See also: the called actor and the purpose (peer/transport.py, client/ray_servers.py), faults (network/faulty_wire.py),
-          how a wait for Ray's head is bounded (head.py).
+The rest of the library uses these instead of `ray.get_actor` and `ray.get`, so that a public call raises
+`HeadUnreachable` instead of hanging when Ray's head node is down (head.py).
 
-`Wire` is the seam where a group started with `faults=True` drops, delays and holds calls. All other groups use
-`DIRECT`, which cannot inject faults.
+Raft messages and client calls leave through a `Wire`. A group started with `faults=True` uses one that drops, delays
+and holds calls (faulty_wire.py). All other groups use `DIRECT`, which passes calls straight to Ray.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def reject_in_a_fork() -> None:
 
 @lru_cache(maxsize=1)
 def _head_of(name: str) -> Head:
-    """Each connection has its own: a probe of the last one may hang on."""
+    """Returns the `Head` of this Ray connection. Each has its own, because a probe of an old one may still hang."""
     return Head(ray.util.list_named_actors, lambda: connection() == name)
 
 
@@ -328,7 +328,7 @@ def begin_named(name: str, method: str, *arguments: Any) -> Any:
 # -- the wire ---------------------------------------------------------------------------------------------------------
 
 Begin: TypeAlias = Callable[[], Future[Any]]
-"""Makes the call. May raise what Ray raises when it takes no more calls for that actor."""
+"""A function that starts a Ray call. It raises if Ray accepts no more calls for that actor."""
 Ended: TypeAlias = Callable[[Future[Any]], None]
 """Called once with the finished future, in any thread. Must only record the result."""
 
@@ -350,7 +350,7 @@ def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
 
 
 class Wire(Protocol):
-    """How calls leave a process."""
+    """The transport of a process's outgoing calls, where faults can be injected."""
 
     def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
         """Make a call with `size_bytes` of arguments. Exceptions from `begin` propagate if it runs synchronously."""

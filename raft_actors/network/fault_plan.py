@@ -1,7 +1,8 @@
-"""The fault model: decides each message's outcome from the rules and from a random generator that the caller passes in.
+"""Network fault injection: holds the active rules, and decides whether a message is delivered, delayed or lost.
 
-Never:  which rules there are (fault_rules.py), carrying a message, clocks, a random generator of its own. The carrier
-        does what a message's outcome says: the simulated network, and the wire between real actors.
+A test calls methods such as `partition` or `drop` (class `Words`), which add rules to a `Plan`. The real transport
+(transit.py) and the simulator then ask `Plan.outcome` for each message, and pass in the random generator. A *link* is a
+pair of sender and receiver; a *part*, or leg, is a call's request or its reply.
 
 Precedence: a message is cut if any cut, isolation or partition matches it, and a cut that drops overrides a cut that
 holds. Within each other kind the newest matching rule wins, and the kinds combine: one rule may delay a message and
@@ -245,7 +246,7 @@ class Words(Generic[Added]):
 
 @dataclass(slots=True)
 class Plan(Words[tuple[Rule, ...]]):
-    """Rules in force, and counts of what they did. A word returns the rules that it adds, for `remove`."""
+    """The active rules, and counts of their effects. Each fault method returns the rules that it adds, for `remove`."""
 
     rules: tuple[Rule, ...] = ()
     """The rules, oldest first. They are immutable, and can be sent to another process and passed to `set_rules`

@@ -1,6 +1,8 @@
-"""The wire of a group that was started with `faults=True`, and the injector that it follows.
+"""Applies injected network faults to the outgoing Ray calls of one process, in a group started with `faults=True`.
 
-See also: which faults there are (fault_rules.py, fault_plan.py).
+Raft peers and clients send each call through a `Wire` (actors.py). `FaultyWire` drops, delays, duplicates or holds the
+request and the reply. It gets the rules from the *injector*, the actor that `raft_actors.faults` controls. A *node* is
+here a member or a labelled client.
 
 These calls keep the guarantees of Ray's calls, so a fault produces only schedules that Ray could produce too. A call
 ends at most once for its caller. A lost answer does not tell whether the call ran. A call to a dead process fails, cut
@@ -50,7 +52,7 @@ log: Final = logging.getLogger(__name__)
 
 @dataclass(slots=True, eq=False)
 class _Call:
-    """One call and what its caller was told."""
+    """The state of one call that passes through the fault rules."""
 
     dst: Node
     method: str
@@ -63,7 +65,7 @@ class _Call:
 
 
 class FaultyWire:
-    """Sends one node's calls through the fault plan (wire.Wire). Thread-safe."""
+    """A `Wire` that applies the fault rules to one node's calls. Thread-safe."""
 
     def __init__(self, node: Node, rng: Random) -> None:
         self.node = node

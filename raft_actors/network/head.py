@@ -1,6 +1,7 @@
 """Deadlines for calls that need Ray's head (the GCS), which Ray lets hang for a minute while the head is lost.
 
-Never:  Ray itself, and which of its calls need the head (actors.py; tests/repository has the list).
+With these deadlines, a public call such as `kv.connect` raises `HeadUnreachable` instead. actors.py wraps Ray's calls
+in them.
 
 A public call opens a *scope* with its timeout. In a scope, a request to the head runs in a thread, and the caller waits
 for it, and for actors, in short slices. Between slices it sends a *probe*, the cheapest request there is. It gives up
@@ -31,9 +32,9 @@ LOG: Final = logging.getLogger(__name__)
 SILENCE_S_MIN: Final = 2.0
 """A head that is silent for less than this is only busy, however short the caller's timeout."""
 SILENCE_S: Final = 5.0
-"""The silence that ends a call without a timeout."""
+"""Seconds without an answer from the head after which a call that has no timeout fails."""
 SILENCE_S_MAX: Final = 30.0
-"""The silence that ends every call: after 60 s Ray ends the process, which then cannot handle an error."""
+"""Seconds without an answer after which every call fails. After 60 s, Ray itself would end the process."""
 POLL_S: Final = 0.1
 PROBE_INTERVAL_S: Final = 0.25
 STALLED_S: Final = 0.3
@@ -117,7 +118,7 @@ class Head:
 
 
 def _in_thread(name: str, request: Callable[[], T]) -> Future[T]:
-    """A thread pool will not do: Python joins its threads at exit."""
+    """Runs the request in a new daemon thread. A thread pool would not do, because Python joins its threads at exit."""
     answer: Future[T] = Future()
 
     def run() -> None:
@@ -151,7 +152,7 @@ _scope: ContextVar[_Scope | None] = ContextVar("head scope", default=None)
 
 @contextmanager
 def scope(head: Head, timeout_s: float | None, silence_s: float | None) -> Iterator[None]:
-    """Opens a scope; `connection.head_timeout` explains the arguments."""
+    """Opens a scope; `actors.head_timeout` explains the arguments."""
     outer = _scope.get() or _Scope(head, math.inf, SILENCE_S)
     deadline_s = outer.deadline_s if timeout_s is None else min(outer.deadline_s, time.monotonic() + timeout_s)
     if silence_s is None:

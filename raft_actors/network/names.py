@@ -1,6 +1,7 @@
-"""Names that all processes of a Ray cluster agree on.
+"""Builds and parses the Ray names of a group's actors, by which every process finds them.
 
-Never:  looking anything up.
+Each member has a *peer* (Raft) and a *server* (the state machine). Each group has a *keeper*, which supervises the
+members, and optionally a recorder and a fault injector.
 """
 
 from __future__ import annotations

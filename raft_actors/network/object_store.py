@@ -1,4 +1,4 @@
-"""Slices of a snapshot through Ray's object store.
+"""Puts a *slice* (a byte range) of a snapshot into Ray's object store, and gets it in the receiving process.
 
 A reference is a cache, and may be lost at any time: the Ray worker that owns it dies, the object is evicted, the store
 is full. So every wait for a reference has a timeout, after which the receiver requests a smaller slice inline.

@@ -1,7 +1,4 @@
-"""Calls that wait for an answer, by request number.
-
-Never:  how a question travels, deadlines.
-"""
+"""A table that matches answers to pending requests by number, for code that has many requests in flight."""
 
 from __future__ import annotations
 
@@ -53,4 +50,4 @@ class Waits(Generic[T]):
 
 
 class CallLost(Exception):
-    """A call that got lost on its way, or its answer."""
+    """A call's request or its reply was lost, so the call may or may not have run."""

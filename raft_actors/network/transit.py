@@ -1,6 +1,7 @@
-"""Messages in flight: each is delivered at once, delayed, held until a heal, or lost.
+"""Network fault injection: the queue of one process's messages that the fault rules have delayed or held.
 
-Never:  clocks and threads (faulty_wire.py tells the time and does what is due).
+faulty_wire.py passes in each request and reply (a call's two *legs*) with the time, and runs the deliveries that are
+due. The process polls the fault injector actor with a `Report`, and gets its rules back as `Orders`.
 
 A held message waits in the caller's process until the plan no longer holds it or a test releases it. A test can thus
 hold back one reply, watch what the group does without it, and then deliver it.
@@ -129,7 +130,7 @@ class Transit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Report:
-    """The state of one node, as its process sees it."""
+    """What a process reports to the fault injector with each poll."""
 
     node: Node
     process: str
@@ -146,7 +147,7 @@ class Report:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Orders:
-    """The rules from now on, and the outcomes of single messages."""
+    """The injector's answer to a poll: the current rules, and which held messages to deliver or drop."""
 
     version: int
     seed: str = ""

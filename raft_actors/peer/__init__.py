@@ -1,8 +1,7 @@
-"""Threads and time around one core.
+"""The *peer*: the Ray actor that runs Raft for one member, by connecting the pure core to disk, network and timers.
 
-Here:   one peer. Thread-free, clock-free classes that decide (engine, leadership, window, feed, membership), daemons
-        that drive them (runtime), and the interface to Ray (transport, actor).
-See also: rules of Raft (core), bytes on a disk (storage), starting and supervising peers (cluster).
+From the outside in: actor.py is the Ray actor, peer.py its lifecycle, runtime.py its daemon threads, and engine.py the
+single-threaded logic that calls raft_actors/core. The state machine is in another process (raft_actors/application).
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""`Peer` as a Ray actor. Nothing is decided here.
+"""The Ray actor of a Raft peer: its remote methods, its actor options, and its access to the node's files.
 
-Never:  Raft.
+The logic is in the base class `Peer` (peer.py). The callers are the other peers, the member's *application* (the actor
+with the state machine), and the *keeper* (the actor that supervises the group). Some methods are named after those of
+Ruaft, the Rust library that this project re-creates.
 """
 
 from __future__ import annotations

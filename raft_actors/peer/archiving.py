@@ -1,8 +1,12 @@
 """A peer's decisions about the group's archive: when it uploads, and when it rejects callers (docs/internals/adr/0038).
 
-Never:  threads, clocks, a bucket.
-See also: one step of an upload (uploads.py), what is uploaded (raft_actors/archive), waiting flushes
-          (application/flushes.py).
+The *archive* is the bucket to which the leader uploads its committed log and snapshots. The uploads since the group's
+start are a *generation*. A member rejects callers while the generation is *pending*, that is, not yet restorable from
+the bucket; once the group is *superseded*, because another cluster has taken the archive over; and, for writes, during
+a shutdown.
+
+`ArchiveControl` does no I/O. The peer's engine calls it, and the upload thread (uploads.py) takes an `UploadOrder` from
+`begin_step` and reports to `stepped`.
 """
 
 from __future__ import annotations

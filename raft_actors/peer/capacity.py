@@ -1,7 +1,8 @@
-"""How much more a member can take, by its disk and by the limit of its log (docs/internals/adr/0030).
+"""Computes how many more bytes of log entries a member can accept before its disk or its log is full.
 
-See also: what free space decides (core/free_space.py), measuring the disk (storage/wal.py), freeing space
-(snapshots.py).
+A member frees space by taking a snapshot, which itself needs space. So writes that *grow* the state are rejected early,
+while deletes and lease renewals still pass (docs/internals/adr/0030). The *reserve* is disk space that the member has
+allocated in advance. engine.py calls `Capacity.update` and passes the result to core/free_space.py.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ class Pressure(IntEnum):
 
     OK = 0
     LOW = 1
-    """It has less than twice the free space at which it is short, or its log is at three quarters of the limit."""
+    """Free space is below twice the threshold of SHORT, or the log is at three quarters of its limit."""
     SHORT = 2
-    """It has no free space for growth."""
+    """Writes that grow the state are rejected."""
     FULL = 3
-    """It takes no entries."""
+    """All entries are rejected."""
 
 
 _MEANING: Final = {
@@ -41,7 +42,7 @@ _MEANING: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DiskBudget:
-    """A member's disk, as its limits see it. All fields are bytes."""
+    """The sizes from which a member's disk limits are computed. All fields are bytes."""
 
     free: int
     """What the member can still write, its reserve included."""
@@ -54,7 +55,7 @@ class DiskBudget:
 
     @property
     def needed(self) -> int:
-        """Free space that growth must leave."""
+        """The free space below which writes that grow the state are rejected."""
         return self.next_snapshot + GROWTH_RESERVES * self.reserve
 
     @property
@@ -68,7 +69,7 @@ class DiskBudget:
 
     @property
     def step(self) -> int:
-        """A change of this size is worth a snapshot."""
+        """The smallest change in size that justifies a new snapshot."""
         return self.reserve // 4
 
     @property
@@ -87,7 +88,7 @@ class DiskBudget:
 
     @property
     def for_growth(self) -> int:
-        """A byte of growth takes space twice: in the log, and in the next snapshot."""
+        """Bytes by which the state may grow. Each takes space twice: in the log, and in the next snapshot."""
         return min((self.usable - self.needed) // 2, self.for_exempt)
 
     @property
@@ -96,7 +97,7 @@ class DiskBudget:
 
     @property
     def for_entries(self) -> int:
-        """An unfinished snapshot gives way to the log, though not at once. The rest is for votes and new terms."""
+        """Bytes available for entries of any class. Some space stays free for votes and new terms."""
         return min(self.free + self.unfinished - self.reserve * 3 // 8, self.free - self.reserve // 16)
 
 
@@ -116,7 +117,7 @@ class Capacity:
         self.free_space: FreeSpace | None = None
         self.pressure = Pressure.OK
         self.ample_while = range(0)
-        """Sizes of the log files at which the free space stays ample, so that an entry needs no `update`."""
+        """The log sizes at which free space is plentiful, so that appending an entry needs no `update`."""
 
     def update(
         self,
@@ -155,7 +156,7 @@ class Capacity:
 
     @property
     def warning(self) -> str | None:
-        """What is short, what follows from that, and what to do; None while nothing is."""
+        """Returns a message that says which resource is running out and what to do; None if there is enough."""
         free_space, pressure = self.free_space, self.pressure
         if free_space is None or pressure is Pressure.OK:
             return None

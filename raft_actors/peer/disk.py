@@ -1,6 +1,7 @@
-"""How the log's writes and the files of snapshots get to the disk.
+"""The two threads (*daemons*) that do a Raft peer's disk I/O: one writes the log, the other writes snapshot files.
 
-See also: what is written when (engine.py), how (raft_actors/storage), when a peer ends (peer.py).
+The peer's engine queues the writes. All queued log writes form one *group* with a single fsync, and the engine is told
+when they are durable. When the log is idle, a *synced mark* is appended for crash recovery.
 
 A thread that answers another peer must wait for the disk anyway. If no other thread is writing, it takes the disk's
 mutex and does the write, saving two thread hand-offs per AppendEntries (ADR 9). This is as safe as a single thread:

@@ -1,6 +1,8 @@
-"""Turns each effect that leaves the engine into a job for the daemon that performs it.
+"""Performs the actions (*effects*) that a peer's Raft logic requests: write to disk, call a peer, apply entries.
 
-See also: the daemons (runtime.py), decisions (engine.py).
+The Raft logic, `PeerEngine`, must never block. So `EffectRunner` puts each action into one of the `Queues`, from which
+a daemon thread takes it (runtime.py). `PendingReplies` carries results back to waiting threads. The *engine thread* is
+whichever thread is running the engine; the *application* is the process with the state machine.
 """
 
 from __future__ import annotations
@@ -271,7 +273,7 @@ class EffectRunner:
         self._ask_yes_or_no(to, "is_restorable", self._genesis.cluster_id, ended)
 
     def _ask_yes_or_no(self, to: MemberId, method: str, data: bytes, ended: Callable[[bool], None]) -> None:
-        """Any bytes are a yes."""
+        """Calls a peer. Any reply means yes, and no reply means no."""
         queues, transport = self._queues, self._transport
 
         def answered(answer: bytes | None) -> None:

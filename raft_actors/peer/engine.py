@@ -1,8 +1,10 @@
-"""One peer without threads: every decision between the core and the world.
+"""`PeerEngine`: the single-threaded logic of a Raft peer, around the pure Raft core.
 
-Never:  a thread, a file, Ray. `Ports` is the world (environment.py).
+The engine passes each event to `core.step`, and hands the resulting effects to `Ports` (environment.py), which does the
+I/O. It adds what the core leaves out: timers, limits on open calls, snapshots, free disk space, and the delivery of
+committed entries to the *application*, the process with the state machine.
 
-The simulator and the tests pump this class by hand; peer.py pumps it with daemons. They run the same code.
+In production the threads of runtime.py call the engine, one at a time. The simulator calls the same class directly.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ EVENT_CHECK_ENTRIES = 32
 """Number of entries checked after every event in a group with faults. An event seldom changes more, and checking a
 thousand entries would dominate the leader's work."""
 REPORT_INTERVAL_MS = 1000
-"""How often state_hashes that are not agreed yet are reported to the leader."""
+"""How often this member reports its unconfirmed state hashes to the leader."""
 FORGOTTEN_AT_ONCE = 2_000
 """Entries that one tick frees: a millisecond or two."""
 HOLD_OFF_TIMEOUTS = 3
@@ -116,7 +118,7 @@ class PeerEngine:
         return self._clock.now_ms()
 
     def deadline(self) -> tuple[int, Callable[[PeerEngine], None]] | None:
-        """Returns when to call which method: a leader feeds its standbys, the others campaign. For any thread."""
+        """Returns the next timer's time and callback: a leader's standby delay or the election timeout. Thread-safe."""
         if (due_ms := self._standbys_due_ms()) is not None:
             return due_ms, PeerEngine.standbys_due
         election = self.election_timer.deadline
@@ -139,7 +141,7 @@ class PeerEngine:
             for effect in step(self.state, following):
                 self._perform(effect)
             if isinstance(following, events.Durable):
-                self._leave(self._outbox.durable(following.seq))
+                self._send_released(self._outbox.durable(following.seq))
                 self.snapshots.durable()
         if self._standbys_due_ms() not in (None, due_ms):
             self._ports.timers_changed()
@@ -249,7 +251,7 @@ class PeerEngine:
             self._ports.timers_changed()
 
     def standbys_due(self) -> None:
-        """Feed the standbys, unless an earlier event has done so."""
+        """Send the delayed entries to the followers on standby (core/standby.py), unless an earlier event has."""
         self.handle(events.StandbysDue(now_ms=self._clock.now_ms()))
 
     def call_ended(self, rpc_id: RpcId, to: MemberId, envelope: Envelope | None) -> None:
@@ -434,7 +436,7 @@ class PeerEngine:
             case effects.Persist():
                 self._ports.write(effect)
             case effects.SendRequest() | effects.SendReply():
-                self._leave(self._outbox.push(effect))
+                self._send_released(self._outbox.push(effect))
             case effects.ProposalStarted(proposal_id=proposal_id, index=index, term=term):
                 self._ports.proposal_ended(proposal_id, application_messages.Started(index=index, term=term))
             case effects.ProposalRejected(proposal_id=proposal_id, reason=rejection, leader=leader):
@@ -483,7 +485,7 @@ class PeerEngine:
         if before is None or after is None or after.at_ms < before.at_ms:
             self._ports.timers_changed(is_redrawn=before is not None and rank is None)
 
-    def _leave(self, messages: list[Outgoing]) -> None:
+    def _send_released(self, messages: list[Outgoing]) -> None:
         """Send messages whose write is durable. A request that finds no free slot fails at once."""
         if not messages:
             return

@@ -1,8 +1,12 @@
-"""A peer's environment: options, node, other peers and application, and the engine's view of them (`Ports`).
+"""The interfaces through which a Raft peer does I/O, so that tests and the simulator can run it without Ray.
 
-See also: Ray (actor.py, transport.py), sockets (application_listener.py), what a peer does with them (peer.py).
+- `Transport`: calls to other peers, implemented by transport.py.
+- `ApplicationLink`: the connection to the process with the state machine, by application_listener.py.
+- `Environment`: the node's data directory, its marker files, and the archive's bucket, by actor.py.
+- `Ports`: the non-blocking actions that the peer's logic (engine.py) requests, by effect_runner.py.
 
-These are protocols, so that a peer and its threads can be tested without Ray.
+Of the marker files, STOPPED keeps a failed member down. COUNTS says that the group can be restored from its archive,
+and DEPOSED that another cluster has taken the archive over. STARTS lists the launches that have used the directory.
 """
 
 from __future__ import annotations
@@ -166,7 +170,7 @@ class Environment(Protocol):
 
 
 class Ports(HashPorts, SnapshotPorts, InvitationPorts, ArchivePorts, Protocol):
-    """The world as one peer sees it. Nothing here blocks, raises or calls back into the engine."""
+    """The actions that a peer's engine can request. None blocks, raises or calls back into the engine."""
 
     def write(self, persist: Persist) -> None:
         """Queue a write to the disk; `handle(Durable(seq))` follows."""

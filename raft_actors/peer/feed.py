@@ -1,14 +1,13 @@
 """Delivers committed entries to the application in order (Ruaft's apply daemon), and tracks whether it is alive.
 
-See also: what applying means (raft_actors/application/host.py on the other side).
+The *application* is the process with the state machine, and can crash independently of the peer. It connects
+(*attaches*) with a random *epoch*; calls of earlier epochs are ignored. engine.py asks `next_call` what to send. At
+most two calls are in flight, so that one is in transit while the other is applied.
 
-The application is a separate process that can crash independently. It attaches with a random epoch; calls of earlier
-epochs are ignored. At most two calls are in flight, so that one is in transit while the other is applied.
-
-Log time moves only while the leader's application takes commands (core/log_time.py). The application shows that by an
-answer that reaches the entry which was the log's last when it last showed that. An idle application answers probes, and
-a busy one has no moving target to catch up with. But the application shows nothing while it works through a long
-backlog, or while entries cannot be committed: its few proposals in flight then hold up all later commands.
+Leases must not expire while the leader's application cannot take their renewals (core/log_time.py), so `served_ms`
+records when the application last kept up. The feed notes the log's last index as a target. When the application has
+applied that index, `served_ms` advances and the feed notes the next target. An idle application gets empty calls
+(*probes*) for this. `served_ms` stands still during a long backlog, and while entries cannot be committed.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ PROBE_INTERVAL_MS: Final = 500
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ApplyCall:
-    """These entries are committed: one call to the application (`peer_protocol.Apply`)."""
+    """One call that delivers committed entries to the application (`application_messages.Apply`)."""
 
     call_id: int
     """Distinguishes this call's answer from answers to earlier calls."""
@@ -74,7 +73,7 @@ class ApplicationFeed:
         self.served_ms: int | None = None
         """When the attached application last showed that it takes commands; None if it has not."""
         self._target_index: LogIndex | None = None
-        """The applied index with which it next shows that it takes commands; None before its first answer."""
+        """The applied index at which `served_ms` next advances; None before the application's first answer."""
 
     def absent_ms(self, now_ms: int) -> int:
         """Returns how long the application has been detached or has left a call unanswered; 0 if neither."""

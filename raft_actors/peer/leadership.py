@@ -1,6 +1,7 @@
-"""The election timer, the health check that makes an unfit leader step down, and a full leader's successor.
+"""Three helpers with which a peer's engine (engine.py) decides when leadership should change.
 
-See also: handling timeouts and silent voters (core/election.py), acting on bad health (engine.py).
+`ElectionTimer` draws the random election timeouts. `LeaderHealth` tells a leader to step down if its disk hangs or its
+*application* (the process with the state machine) is absent. `Successor` picks a new leader if this one's disk is full.
 
 The core ignores outdated timer ids, so a timer that fires while its restart is pending does no harm (Ruaft
 calls this its most difficult part).
@@ -97,7 +98,7 @@ class LeaderHealth:
 
 
 OWN_QUESTION: Final = -1
-"""The id of a question that no other process waits for."""
+"""The request id of a transfer that the leader starts by itself, so that no caller waits for the answer."""
 HAND_OVER_PAUSE_MS: Final = 3_000
 """Pause between two attempts to hand over. A leader takes no write during one, not even a renewal."""
 

@@ -1,7 +1,8 @@
-"""The leader's view of the members and their progress, and the invitations by which new directories join.
+"""Two duties of a leader: reporting the group's members with their lag, and inviting newly added members.
 
-See also: membership changes (core/membership.py), requesting them across processes (cluster/caller/membership.py);
-          what the invited peer does with the genesis record (peer.py).
+`Membership` is the report, from which callers and the keeper (the supervising actor) plan changes. A *slot* is a
+member's number, and a *directory* is its data directory, which has a random id. An *invitation* carries the *genesis*,
+the log's first record, which holds the cluster id.
 
 A newly added directory holds nothing, not even the cluster id; its peer is `uninitialised` and obeys no leader. The
 leader that added it may crash before inviting it, so *every* leader invites each listed member that does not answer.
@@ -61,7 +62,7 @@ class Membership:
         return len(self.lines) - len(self.moves)
 
     def line(self, member_id: int) -> MemberLine | None:
-        """The line of this slot, or None."""
+        """Returns the member in this slot, or None."""
         return next((member for member in self.lines if member.member_id == member_id), None)
 
 

@@ -1,6 +1,8 @@
-"""A peer's lifecycle: bring-up, states, bootstrap, failure, kill. A plain class; actor.py exposes it to Ray.
+"""`Peer`: the lifecycle of one Raft node, from opening its data directory to failure or shutdown.
 
-See also: Raft (core), threads of a running peer (runtime.py), what a peer says of itself (status.py).
+actor.py exposes this class to Ray. A peer with an empty directory is *uninitialised* until it receives the *genesis*,
+the log's first record, by `bootstrap` or `join`. A running peer passes its calls to a `Runtime`, which owns the daemon
+threads (runtime.py). The states are:
 
     starting -> uninitialised -> running   ("recovering" while its own log does not list its directory)
         any  -> failed     broken invariant, damage, a dead daemon: says why, answers questions, runs again only when
@@ -239,7 +241,7 @@ class Peer:
             genesis = decode_genesis(data)
         except CodecError as malformed:
             return f"no genesis record: {malformed}"
-        rejection = self._found(genesis, lambda: self._status.why_not_restored(genesis))
+        rejection = self._initialise(genesis, lambda: self._status.why_not_restored(genesis))
         if rejection is None and (runtime := self.runtime) is not None:
             runtime.run(lambda engine: engine.schedule_first_election())
         return rejection
@@ -248,16 +250,16 @@ class Peer:
         """Accept a leader's invitation if this directory is empty; otherwise ignore it (hazards.md#message-never-sent,
         case a).
 
-        The genesis record's line for this slot is irrelevant: a directory added later does not appear in it, and
+        The genesis record's entry for this slot is irrelevant: a directory added later does not appear in it, and
         counts towards no majority until the log says so (hazards.md#removed-member-must-lead).
         """
         try:
             join = decode_join(data)
         except CodecError:
             return
-        self._found(join.genesis, lambda: self._status.why_not_invited(join))
+        self._initialise(join.genesis, lambda: self._status.why_not_invited(join))
 
-    def _found(self, genesis: Genesis, why_not: Callable[[], str | None]) -> str | None:
+    def _initialise(self, genesis: Genesis, why_not: Callable[[], str | None]) -> str | None:
         """Initialise the directory with `genesis` unless `why_not` objects. Returns None if done, now or earlier.
 
         A concurrent call is rejected instead of waiting, because the first call may hang on the disk.
@@ -450,7 +452,7 @@ class Peer:
     def ask(
         self, question: Callable[..., Question], timeout_s: float
     ) -> Answer | application_messages.NotLeader | None:
-        """Put a question to the leader, such as `partial(TransferRequested, to=directory_id)`.
+        """Send a request to the Raft core of the leader, such as `partial(TransferRequested, to=directory_id)`.
 
         Returns None on timeout: the request may be done or still running. Raises `ConfigError` if it is malformed.
         """
@@ -546,7 +548,7 @@ class Peer:
         return state.current_term, state.role is Role.LEADER
 
     def describe(self) -> OwnDescription:
-        """Identity of this peer, and what it holds."""
+        """Returns this peer's identity, lifecycle state and configuration."""
         runtime = self.runtime
         with self._lock:
             return self._status.describe(None if runtime is None else runtime.engine.state)

@@ -1,6 +1,8 @@
 """The named daemon threads that drive a running peer's engine.
 
-See also: decisions (engine.py and core), bring-up and states (peer.py), Ray (transport.py, actor.py).
+The *engine* (engine.py) is the peer's Raft logic, which is single-threaded and never blocks. `Peer` creates one
+`Runtime` and passes it every incoming call, from other peers and from the *application*, the process with the state
+machine. The daemons are named after those of Ruaft, the Rust library that this project re-creates.
 
 Data flows one way. Handler threads, timers, the disk and finished calls put jobs into the inbox. The thread that holds
 the engine's mutex is the engine thread, and steps the engine (work_queues.py). The engine's ports fill the queues of
@@ -124,7 +126,7 @@ class Runtime:
             Daemon(ENGINE_DAEMON, self._run_engine, self._daemon_died, queues.inbox.wake),
             *writers,
             Daemon("election timer", self._watch_deadlines, self._daemon_died, queues.wake_timers),
-            Daemon("heartbeats", self._beat, self._daemon_died, queues.wake_timers),
+            Daemon("heartbeats", self._run_heartbeats, self._daemon_died, queues.wake_timers),
             Daemon(queues.calls.name, queues.calls.run, self._daemon_died, queues.calls.wake),
             Daemon(queues.applies.name, queues.applies.run, self._daemon_died, queues.applies.wake),
             Daemon("verify authority", self._watch_reads, self._daemon_died, queues.waiting.has_deadlines.set),
@@ -420,7 +422,7 @@ class Runtime:
                     reported, wait_s = deadline, TICK_S
                 self._queues.timers.wait(min(wait_s, self._config.election_timeout_ms_min / 1000))
 
-    def _beat(self, stop: threading.Event) -> None:
+    def _run_heartbeats(self, stop: threading.Event) -> None:
         """Emit one event per heartbeat interval, except on a follower: leaders broadcast, candidates retry."""
 
         def speaks() -> bool:

@@ -1,7 +1,8 @@
-"""Snapshot files of one peer: written by its snapshot daemon, read by peers that lag and by its own application.
+"""Writes and reads a Raft peer's snapshot files one *slice* (a byte range with checksums) at a time.
 
-See also: when a snapshot is taken, offered or given up (snapshots.py, core), what is in a file (raft_actors/storage),
-          where the bytes go (actor.py).
+Each snapshot that is being written is a numbered *job*. The peer's engine issues *orders* for it (store a slice,
+finish, abandon), which the snapshot thread executes with `SnapshotFileWriter`. `SnapshotSliceReader` serves slices to
+lagging peers, and to the member's own state machine process when that restores.
 
 The file is authoritative. The object store holds only a copy of one slice, which may be lost at any time. The reader
 then requests that slice again, so its latest slice is kept here. A process thus holds one slice per reader, never the

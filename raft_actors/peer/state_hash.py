@@ -1,7 +1,7 @@
-"""Members compare what they computed (hazards.md#copied-state): the state hash, a hash over all entries and their
-results.
+"""Detects a member whose state has diverged, for example through a non-deterministic state machine, and stops it.
 
-See also: how a state hash is computed (raft_actors/application/host.py).
+The peer's engine drives `HashWatch`. An *application* is the process with a member's state machine, a *checkpoint* is
+its state hash at one log index, and a *directory* id identifies a member by its disk.
 
 Every application hashes each entry *and its results* into a state hash. Members report the state hash to the leader at
 every multiple of 1,024. A value is *agreed* when a majority of the voters reports it at one index. Only members that
@@ -144,10 +144,10 @@ def _forget_oldest(by_index: dict[LogIndex, T]) -> None:
 
 
 class HashPorts(Protocol):
-    """The part of the engine's world that the comparison needs."""
+    """The actions that the comparison requests from the peer."""
 
     def report_hashes(self, to: MemberId, report: HashReport) -> None:
-        """Call a peer; whether it arrives does not matter: what is not agreed is reported again."""
+        """Send a report to a peer. It may be lost, because unconfirmed hashes are reported again."""
 
     def failed(self, why: str) -> None:
         """This member must stop."""
@@ -164,8 +164,9 @@ class HashWatch:
         self._computed_by = state.directory_id
         """The member that computed our application's state, as far as it is not agreed."""
         self._copied_to = LogIndex(0)
-        """The applied index at which a restored state attached. Agreement up to here does not vouch for that state: it
-        may have diverged between the agreed point and the snapshot."""
+        """The applied index of a state that was restored from a snapshot. Agreement up to this index does not confirm
+        that state: it may have diverged between the agreed checkpoint and the snapshot.
+        """
 
     @property
     def in_doubt(self) -> bool:

@@ -1,6 +1,7 @@
 """What a peer reports about itself: its lifecycle state and the cause, its identity, its progress, and its events.
 
-See also: when a state is entered or left (peer.py), collecting the events (cluster/recorder.py).
+peer.py keeps a `PeerStatus` and answers `describe` and `status` with the dictionaries defined here; `kv.status` shows
+them. `EventJournal` logs events such as role changes, and keeps them for the recorder actor (cluster/recorder.py).
 
 Logging: INFO is quiet (roles, states, configuration, errors), DEBUG traces messages and writes. Every line carries
 group, member and term.
@@ -135,7 +136,7 @@ class ProcessRow(TypedDict):
 
 
 class OwnDescription(TypedDict):
-    """Identity of a peer, and what it holds."""
+    """A peer's identity, lifecycle state and configuration."""
 
     group: str
     member_id: MemberId
@@ -186,7 +187,7 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     pressure: str
     """A name of `Pressure`, in lower case."""
     warning: str | None
-    """What is short, unless the pressure is "ok"."""
+    """Which resource is running out; None if the pressure is "ok"."""
     path: str
     """Its data directory."""
     disk_free_bytes: int

@@ -1,6 +1,7 @@
-"""Other peers as Ray actor handles. A lost reply is a normal outcome.
+"""Sends a Raft peer's encoded messages to the other peers as Ray actor calls.
 
-See also: deadlines and slots (window.py), when names are looked up (network/lookups.py), what the bytes mean.
+A background thread resolves the peers' names to handles. A call that fails ends with None instead of an exception,
+because Raft tolerates lost messages. Each peer first gets a `hello`, which announces that this process has started.
 
 Ray completes calls in one thread of its own, where our callbacks only put into a queue.
 """
@@ -24,7 +25,7 @@ from raft_actors.peer.environment import Done, Fetched, SliceLost
 from raft_actors.protocol.peer_messages import headline
 from raft_actors.recording.calls import CallRecords
 
-_RAFTS_OWN: Final = frozenset({"append_entries", "request_vote", "install_snapshot"})
+_RAFT_METHODS: Final = frozenset({"append_entries", "request_vote", "install_snapshot"})
 """The methods whose argument is an envelope."""
 LOOKUP_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between lookups of a name that is not there."""
@@ -75,7 +76,7 @@ class RayTransport:
 
     def call(self, to: MemberId, method: str, data: bytes, done: Done) -> None:
         """Begin the call. An unknown or dead target ends it at once with None."""
-        is_recorded = method in _RAFTS_OWN and self._records.recorder.enabled
+        is_recorded = method in _RAFT_METHODS and self._records.recorder.enabled
         term, entries = headline(data) if is_recorded else (None, None)
         self._begin(to, method, data, done, partial(done, None), term=term, entries=entries)
 

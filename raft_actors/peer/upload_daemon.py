@@ -1,12 +1,14 @@
 """The thread that uploads a group's archive, and the calls that wait for it (docs/internals/adr/0038).
 
-Never:  decisions (archiving.py, uploads.py).
+The *archive* is the bucket to which the leader uploads its log and snapshots. Each Raft peer of such a group has this
+thread, which runs `Uploads.step` (uploads.py) in a loop. A shutdown waits for it in `end`, and a node's drain in
+`drain`.
 
 Unlike the peer's other threads, this thread is never joined, because a call to the bucket may take a minute. Its
 exceptions do not stop the member, because a store must keep running while its bucket is unavailable.
 
-The thread writes only two local files: `COUNTS`, which records that the generation is restorable, and `DEPOSED`, which
-records that the group is superseded.
+The thread writes two local files. `COUNTS` records that this start's uploads (its *generation*) are restorable.
+`DEPOSED` records that the group is *superseded*: another cluster has taken the archive over.
 """
 
 from __future__ import annotations

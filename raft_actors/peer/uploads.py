@@ -1,6 +1,8 @@
-"""Runs one step of a peer's upload: gets an order from the engine, passes it to the `Uploader`, and reports back.
+"""Connects a Raft peer to the `Uploader`, which copies the committed log and snapshots to the archive's bucket.
 
-Never:  threads, Ray. A simulation awaits `step` with its own bucket and clock.
+The upload thread (upload_daemon.py) calls `Uploads.step` in a loop. Each step asks archiving.py what to upload (an
+*order*), runs the uploader, and reports the progress back. `CommittedLog` lets the uploader read the log. Both touch
+the Raft state only on the *engine thread*, which holds the peer's mutex.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The open calls of a peer: which slots they take, which are overdue, and to which process they went.
+"""Flow control between Raft peers: limits the unanswered Ray calls to each peer, and notices which have timed out.
 
-See also: how many may be open (network/slots.py), what is sent and when it is tried again (core), the calls
-          (transport.py).
+The engine (engine.py) takes a *slot* in the `CallWindow` before each request; network/slots.py says why. If the target
+restarts, `Incarnations` notices that from its messages, and the calls to its old process are freed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ PROBE_INTERVAL_MS: Final = 1000
 
 
 class CallKind(StrEnum):
-    """Kinds have slots of their own, so that large appends never keep a heartbeat or a vote from going out."""
+    """Each kind of call has its own slots, so that large appends never block a heartbeat or a vote."""
 
     VOTE = "vote"
     BEAT = "beat"
@@ -102,7 +102,7 @@ class CallWindow:
 
 
 DIRECTORIES_REMEMBERED: Final = 16
-"""Directories remembered per slot. Disks are reslotd by hand, so no message from an older disk is still in flight."""
+"""Directories remembered per slot. Disks are replaced by hand, so no message from an older disk is still in flight."""
 
 
 class Incarnations:

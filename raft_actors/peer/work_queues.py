@@ -1,6 +1,6 @@
 """The job queues of a peer: the inbox of the engine, and the queues of the daemon threads.
 
-See also: what a job does, timers (runtime.py).
+The *engine* (engine.py) is the peer's Raft logic, and a *job* is a function to run. runtime.py creates the threads.
 
 The engine is not thread-safe, so a mutex in the inbox guards it. The *engine thread* is whichever thread holds that
 mutex at the moment.

@@ -1,4 +1,4 @@
-"""The bytes that processes agree on: entries, batches, slices of snapshots, and the messages that carry them.
+"""The wire and disk encodings of log entries, client batches, snapshot slices and messages.
 
-Never:  clocks, threads, sockets, Ray. docs/internals/formats.md has the layouts.
+These modules do no I/O. docs/internals/formats.md has the byte layouts.
 """

@@ -1,9 +1,7 @@
-"""What a peer and its co-located application say to each other. They are two processes and die separately.
+"""The messages between a member's two processes: the *peer* runs Raft, the *application* holds the state machine.
 
-See also: frames (frames.py), what follows from them (application/host.py on the application's side, raft_actors/peer on
-          the other).
-
-The application attaches with an epoch that it drew; from then on the peer sends it committed entries, at most two
+Either process can crash alone. The application connects (*attaches*) with a random *epoch*, which identifies the
+connection. From then on it sends proposals and read requests, and the peer sends it committed entries, at most two
 calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
 
 Every write crosses between the two processes twice. A call through Ray costs nearly a millisecond of processor time in
@@ -54,7 +52,10 @@ class Checkpoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Provenance:
-    """Origin of a state (hazards.md#copied-state): a copy of a state is no evidence that it was computed correctly."""
+    """Which member computed a state.
+
+    A restored copy is no independent evidence of correctness (hazards.md#copied-state).
+    """
 
     computed_by: DirectoryId
     """The member whose application computed the state, up to the snapshot that it was restored from."""

@@ -1,11 +1,8 @@
-"""A client's batch of commands, the log entry that holds the batches of many clients, and what becomes of each.
+"""Encodes a client's batch of commands, the log entry that holds many batches, and the outcome of applying a batch.
 
-See also: deciding the outcome (application/sessions.py), waiting callers (application/proposals.py), retries (the
-          client's business).
-
-A client cuts a batch once. After the batch is first sent, its bytes and its sequence stay together for ever
-(hazards.md#resent-batch): a retry is the same bytes. So server, log and disk pass it on unchanged, and `apply` decodes
-it once.
+A batch carries its client's id and a sequence number, by which application/sessions.py recognises a retry. The client
+builds (*cuts*) a batch once, and every retry sends the same bytes (hazards.md#resent-batch). So server, log and disk
+pass the batch on unchanged, and only `apply` decodes it. *Fragments* are a msgpack list of byte strings (codec.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""What a relay and a server say to each other, and the names by which clients find a relay (docs/internals/adr/0035).
+"""The wire format between a relay and a server, and the relay's socket name (docs/internals/adr/0035).
 
-Never:  what a call or an answer means (client_messages.py).
+A *relay* is an actor that forwards the calls of one node's clients to a server, many in one Ray call: a *bundle*.
 
 A bundle is the relay's id, then frames: the calls of its clients under the relay's own numbers, or `COLLECT` for a call
 of an earlier bundle. The reply is frames too: `ANSWER`, `NO_ANSWER`, or `COLLECT` for an answer that did not fit.

@@ -1,6 +1,7 @@
-"""What a client and a server say to each other: one batch of commands, or some queries, in each call.
+"""The requests and answers between a client and a member's server, with their encodings.
 
-Never:  when a client tries again (the client's business), what a command means (the machine's).
+Each call carries one batch of commands, or some queries; both are opaque bytes here. An *attempt* is one try at sending
+a batch. An answer is *definite* if it says for certain whether the attempt took effect.
 
 An answer speaks of one attempt at a batch, for all of its commands. `Done` is definite. `NotLeader`, `Overloaded`,
 `LogFull`, `TooLarge`, `SessionExpired`, `WindowExceeded`, `Unreadable`, `SequenceTaken`, `Superseded`, `ShuttingDown`

@@ -1,8 +1,7 @@
-"""Encoding and decoding, with a check of every field. Never pickle.
+"""Serialises dataclasses with msgpack, and validates every field on decoding. Unlike pickle, it runs no foreign code.
 
-See also: which messages exist (application_messages.py, client_messages.py), what a state's fields mean
-          (application/sessions.py, application/host.py, kv/server/machine.py), files and checksums
-          (raft_actors/storage).
+`Codec` handles messages. `join_fragments` and `split_fragments` handle *fragments*, a list of byte strings such as a
+batch's commands. `pack_fields` and `FieldReader` handle the flat stream of values in a snapshot.
 
 A field's annotation says how it travels and what is accepted: `int` from 0 to 2**63 - 1, `bytes`, `str`, `bool`,
 a `NewType` of bytes (16 bytes: an id that was drawn), an `Enum` of ints, `X | None`, `tuple[X, ...]`, a dataclass (its
@@ -41,13 +40,13 @@ T = TypeVar("T")
 ID_BYTES: Final = 16
 """Length of every id that is drawn at random: clients, epochs, directories, clusters."""
 COUNT_MAX: Final = 2**63 - 1
-"""Largest number that travels."""
+"""The largest integer in a message."""
 ITEMS_MAX: Final = 65_536
 """Most items of one list."""
 TEXT_CHARS_MAX: Final = 4_096
-"""Longest text (reasons, hints) that travels."""
+"""The longest text, such as a reason or a hint, in a message."""
 FRAME_BYTES_MAX: Final = 64 * 1024 * 1024
-"""Longest envelope or genesis: far above `append_bytes_max` and one largest proposal, far below what hurts a peer."""
+"""The size limit of a peer's message or a genesis. It is far above `append_bytes_max` plus the largest proposal."""
 SHORT_BYTES_MAX: Final = 1_024
 """A message this short can announce only a few megabytes, however it nests its lists."""
 
@@ -268,7 +267,7 @@ NESTING_MAX: Final = 1_024
 
 
 def join_fragments(fragments: Sequence[bytes]) -> bytes:
-    """One string of 0 to `ITEMS_MAX` fragments."""
+    """Encodes up to `ITEMS_MAX` byte strings as one."""
     assert len(fragments) <= ITEMS_MAX, f"{len(fragments)} fragments at once; at most {ITEMS_MAX}"
     return bytes(msgpack.packb(fragments))
 

@@ -1,9 +1,7 @@
-"""Encodes and decodes stored data: entries with their configurations, and the genesis of a group.
+"""The binary encoding of Raft log entries, of configurations (member lists), and of the genesis (the log's record 0).
 
-See also: what travels between peers (peer_messages.py), what an entry means (core), where bytes go, the payload of a
-          command.
-
-One binary form: little-endian, fixed fields, no pickle.
+The same bytes are written to disk (raft_actors/storage) and sent between peers (peer_messages.py). Fields have fixed
+sizes and are little-endian.
 
 An envelope, a hello and a genesis each begin with a frame head: magic `RA`, version, kind. An entry begins with the
 same version byte and stands inside such a frame, or inside a framed record of the log. Every value has one encoding
@@ -71,7 +69,7 @@ ENTRY_BYTES_MIN: Final = _ENTRY.size
 
 
 class CodecError(ValueError):
-    """These bytes are not what they should be: malformed, cut off, too long or of another version. Drop and count."""
+    """The bytes are malformed, truncated, too long or of another version. The receiver drops and counts them."""
 
 
 # -- entries ------------------------------------------------------------------------------------------------------

@@ -1,6 +1,9 @@
-"""Frames on the Unix sockets of one node: between a peer and its application, and between clients and a server.
+"""Splits the byte stream of a Unix socket into messages.
 
-See also: what their payloads mean (application_messages.py, client_messages.py).
+A *frame* is a length, a kind, a request number, and a payload.
+
+Two kinds of connection use frames: between a member's Raft peer and its state machine's process (payloads in
+application_messages.py), and between a client and a server or relay on its node (client_messages.py).
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Encodes and decodes messages between peers: envelopes, `Hello`, `PeerEnded` and `Join`.
+"""The binary encoding of the messages between Raft peers.
 
-See also: entries and the head of a frame (entries.py, whose rules for what is decoded hold here too).
+An *envelope* is a Raft request or reply (core/messages.py) with its cluster, sender and addressee. `Hello`, `PeerEnded`
+and `Join` are one-way notices. Decoders do not trust their input, and raise only `CodecError`.
 """
 
 from __future__ import annotations

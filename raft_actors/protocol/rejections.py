@@ -1,4 +1,8 @@
-"""The rejections that a peer gives its application, and that the application passes on to its clients."""
+"""The reasons for which a member rejects a client's request, such as "not the leader" or "disk full".
+
+The Raft peer gives them to the member's server, which passes them on to the client. All are *definite*: the request
+certainly had no effect. The *archive* is the bucket to which a group with a `storage_path` uploads its log.
+"""
 
 from __future__ import annotations
 

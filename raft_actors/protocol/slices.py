@@ -1,6 +1,7 @@
-"""A state on its way between two processes: consecutive slices of one stream, each with its checksums.
+"""Cuts a snapshot into *slices*, byte ranges with checksums, so that it can move between processes piece by piece.
 
-See also: the transport (the Ray object store, a socket), files (raft_actors/storage), what the state means.
+A slice travels *by reference* through Ray's object store, or *inline* in the call itself. The *application* is the
+process with a member's state machine, and the *peer* is the process that runs Raft and owns the files.
 
 Three transfers use the same slices: from an application to the peer that writes its snapshot, from that peer's file to
 a lagging peer, and from there to the application that restores it. The receiver requests one slice at a time, by
@@ -30,7 +31,7 @@ LARGE_BYTES: Final = 64 * 1024
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Slice:
-    """Which bytes of which snapshot these are."""
+    """The header of a slice: its snapshot, its byte range and its checksums."""
 
     term: Term
     index: LogIndex

@@ -1,1 +1,4 @@
-"""The recording of a run: its schema, the clock and buffer of rows, its directory. Knows neither Ray nor pandas."""
+"""Records a group's operations and events as tables in a directory (a *run*), which `raft_actors.analysis` reads.
+
+Start with schema.py. This package imports neither Ray nor pandas.
+"""

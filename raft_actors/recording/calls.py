@@ -1,6 +1,7 @@
-"""Calls between processes, as rows of a run's `rpcs`.
+"""Records the duration and outcome of each RPC, if the group was started with `record_dir`.
 
-See also: making calls (peer/transport.py, client/ray_servers.py).
+Raft peers (peer/transport.py) and clients (client/ray_servers.py) wrap their calls with `CallRecords`. Each call
+becomes a row of the table `rpcs` (schema.py).
 """
 
 from __future__ import annotations

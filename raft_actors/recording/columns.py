@@ -1,6 +1,7 @@
-"""Converts a frame's rows to columns, the form in which they are sent and stored in a run's directory.
+"""Validates recorded rows and encodes them as JSON lines in columnar form; also decodes such lines.
 
-See also: what a column may hold (schema.py), files (writer.py), pandas (analysis/load.py).
+The rows `{"a": 1}` and `{"a": 2}` become the column `"a": [1, 2]`. A *frame* is one table of a recording (a *run*), as
+schema.py defines it. Recorders encode with `lines_of`, and analysis/load.py decodes with `columns_in`.
 
 The code works per column, not per value. Checking and writing rows one by one takes three times as long, and competes
 with the work being measured.

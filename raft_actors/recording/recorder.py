@@ -1,6 +1,8 @@
-"""The clock that stamps rows, the recorders that take them, and a bounded buffer for them.
+"""The `Recorder` interface, through which clients and members log rows for later analysis, and its building blocks.
 
-See also: what a row must hold (schema.py), the run's directory (writer.py), Ray (cluster/recorder.py).
+A *run* is one recording of a group that was started with `record_dir`, and a *frame* is one of its tables (schema.py).
+`RunClock` gives all processes a common time base. `RowBuffer` holds rows until they are written or sent; when it is
+full it drops rows, so that recording never blocks the work that it measures.
 """
 
 from __future__ import annotations

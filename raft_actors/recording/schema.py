@@ -1,6 +1,7 @@
-"""The one schema of a run: every frame, every column, with its type, its unit and its meaning.
+"""The schema of a recorded run: every table (*frame*) and column, with its type, unit and meaning.
 
-See also: files (recorder.py), pandas (analysis/load.py).
+A *run* is what a group records if it is started with `record_dir`. The writer and `raft_actors.analysis` both validate
+against this file. Users' values are never recorded, only their `Fingerprint`.
 
 A row is a plain dict from column name to value. Columns that may be null may be left out. All times are int64
 nanoseconds since the start of the run on its one clock (recorder.py); in frames, `time` is the same moment in UTC,

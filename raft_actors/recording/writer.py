@@ -1,6 +1,6 @@
-"""Writes the directory of a run.
+"""Writes a *run*, the recorded operations and events of a group, to a directory from a background thread.
 
-See also: what a row must hold (schema.py), parquet (analysis/load.py converts a closed run), Ray (cluster/recorder.py).
+The recorder actor (cluster/recorder.py) owns one `RunWriter`. A *frame* is one table of the run (schema.py).
 
 Each frame is a file of JSON lines; meta.json is written at the run's start and end. A row is spooled within about
 `flush_interval_s`, so a SIGKILL loses that interval's rows and may tear the last line. Rows are not synced: a run is a

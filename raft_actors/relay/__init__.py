@@ -1,5 +1,5 @@
-"""The relay: an actor on the callers' node that passes their calls on in bundles (docs/internals/adr/0035).
+"""The relay: an actor on the clients' node that forwards many of their calls to a remote server in one Ray call.
 
-See also: who uses it (client/relay_route.py), who creates it (cluster/keeper/relays.py), the server's side
-          (application/relayed_calls.py).
+That saves CPU time when many processes of one node are busy (docs/internals/adr/0035). client/relay_route.py decides
+when a client uses the relay, and application/relayed_calls.py is the server's side.
 """

@@ -1,6 +1,7 @@
-"""The relay as a Ray actor: one forwarder for each server that the callers of its node keep busy.
+"""The Ray actor of a *relay*, which forwards the calls of one node's clients to remote servers, many in one Ray call.
 
-See also: what a forwarder does (forwarder.py), who creates the actor (cluster/keeper/relays.py).
+The group's supervising actor creates it when busy clients ask for it (cluster/keeper/relays.py). It runs one
+`Forwarder` per server, and exits when it has been idle.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""A relay's proxy for one server: accepts calls on a socket, and forwards them in bundles (docs/internals/adr/0035).
+"""A batching proxy for one remote server, which runs in the relay actor on the clients' node (docs/internals/adr/0035).
 
-Never:  retries, sessions, what a call means, Ray (actor.py).
+Local clients send their calls to a Unix socket. The `Forwarder` gathers them briefly, sends them in one Ray call (a
+*bundle*), and passes each answer back. Calls that the reply leaves open are *collected* by a further Ray call. The
+forwarder never retries; the clients do.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""Lets the tasks of one claim end one by one, and lets those that end together share a commit.
+"""Finishes Serve tasks one by one, although their queue items were claimed together (docs/internals/adr/0042).
 
-See also: the argument (docs/internals/adr/0042), and what a task commits (processing.py).
+A *claim* is a consumer's exclusive, expiring hold on queue items. A commit that is *fenced* by the claim fails once the
+claim has ended. consumer.py wraps each claim in a `TaskBatch`; tasks that end at the same time share a commit.
 
 One claim holds the items of several tasks. A task that ends removes its own item by key, in a commit that is fenced by
 the claim. The commit that ends the last tasks acknowledges the claim instead. Any item that is still in the claim when

@@ -1,6 +1,7 @@
-"""The consumer: a thread in each replica that claims tasks and publishes a status report.
+"""The worker loop of a Ray Serve task consumer: a thread in each replica that takes tasks from the store's queue.
 
-See also: processing.py handles a claimed task, and replica.py starts and stops the consumer.
+The thread *claims* as many tasks as it has free slots, and passes each to processing.py. A claim expires if the replica
+dies, and the task returns to the queue. The thread also publishes a status report for metrics and health checks.
 """
 
 from __future__ import annotations

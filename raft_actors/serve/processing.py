@@ -1,5 +1,8 @@
 """Processes one claimed task: runs it, and then finishes it or schedules a retry (docs/internals/adr/0042).
 
+The consumer in a Ray Serve replica (consumer.py) creates one `ClaimedTask` per task. A task is a queue *item* with the
+arguments, plus a *record*, a key with the status and result. A *claim* is the replica's expiring hold on the item.
+
 A single commit finishes a task: it stores the result, removes the queue item, and enqueues the dead letter if
 there is one. Until that commit the item stays in the queue, so a consumer may crash at any line without losing the task
 (hazards.md#task-that-kills).

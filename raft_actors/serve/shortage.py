@@ -1,4 +1,8 @@
-"""How long a consumer waits for free space in a full store (hazards.md#full-of-tasks)."""
+"""Limits how long a Serve task consumer waits when the store is too full for its results (hazards.md#full-of-tasks).
+
+processing.py asks `may_wait` after each rejection. Once the answer is no, it drops the result, so that the queue
+drains.
+"""
 
 from __future__ import annotations
 

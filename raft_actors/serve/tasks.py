@@ -1,6 +1,7 @@
 """Operations on a task queue that any process can use: enqueue, read a status, cancel, and count.
 
-See also: processing.py, for what a replica does with a task.
+The Ray Serve adapter (adapter.py) calls these. In the store, a task is a queue *item* with the arguments, plus a
+*record*, a key with the status and result. One transaction writes both.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""Bytes on a disk: the log of one member and its snapshots, and what a crash leaves of them.
+"""One member's durable state on its local disk: the write-ahead log, snapshots, and crash recovery.
 
-interface.py has the promises, wal.py the log being written, recovery.py what a start reads. One thread at a time uses a
-storage.
+Start with interface.py (the durability guarantees), then wal.py (writing the log) and recovery.py (reading it back).
 """

@@ -1,6 +1,6 @@
-"""Backup files: a snapshot of a group in a file of its own, written and read with every checksum.
+"""Writes and reads backup files. A backup is one snapshot of a group's state, in a file that the user names.
 
-See also: where the state comes from (raft_actors/cluster/caller/backup.py), what becomes of it (restoring.py).
+raft_actors/cluster/caller/backup.py uses `BackupWriter` to save a group, and `BackupReader` to restore one.
 
 The format is that of a snapshot file (snapshots.py, docs/internals/formats.md), so one reader serves both, and a lost
 member's newest snapshot file can serve as a backup.
@@ -106,7 +106,7 @@ class BackupReader(SnapshotRecords):
     def __init__(self, path: str, uri: str | None = None) -> None:
         """Opens the file and reads its header. Messages name `uri`, if the file was downloaded from there.
 
-        Raises `BackupError`, or plain `BackupError` if unreadable.
+        Raises `BackupError`.
         """
         self.path: Final = uri or os.path.abspath(path)
         files = Files()

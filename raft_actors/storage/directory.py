@@ -1,6 +1,9 @@
-"""Opens a data directory: its lock, its identity, and the files that say why its member stopped or serves no caller.
+"""Opens and locks a member's data directory, and reads and writes the small marker files in it.
 
-See also: whether data is safe there (protection.py), the log (recovery.py, wal.py).
+wal.py calls `open_data_directory` when a member starts. LOCK keeps a second process out. IDENTITY holds the group, the
+member id and a random *directory id*, by which Raft counts this disk's votes. STOPPED says why the member must not
+restart by itself. The other markers concern the group's *archive* (its bucket at `storage_path`): its path, that it is
+restorable, or that another cluster has taken it over.
 
 Checks that need no write come first (the location, symbolic links, the Unix owner, the file system, an IDENTITY of
 another member or version). Then the lock is acquired, widened permissions are restricted again, and IDENTITY is reread
@@ -64,7 +67,7 @@ _NOT_ALLOWED: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.E
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataDirectory:
-    """A directory that is ours: checked, locked, identified."""
+    """An open data directory that this process has checked and locked."""
 
     files: Files
     path: str
@@ -74,9 +77,10 @@ class DataDirectory:
     identity: Identity
     reserve: Reserve
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
-    """Held from a change of names that must be durable until the directory is synced, so that the log thread and the
-    snapshot thread never sync each other's names. Otherwise one sync could fail and the other's report success,
-    although its name is not durable (hazards.md#readable-not-durable)."""
+    """A mutex that is held from creating or renaming a file until the directory is synced. Without it, the log thread's
+    sync could fail on the snapshot thread's name, and the snapshot thread's own sync would then report success although
+    that name is not durable (hazards.md#readable-not-durable).
+    """
 
     def open(self, name: str, flags: int) -> int:
         """Opens a regular file owned by our user. If its mode was widened meanwhile, restricts the whole directory."""
@@ -98,7 +102,7 @@ class DataDirectory:
         self.reserve.backing(lambda: write_all(self.files, descriptor, data, offset), len(data))
 
     def is_in_place(self) -> bool:
-        """Whether its path still leads to it: it may have been removed, or quarantined and replaced. Raises OSError."""
+        """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""
         try:
             return self.files.lstat(self.path).identity == self.files.fstat(self.descriptor).identity
         except FileNotFoundError:
@@ -115,9 +119,8 @@ def open_data_directory(
 ) -> DataDirectory:
     """Check, create if missing, lock and identify a data directory.
 
-    Raises `StorageError`, `DirectoryNotWritable`,
-    `DirectoryLocked`, `LogDamaged` (a broken IDENTITY) or `StorageFailed` (the disk rejects). Whatever it raises, it
-    holds nothing open.
+    Raises `StorageError`, `DirectoryNotWritable`, `DirectoryLocked`, `LogDamaged` (a broken IDENTITY) or
+    `StorageFailed` (an I/O error). After an error, nothing is left open.
     """
     with named_os_errors(path):
         path = os.path.join(
@@ -139,8 +142,8 @@ def open_data_directory(
             _write_holder(files, lock, f"member {member_id} of group {group}")
             identity = read_identity(files, descriptor, path, group, member_id)
             if not any(name.endswith((SEGMENT_SUFFIX, SNAPSHOT_SUFFIX)) for name in files.list_names(descriptor)):
-                # An id is announced only once a log exists. If the old id was announced, its log is lost with all its
-                # promises. The member that starts now is a different member, and must not count under the old id.
+                # A directory id is announced only once a log exists. If the old id was announced, its log and votes are
+                # lost. The member that starts now is a different voter, and must not be counted under the old id.
                 identity = _draw_identity(files, descriptor, path, group, member_id)
             elif identity is None:
                 raise _identity_damaged(path, "missing, although the directory holds log files; put back the file")
@@ -210,7 +213,7 @@ def clear_stopped(path: str, *, files: Files | None = None) -> None:
 
 
 Generation: TypeAlias = tuple[str, str | None]
-"""The path of a group's archive, and the generation under which its start found it to be the owner, if it could."""
+"""The path of a group's archive, and the generation under which the group owns it, if the start could find that out."""
 
 
 def write_superseded(path: str, generation: Generation, reason: str, *, files: Files | None = None) -> None:

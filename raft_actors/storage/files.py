@@ -1,6 +1,4 @@
-"""The seam between the storage and the operating system: few calls, each as narrow as the storage needs it.
-
-See also: decisions: what is safe (protection.py), what an error means (directory.py, wal.py).
+"""A thin wrapper around the file system calls that the storage makes, so that tests can simulate disk faults.
 
 Files are opened relative to the descriptor of their directory, so that a directory renamed or replaced under us is not
 followed. All calls raise OSError and nothing else. A test's file system that loses, tears and rejects writes has the
@@ -52,7 +50,7 @@ class Space(NamedTuple):
 
 
 class Files:
-    """The calls of the operating system that the storage makes, each as narrow as it needs them."""
+    """The real file system. Tests pass in a simulated one with the same methods."""
 
     def user(self) -> int:
         return os.geteuid()

@@ -1,6 +1,8 @@
 """Locates, inspects and deletes a member's data directory from processes other than its peer.
 
-Never:  recovering a log while a peer may be writing it; whether a location is safe for data (protection.py).
+The *peer* is the actor that runs Raft and normally holds the directory's lock. raft_actors/cluster runs these functions
+as Ray tasks on each node, to find out which member's data is there. Reading a log or deleting a directory takes the
+lock first. To *quarantine* a directory is to rename it, so that it is kept but never used again.
 """
 
 from __future__ import annotations
@@ -169,8 +171,8 @@ def inode_of(path: str) -> tuple[int, int] | None:
 def holds_anything(path: str) -> bool:
     """Whether the directory holds more than an identity and start counts: an entry, a vote or a genesis.
 
-    Takes no lock and verifies no checksums, so a partly written record counts. This distinguishes an empty directory
-    from a directory that has made promises, even while its peer runs. Raises OSError.
+    Takes no lock and verifies no checksums, so a partly written record counts, and the peer may be running. Raises
+    OSError.
     """
     for name in os.listdir(path):
         if name.endswith(SNAPSHOT_SUFFIX):
@@ -284,7 +286,7 @@ def quarantine(
     os.rename(path, quarantined)
     files = Files()
     with closed_after(files, files.open_directory(os.path.dirname(path))) as parent:
-        files.sync(parent)  # or a power cut gives the old directory its name back, beside the new one's promises
+        files.sync(parent)  # otherwise a power cut could undo the rename after the new directory has voted
     return quarantined
 
 

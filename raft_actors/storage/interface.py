@@ -1,8 +1,10 @@
-"""The promises of a disk to its peer, in prose and as a protocol.
+"""The storage interface and its durability guarantees.
 
-See also: how the promises are kept (wal.py), who leads and why (core).
+A member's Raft peer stores its log, term, vote and snapshots through `Storage`; wal.py implements it with files. A
+*write group* is the records that share one fsync. A *synced mark* is a record which says that all before it was synced,
+so that recovery can distinguish a torn write from damage. The *genesis* is the log's record at index 0.
 
-The promises (tests/unit/storage/contract.py holds every implementation to them):
+tests/unit/storage/contract.py checks every implementation for these guarantees:
 
 1. `open` locks the directory, recovers, makes the start counter durable, and leaves nothing of what it returns
    dependent on the page cache: whatever recovery kept after the last synced mark is written again and synced first.
@@ -146,7 +148,7 @@ class Storage(Protocol):
 
 
 class OpenStorage(Protocol):
-    """The persister that a group is started with: opens one member's storage, on its node (see `FileStorage.open`).
+    """A factory that opens one member's storage on the member's node, like `FileStorage.open`.
 
     Raises `StorageError`. The peer tries again if another process holds the directory, or if the disk has failed.
     """

@@ -1,6 +1,8 @@
-"""The state that the records of a log add up to: genesis, term, vote, and the entries above a base.
+"""Replays the records of a write-ahead log in memory, and rejects a record that cannot follow the earlier ones.
 
-Never:  bytes and files. A rejected record is a bug where we write (wal.py) and damage where we read (recovery.py).
+The result is the term, the vote, the *genesis* (the record at index 0), and the entries after the *base* (the last
+compacted entry). recovery.py applies the records that it reads, and a rejection means damage. wal.py applies the
+records that it writes, and a rejection means a bug.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class LogState:
         return None if snapshot is None or self.holds(snapshot.last) else Reset(base=snapshot.last)
 
     def compact(self, to: LogIndex) -> None:
-        """Forget the entries up to and including `to`, which a snapshot covers; nothing when they are gone already."""
+        """Drop the entries up to and including `to`, which a snapshot covers. Does nothing if they are already gone."""
         assert to <= self.last.index, f"compaction to {to} of a log that ends at {self.last.index}"
         count = to - self.base.index
         if count > 0:

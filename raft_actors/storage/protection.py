@@ -1,6 +1,6 @@
-"""Whether data is safe in a directory: its file system, its location, its Unix owner, its modes.
+"""Checks that a data directory is a safe place for data: its file system, location, Unix owner and permissions.
 
-See also: lock and identity (directory.py).
+directory.py runs these checks whenever a member opens its directory.
 
 A symbolic link or another owner is always rejected. Another user's directory on the path, and file systems that lose or
 share data, are rejected unless `allow_unsafe_data_dir` is set.
@@ -156,7 +156,7 @@ def open_file(files: Files, directory: int, path: str, name: str, flags: int) ->
 
 
 def is_open_to_others(files: Files, descriptor: int) -> bool:
-    """Whether its mode gives anything to other users."""
+    """Whether the file's mode grants other users any access."""
     return bool(files.fstat(descriptor).mode & _OTHERS)
 
 

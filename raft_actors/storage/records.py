@@ -1,6 +1,7 @@
 """Encodes and decodes the records of a log file. docs/internals/formats.md shows the format as tables.
 
-See also: files, or what a broken record means, which depends on its position (recovery.py).
+wal.py writes these records and recovery.py reads them. A *segment* is one log file. A *write group* is the records that
+share one fsync, and a *synced mark* says that all before it was synced. IDENTITY is the file with the directory's id.
 
 Frame, little-endian: magic, version, type, length of the body, index, term (24 bytes), the body, CRC32 (4 bytes). The
 CRC covers all 24 bytes and the body, and starts from a *chain* value: the CRC of the record before in the same write

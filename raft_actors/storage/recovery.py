@@ -1,6 +1,9 @@
 """Reads a data directory's log after any exit, crash or power cut, or reports where it is damaged.
 
-Never:  writing. wal.py explains what a start must write before the member answers, and why.
+wal.py calls `recover` when a member starts; nothing is written here. The hard part is to distinguish a *torn* write,
+which was never acknowledged and may be dropped, from damage to acknowledged data. The log is a chain of files
+(*segments*): each header's `continues` field points to the end of the valid data in the previous file. A *write group*
+is the records that share one fsync.
 
 **Marks.** A write group begins only after the sync of the one before returned. So a group header says that everything
 before it was synced; a synced mark says the same of an idle log; and a segment header says so of the earlier files, as
@@ -82,7 +85,7 @@ class Segment:
 
 @dataclass(slots=True, kw_only=True)
 class LogFile:
-    """A valid file, as a compaction sees it."""
+    """A valid segment file, with the fields that compaction needs."""
 
     number: int
     size: int
@@ -162,15 +165,15 @@ class RecoveredLog:
     may be a reset that the newest snapshot requires and no file holds yet."""
     torn_bytes: int = 0
     files: list[LogFile] = field(default_factory=list)
-    """The files that count up to the last mark."""
+    """The valid files, up to the last mark."""
     void: list[str] = field(default_factory=list)
-    """Other segment files: they may go once a later file is durable."""
+    """The obsolete segment files, which may be deleted once a later file is durable."""
     snapshots: FoundSnapshots
     """The newest good snapshot, to which the log was joined, and the other snapshots."""
 
 
 def recover(directory: DataDirectory) -> RecoveredLog:
-    """Reads the log from the files that count. Changes nothing.
+    """Reads the log from the valid files. Changes nothing.
 
     Raises `LogDamaged` (file, offset, index), `StorageError`, or OSError from the disk.
     """
@@ -374,14 +377,14 @@ class _Walk:
         self._mark_here(header.continues)
 
     def to(self, limit: Position) -> None:
-        """Walk a file that a later one continues from `limit` on: everything before it was synced."""
+        """Replay an older file up to `limit`, where the next file continues. All of that part was synced."""
         broken_at = self._walk(limit.offset)
         if (self._at, self._chain) != (limit.offset, limit.chain):
             why = f"segment {limit.segment} up to byte {limit.offset} was synced, says the file that continues it"
             raise self._damaged(self._at if broken_at is None else broken_at, why)
 
     def to_end(self, floor: int) -> None:
-        """Walk the head; what is broken at its end is torn, unless a mark or a later file says that it was synced."""
+        """Replay the newest file. Broken bytes at its end are torn, unless a mark or a later file shows a sync."""
         broken_at = self._walk(len(self._segment.data))
         if self._at < floor:
             raise self._damaged(self._at if broken_at is None else broken_at, "a later file continues after it")

@@ -23,7 +23,7 @@ SNAPSHOT_LEAVES_SHARE: Final = 8
 MARGIN_SHARE: Final = 64
 """A refill leaves 1/64 of a reserve free: the file system needs some blocks for its own records."""
 STEP_BYTES: Final = 1024
-"""The least that a write draws. Steps are small, because the program that fills the disk takes what is left over."""
+"""The least space that a write frees from the reserve. It is small, because the other program takes any excess."""
 _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 

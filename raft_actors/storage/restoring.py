@@ -1,6 +1,8 @@
 """Restores a data directory from an old cluster's state, for the first member of a new cluster (ADR 14).
 
-See also: where the state comes from, when restoring is allowed (raft_actors/cluster).
+The state comes from a backup, an archive or a surviving member; raft_actors/cluster/restore calls this file. The
+*genesis* is the log's record at index 0, which lists the first members by number (*slot*). The directory is written
+under a temporary name and then renamed:
 
     <path>.founding     genesis; the snapshot, if there is one; a reset to it and the entries after it; the new
                         cluster's first command (ADR 16); term, no vote

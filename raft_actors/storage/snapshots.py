@@ -1,7 +1,7 @@
-"""Snapshot files of one member: their records, written under a temporary name, renamed once they are durable, read with
-all checksums.
+"""Writes, reads and finds the snapshot files in a member's data directory.
 
-See also: what the state in it is (the application), what a snapshot means for the log (recovery.py, wal.py).
+wal.py and recovery.py use this file, and backups have the same format. The state machine's bytes are stored in chunks,
+each with a checksum:
 
     snapshot = header, chunks, end      each in the frame of records.py; each CRC chains to the record before, the
                                         header's to 0
@@ -78,7 +78,7 @@ class SnapshotHeader:
 
 @dataclass(frozen=True, slots=True, order=True)
 class SnapshotName:
-    """Identifies the snapshot in a file, and counts the names that it had before."""
+    """A snapshot's file name: the index that it covers, and a serial number that rises with each renaming."""
 
     index: LogIndex
     """Index of the last entry that it covers."""

@@ -1,7 +1,9 @@
 """The STARTS file: which starts of the group have run on a data directory, and where its log ended after each.
 
-A volume snapshot copies a directory with all its ids. From then on the clone and the original run under different
-starts, and this file tells them apart even after both have compacted their logs (hazards.md#cloned-disks).
+A *start* is one launch of the group, and has a random id. Suppose that a volume snapshot clones the disks, and the
+clone uploads newer writes to the group's archive (its bucket at `storage_path`). The original disks have the same
+cluster id, but must not resume as if those writes were theirs. archive/starting.py notices that, because the start that
+uploaded last is missing from their STARTS file (hazards.md#cloned-disks).
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ class _Content(NamedTuple):
 
 
 def merge_starts(accounts: Iterable[Mapping[str, EntryId]]) -> dict[str, EntryId]:
-    """Joins what several directories say. A member may have lagged, so the latest end of each start counts."""
+    """Merges the STARTS of several directories. A member may have lagged, so the latest end of each start is used."""
     ends = sorted((end, start_id) for account in accounts for start_id, end in account.items())
     latest = {start_id: end for end, start_id in ends}
     return dict(sorted(latest.items(), key=lambda pair: pair[1])[-STARTS_MAX:])

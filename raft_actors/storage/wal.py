@@ -1,4 +1,7 @@
-"""Writes a member's log: groups, marks, segments, compaction, and how a start takes over the files it finds.
+"""`FileStorage`: the write-ahead log of one member, which implements `Storage` (interface.py) with files.
+
+The log is a chain of files, the *segments*. A *group* is the records that share one fsync. A *mark* is a record which
+says that all before it was synced. A *start* is one opening of the directory, after a clean exit or a crash.
 
 After a disk error the file's state is unknown, so nothing more is written (`StorageFailed`), and no sync is retried.
 Only a write that finds the disk full is repeated, before its sync, with free space from the reserve (reserve.py).
@@ -66,7 +69,7 @@ class FileStorage:
         self._state: LogState = log.state
         self._start_count = log.start_count + 1
         self._log_files = log.files
-        """The files that count; the last file is being written."""
+        """The valid segment files; the last one is being written."""
         snapshot = log.snapshots.meta
         self._covered = LogIndex(0) if snapshot is None else snapshot.last.index
         """Index of the newest durable snapshot, not counting the snapshot of `_writer`."""

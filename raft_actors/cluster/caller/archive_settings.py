@@ -1,7 +1,11 @@
 """Changes `retain_s`, `retain_bytes_max` and `upload_every_s` of a running group (docs/internals/adr/0045).
 
-The caller commits the change to the log. The leader writes it to the archive, checks that it has no successor, and then
-reports the new settings. The caller waits for that report, so every later start inherits a change that has returned.
+These settings control the group's *archive*, the bucket to which its leader uploads the log. They change when `start`
+is called with new values for a group that is already running.
+
+The caller commits the change to the log. The leader writes it to the archive, checks that no other cluster has taken
+the archive over, and then reports the new settings. The caller waits for that report, so every later start inherits a
+change that has returned.
 """
 
 from __future__ import annotations

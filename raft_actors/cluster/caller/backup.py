@@ -1,6 +1,7 @@
 """Saves a group's state to a backup file, and restores a backup file into a new group.
 
-See also: the file format (raft_actors/storage/backups.py), writing the new group's directory (restore/restorer.py).
+This code runs in the caller's process, behind `raft-kv snapshot`. raft_actors/storage/backups.py has the file format. A
+restore sends the file to the *restorer*, a temporary actor that writes the first member's data directory.
 
 A backup holds every write that was acknowledged before the backup was requested. The leader confirms its leadership
 with a round of heartbeats (dissertation §6.4), which yields a commit index. Any member's snapshot that covers this
@@ -129,7 +130,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
     ask_leader_at_s = time.monotonic() + FOLLOWERS_S
     last: object = "no member has applied all committed entries"
     while time.monotonic() < deadline_s:
-        for row in _able(group, index, leader_too=time.monotonic() >= ask_leader_at_s):
+        for row in _members_that_applied(group, index, leader_too=time.monotonic() >= ask_leader_at_s):
             try:
                 header = _snapshot_of(group, row.member_id, deadline_s)
             except HeadUnreachable:
@@ -149,7 +150,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
     )
 
 
-def _able(group: str, index: LogIndex, *, leader_too: bool) -> list[MemberAnswers]:
+def _members_that_applied(group: str, index: LogIndex, *, leader_too: bool) -> list[MemberAnswers]:
     """Returns the members that have applied `index`: followers first, then by descending applied index."""
 
     def is_leader(row: MemberAnswers) -> bool:
@@ -244,8 +245,8 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
         f"a group {group!r} runs on this Ray cluster already: restore under another name, or first shut that group "
         "down and delete its data"
     )
-    where = _where(options)
-    _reject_what_runs(group, rejection)
+    where = _restorer_placement(options)
+    _require_not_running(group, rejection)
     with restorer_of(options, where, rejection=rejection) as restorer:
         _reject_data(options, rejection)
         what, header = f"restoring {reader.path}", encode_header(reader.snapshot_header)[0]
@@ -264,7 +265,7 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
         ask_restorer(lambda: restored, STEP_TIMEOUT_S, what)
 
 
-def _where(options: GroupOptions) -> dict[str, Any]:
+def _restorer_placement(options: GroupOptions) -> dict[str, Any]:
     """Returns actor options that place the restorer on a node where the keeper will look for the first member's
     data."""
     nodes = live_nodes()
@@ -284,7 +285,7 @@ def _where(options: GroupOptions) -> dict[str, Any]:
     return there(nodes[0].node_id)
 
 
-def _reject_what_runs(group: str, rejection: str) -> None:
+def _require_not_running(group: str, rejection: str) -> None:
     """Raises `AlreadyExists` if an actor of the group answers. Waits for actors that are exiting after a shutdown."""
     deadline_s = time.monotonic() + ENDING_S
     while True:

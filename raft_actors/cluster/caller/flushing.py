@@ -1,6 +1,7 @@
 """The final flush of a group that is shutting down: uploads its last writes to the archive (docs/internals/adr/0038).
 
-See also: the rest of a shutdown (shutdown.py), the peer's side of the final flush (peer/upload_daemon.py).
+The *archive* is the bucket at `storage_path`. shutdown.py calls `end_archive` before it stops the members, so that a
+restore on another cluster loses no write. peer/upload_daemon.py is the leader's side.
 """
 
 from __future__ import annotations

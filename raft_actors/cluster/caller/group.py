@@ -1,6 +1,8 @@
 """The public API for a group with any state machine: `raft_actors.start`, `connect`, `Group` and `MemberStatus`.
 
-See also: the key-value store (kv), how members are created and supervised (keeper/actor.py).
+A *group* is one Raft cluster. Each member is two Ray actors: a *peer* that runs Raft, and a *server* that holds the
+state machine. One *keeper* actor creates and supervises the members. The *archive* is the optional copy of the log at
+`storage_path`. The second half of this file builds `status` and its warnings, which `kv` uses too.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Starts and finds groups. Works from any driver, task or actor.
+"""The implementation of `start`: creates or finds a group's keeper, and polls it until the members run.
 
-See also: the actor that supervises a running group (keeper/actor.py), shutting a group down (shutdown.py).
+The *keeper* is the named actor that creates and supervises a group's members (keeper/actor.py). Ray gives a name to one
+actor only, so concurrent starts of one group share one keeper. This code runs in any driver, task or actor. It also
+lists the running groups and asks their members for their status.
 """
 
 from __future__ import annotations
@@ -249,7 +251,9 @@ def _keeper(options: GroupOptions, deadline_s: float, phases: PhaseReporter) -> 
             return found, True
         _require_writable_record_dir(options.record_dir)
         phases.report(STARTING_KEEPER)
-        found, was_made = create_keeper(_as_members_run(options, deadline_s), deadline_s - time.monotonic())
+        found, was_made = create_keeper(
+            _with_running_members_options(options, deadline_s), deadline_s - time.monotonic()
+        )
         if found is not None:
             return found, not was_made
         time.sleep(POLL_S)
@@ -274,7 +278,7 @@ def _require_writable_record_dir(record_dir: str | None) -> None:
             ) from rejection
 
 
-def _as_members_run(options: GroupOptions, deadline_s: float) -> GroupOptions:
+def _with_running_members_options(options: GroupOptions, deadline_s: float) -> GroupOptions:
     """Returns `options`, updated with the options of any members that are still running without a keeper.
 
     An interrupted shutdown can leave such members. With this caller's defaults, a new keeper would look for their data,
@@ -459,7 +463,7 @@ def create_keeper(options: GroupOptions, timeout_s: float) -> tuple[Any, bool]:
     arguments = options.group, packed(options), options.runtime_env, packages
     if inherited_environment():
         note_change()
-        was_made, sent = _in_a_process_of_its_own(arguments, min(max(timeout_s, PROCESS_S_MIN), PROCESS_S_MAX))
+        was_made, sent = _create_in_helper_process(arguments, min(max(timeout_s, PROCESS_S_MIN), PROCESS_S_MAX))
         keeper = find_actor(keeper_name(options.group))
     else:
         keeper, was_made, sent = _created(*arguments, max(0.0, timeout_s))
@@ -510,7 +514,7 @@ def _created(
     return keeper, was_made, sent if was_made else []
 
 
-def _in_a_process_of_its_own(arguments: tuple[Any, ...], timeout_s: float) -> tuple[bool, list[str]]:
+def _create_in_helper_process(arguments: tuple[Any, ...], timeout_s: float) -> tuple[bool, list[str]]:
     """Creates the keeper from a short-lived helper process. Returns whether the helper created it, and the names of
     the packages that were sent with it."""
     group = arguments[0]

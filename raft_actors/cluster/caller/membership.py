@@ -1,6 +1,8 @@
 """Changes a group's members from any driver, task or actor: `Group.membership`, `kv.membership`.
 
-See also: which changes are safe (core/membership.py), creating and killing actors (keeper/actor.py).
+A *configuration* is the log entry that lists the members. A *slot* is a member's number; an empty slot waits for a new
+data directory. The *keeper* is the actor that supervises the members. core/membership.py decides which changes are
+safe.
 
 The caller reads the configuration, and then asks the leader to change exactly that configuration
 (hazards.md#duplicate-change). The change is complete once it is committed. If the leader does not answer, it may still
@@ -275,7 +277,7 @@ class Members:
                 return spread
             joining = next((member for member in view.lines if not member.voter), None)
             keeper = find_actor(keeper_name(self._group))
-            sentence = "waiting for the keeper" if joining is None else self._how_far(joining, keeper, None)
+            sentence = "waiting for the keeper" if joining is None else self._describe_progress(joining, keeper, None)
             if sentence != reported and on_progress is not None:
                 on_progress(sentence)
             reported = sentence
@@ -613,7 +615,7 @@ class Members:
             if keeper is not None and member.directory_id is None:
                 note_change()
                 problem = answer_of(begin(keeper, "fill", int(member_id), node), ASK_TIMEOUT_S)
-            sentence = self._how_far(member, keeper, problem)
+            sentence = self._describe_progress(member, keeper, problem)
             if sentence != reported and on_progress is not None:
                 on_progress(sentence)
             reported = sentence
@@ -626,7 +628,7 @@ class Members:
                     retryable=True,
                 )
 
-    def _how_far(self, member: MemberLine, keeper: Any, problem: str | None) -> str:
+    def _describe_progress(self, member: MemberLine, keeper: Any, problem: str | None) -> str:
         if member.directory_id is None:
             if keeper is None:
                 problem = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
@@ -664,12 +666,12 @@ def _row(view: Membership, member: MemberLine) -> MemberRow:
 
 def _require_others(view: Membership, replaced: MemberLine) -> None:
     """Rejects overlapping replacements that would leave acknowledged writes on fewer than a majority of the disks."""
-    on_their_way = [int(member.member_id) for member in view.lines if not member.voter]
+    joining_ids = [int(member.member_id) for member in view.lines if not member.voter]
     left = sum(member.voter for member in view.lines if member.member_id != replaced.member_id)
-    if on_their_way and left < majority(len(view.lines)):
+    if joining_ids and left < majority(len(view.lines)):
         raise MembershipError(
-            f"cannot replace member {replaced.member_id} now, because member {on_their_way[0]} does not vote yet and "
-            f"too few voters would remain: wait until member {on_their_way[0]} votes (see `raft-kv member list`), or "
+            f"cannot replace member {replaced.member_id} now, because member {joining_ids[0]} does not vote yet and "
+            f"too few voters would remain: wait until member {joining_ids[0]} votes (see `raft-kv member list`), or "
             "remove that member"
         )
 

@@ -1,7 +1,8 @@
 """Recovers a group that has permanently lost its quorum, as a new cluster built from one member's data (ADR 14).
 
-Never:  recovering a group that still has a quorum, writing the new directory (restore/restorer.py does), or starting
-        the recovered group (the caller does).
+This is disaster recovery, like etcd's `--force-new-cluster`: writes that the chosen member lacks are lost.
+`plan_recovery` shows what each member holds and changes nothing. `carry_out` stops the group and rewrites the chosen
+member's data directory; its caller then starts the group. A group that still has a quorum is rejected.
 """
 
 from __future__ import annotations

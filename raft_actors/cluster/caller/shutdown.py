@@ -1,6 +1,8 @@
 """Shuts a group down, whatever state the group is in. Works from any driver, task or actor.
 
-See also: starting and finding groups (lifecycle.py), how one peer shuts down (peer/peer.py).
+`stop_group` removes injected faults, tells the *keeper* (the actor that supervises the members) to stop restarting
+them, uploads the last writes if the group has an archive, stops the members, deletes their data if asked to, and
+finally kills the keeper.
 """
 
 from __future__ import annotations
@@ -88,17 +90,19 @@ def stop_group(
     check_timeout(flush_timeout_s, "flush_timeout_s")
     keeper = find_actor(keeper_name(group))
     is_there = bool(members_with_actors(group)) or keeper is not None  # only listing actors needs Ray's head
-    failures = _end_beside(group)
+    failures = _stop_injector_and_recorder(group)
     if not is_there:
         raise UnknownGroup.of(group)
     note_change()
     try:
-        ended, unflushed = _end_what_is_kept(
+        ended, unflushed = _stop_keeper_and_members(
             group, keeper, delete_data=delete_data, flush_s=flush_timeout_s if flush else None, timeout_s=timeout_s
         )
         failures += ended
         if find_actor(keeper_name(group)) in (None, keeper):
-            failures += _end_beside(group)  # the next group would adopt a recorder or injector created meanwhile
+            failures += _stop_injector_and_recorder(
+                group
+            )  # the next group would adopt a recorder or injector created meanwhile
     finally:
         end_clients(group, keep_unflushed=not (flush or delete_data))
         if keeper is not None:
@@ -130,7 +134,7 @@ def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
     )
 
 
-def _end_what_is_kept(
+def _stop_keeper_and_members(
     group: str, keeper: Any, *, delete_data: bool, flush_s: float | None, timeout_s: float
 ) -> tuple[list[str], Unflushed | None]:
     """Stops the keeper (if any), flushes to the archive, kills the members, and deletes their data if requested.
@@ -233,7 +237,7 @@ def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[
     return _kill_peers(peers, answering, timeout_s)
 
 
-def _end_beside(group: str) -> list[str]:
+def _stop_injector_and_recorder(group: str) -> list[str]:
     """Stops the fault injector and the recorder, if any. Returns a message if the recorded run is incomplete."""
     _end_faults(group)
     try:

@@ -230,7 +230,7 @@ FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
     "a commit depends on nothing": ("by_version._Order._check_reads", lambda order, operation, lowest: None),
     "values are not looked at": ("by_version._Order._check_values", lambda order, key: None),
     "an append replaces": ("by_version._Order._joined", lambda order, key, before, append: append.value),
-    "nothing is hidden behind an append": ("by_version._Order._unless_hidden", _never_hidden),
+    "nothing is hidden behind an append": ("by_version._Order._fail_or_leave_undecided", _never_hidden),
     "conditions are not looked at": ("by_version._Order._check_conditions", lambda order: None),
     "anybody may have written it": ("by_version.match_puts", lambda facts, key: None),
     "parts that nobody saw did not happen": (

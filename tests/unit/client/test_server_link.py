@@ -82,13 +82,13 @@ class TestCalls:
             assert [(frame.number, len(frame.payload)) for frame in found] == [
                 (number, len(payload)) for number in (1, 2, 3)
             ]
-            wait_for(lambda: link._rests_written == link._rests_begun)
+            wait_for(lambda: link._unsent_written == link._unsent_queued)
             last = link.call(IpcKind.SUBMIT, b"direct again")
             assert next(reader.feed(other.recv(1 << 20))).payload == b"direct again"
             other.sendall(encode_frame(IpcKind.ANSWER, 4, b"yes"))
             assert last.result(LONG_S) == b"yes"
             assert not any(call.done() for call in calls)
-            assert link._rests_written == link._rests_begun == 3
+            assert link._unsent_written == link._unsent_queued == 3
 
     def test_is_link_thread_recognises_the_reader_thread(self, server: Server, link: ServerLink) -> None:
         """A user's `__del__` that runs there must not wait for an answer."""
@@ -118,7 +118,7 @@ class TestDisconnection:
                 with pytest.raises(LinkEnded, match="nothing was sent"):
                     link.call(IpcKind.SUBMIT, b"")
                 assert not link._calls
-                link._rests_begun += 1  # as if an earlier frame had not fitted in the socket's buffer
+                link._unsent_queued += 1  # as if an earlier frame had not fitted in the socket's buffer
                 call = link.call(IpcKind.SUBMIT, b"")
                 assert failure(call) is LinkEnded
         finally:

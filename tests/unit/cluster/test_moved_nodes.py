@@ -374,5 +374,5 @@ def test_a_backup_is_not_restored_to_labels_that_no_node_has(monkeypatch: pytest
     monkeypatch.setattr(backup, "live_nodes", lambda: nodes)
     placement = tuple({"rack": rack} for rack in "zab")
     with pytest.raises(RecoveryRejected, match="'rack': 'z'"):
-        backup._where(replace(options_of(3), placement=placement))
-    assert backup._where(replace(options_of(3), placement=placement[::-1][1:] + placement[:1]))
+        backup._restorer_placement(replace(options_of(3), placement=placement))
+    assert backup._restorer_placement(replace(options_of(3), placement=placement[::-1][1:] + placement[:1]))
