@@ -170,7 +170,11 @@ def _replace_descriptors(cls: type) -> None:
         if name.startswith("__") or inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
             continue
         is_static = isinstance(getattr(member, "func", None), staticmethod | classmethod)
-        if not is_static and hasattr(type(member), "__get__") and inspect.isfunction(shown := getattr(cls, name, None)):
+        if is_static or not hasattr(type(member), "__get__"):
+            continue
+        # From Python 3.14 on, a class no longer returns a function for a `singledispatchmethod`.
+        shown = member.func if isinstance(member, functools.singledispatchmethod) else getattr(cls, name, None)
+        if inspect.isfunction(shown):
             setattr(cls, name, _as_function(member, shown, name))
 
 
