@@ -484,7 +484,7 @@ class TestTheCommand:
     def test_an_illegal_verdict_survives_a_later_memory_error(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Of two keys the first has no order; the second one's search asks for more than there is."""
+        """The first key is not linearizable, and the search for the second runs out of memory."""
         search = linearizability._search
 
         def poor(calls: Sequence[Call], *rest: Any) -> bool | None:

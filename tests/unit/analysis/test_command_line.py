@@ -49,11 +49,11 @@ class TestSummary:
         assert result.stderr == ""
         for text in ("cluster_size: 3", "cpu_count: ", "fsync: fdatasync per write group", "p99_ms"):
             assert text in result.stdout
-        assert ": -" not in result.stdout, "what nobody fills in is no headline"
+        assert ": -" not in result.stdout, "empty fields are omitted"
         *_, names, gap = result.stdout.splitlines()
         values = dict(zip(names.split(), gap.split(), strict=True))
         assert (values["t_leader_s"], values["gap_ms"], values["leader_before"]) == ("0.250", "210", "1")
-        assert "first leader: member 1, in term 3, 0.02 s before the run began" in result.stdout, "which was no change"
+        assert "first leader: member 1, in term 3, 0.02 s before the run began" in result.stdout, "not a leader change"
 
     @pytest.mark.parametrize(("output", "parse"), [("json", json.loads), ("yaml", yaml.safe_load)])
     def test_json_and_yaml_hold_the_same_as_plain_values(self, run_path: Path, output: str, parse: object) -> None:

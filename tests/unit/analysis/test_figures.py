@@ -126,7 +126,7 @@ class TestOverTime:
         assert found.index.freqstr == "s"
 
     def test_open_loop_latency_counts_from_the_scheduled_time(self) -> None:
-        """Else a client that a stall holds up would hide it (coordinated omission)."""
+        """Otherwise a client that a stall holds up would hide it (coordinated omission)."""
         run = run_of([op(2, 5) | {"t_intended": S}, op(2, 5)])
         assert run.ops["latency_ms"].tolist() == [1005, 5]
         assert analysis.summary(run.ops)["max_ms"].tolist() == [1005]
@@ -186,13 +186,13 @@ class TestUnavailability:
         assert (row["n_unknown"], row["n_not_done"]) == (1, 1)
 
     def test_the_first_commit_is_of_a_leader_that_came_after_the_fault(self, killed: Run) -> None:
-        assert analysis.unavailability(killed)["first_commit_ms"].isna().all(), "no row says in which term it was"
+        assert analysis.unavailability(killed)["first_commit_ms"].isna().all(), "no row has a term"
         late = op(3.9, 1700) | {"term": 1}
         ops = [op(1, 5) | {"term": 1}, late, op(5.8, 200) | {"term": 2}, op(6, 5) | {"term": 2}]
         run = replace(killed, ops=run_of(ops).ops)
         assert analysis.unavailability(run)["first_commit_ms"].tolist() == [2000]
         calm = replace(run, faults=run_of([], faults=[fault(5.9)]).faults)
-        assert analysis.unavailability(calm)["first_commit_ms"].isna().all(), "nobody else came to lead"
+        assert analysis.unavailability(calm)["first_commit_ms"].isna().all(), "the leader did not change"
 
     def test_a_duration_within_the_clock_uncertainty_is_unknown(self, killed: Run) -> None:
         def known(**bounds_ms: int) -> list[bool]:
@@ -222,7 +222,7 @@ class TestUnavailability:
         assert row["gap_ms"] == pytest.approx(5)
         (row,) = analysis.unavailability(run_of([], faults=[fault(2)])).to_dict("records")
         assert pd.isna(row["first_ok_after"])
-        assert pd.isna(row["gap_ms"]), "nobody asked: 0 would say that all was answered at once"
+        assert pd.isna(row["gap_ms"]), "without operations the gap is unknown, and not 0"
 
     @pytest.mark.parametrize(("caught", "other"), [("put", "get"), ("get", "put")])
     def test_waiting_reads_and_waiting_writes_both_make_a_gap(self, caught: str, other: str) -> None:
@@ -265,7 +265,7 @@ class TestOneOutageHasOneLength:
         columns = ["gap_ms", "write_gap_ms", "read_gap_ms", "last_ok_before", "first_ok_after"]
         of_fault, of_change = analysis.unavailability(run)[columns], analysis.leader_gaps(run)[columns]
         pd.testing.assert_frame_equal(of_fault, of_change[1:].reset_index(drop=True))
-        assert of_fault["gap_ms"].tolist() == [188], "the stall, long after the new leader answered, is not the kill's"
+        assert of_fault["gap_ms"].tolist() == [188], "the later stall is not attributed to the kill"
 
     def test_headline_tables_and_plot_show_the_same_gap(self, run: Run, tmp_path: Path) -> None:
         run = replace(run, ops=run.ops[run.ops["t_invoke"] < 5 * S])
@@ -317,7 +317,7 @@ class TestPositionsOnTheTimeAxis:
         spike = [x for line in analysis.plot_percentiles(run).get_lines() for x, ms in points_of(line) if ms == 300]
         dip = [x for x, rate in points_of(analysis.plot_rate(run).get_lines()[0]) if rate < 450]
         assert min(spike) == min(dip) == 4.9
-        assert max(dip) < 6, "nor is there one at the run's end, in a window that it fills in part"
+        assert max(dip) < 6, "the partial last window shows no dip"
 
     def test_the_frames_also_place_spike_and_dip_after_the_fault(self, run: Run) -> None:
         slowest = analysis.percentiles(run)["p99_ms"].idxmax()
@@ -356,7 +356,7 @@ class TestPositionsOnTheTimeAxis:
         panels = {axes.get_ylabel(): axes.get_lines()[0] for axes in analysis.resources(run).axes}
         drawn = {unit: points_of(line)[0][1] for unit, line in panels.items()}
         assert drawn == pytest.approx({"% of one core": 10, "resident MB": 130, "ms": 2, "MB": 4})
-        assert panels["% of one core"].get_drawstyle() == "steps-pre", "it is of the time since the sample before"
+        assert panels["% of one core"].get_drawstyle() == "steps-pre", "a sample covers the time before it"
 
     def test_points_of_two_operations_differ_in_colour_and_shape_and_failed_ones_in_colour(self) -> None:
         axes = analysis.plot_latency(run_of([op(1, 5), op(2, 5, name="get"), op(3, 5, "unknown")]))

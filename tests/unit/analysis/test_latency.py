@@ -61,7 +61,7 @@ class TestSummary:
         assert (row["p95_ms"], row["p99_ms"], row["p99.9_ms"], row["mean_ms"]) == (1, 900, 900, 45.95)
         row = only_row(summary(ops))
         assert (row["p95_ms"], row["p99_ms"], row["mean_ms"], row["count"]) == (1, 1, 1, 1001)
-        assert pd.isna(row["p99.9_ms"]), "it needs a thousand"
+        assert pd.isna(row["p99.9_ms"]), "p99.9 needs a thousand operations"
 
     def test_rate_is_acknowledged_operations_from_first_invocation_to_last_return(self) -> None:
         rows = [op(n, invoke_ms=1000 + 100 * n, latency_ms=100) for n in range(20)]

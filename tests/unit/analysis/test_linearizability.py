@@ -130,7 +130,7 @@ class TestSearchEffort:
         for seen, expected in (("0703", Judgement.OK), ("0707", Judgement.ILLEGAL)):
             (verdict,) = judge(history(*unknown, append(20, 21, "..", 9), get(22, 23, f"{seen}..", 9)))
             assert verdict.judgement is expected
-            assert verdict.steps < 20_000, "the faculty of twelve otherwise"
+            assert verdict.steps < 20_000, "12! steps without pruning"
 
     def test_rejections_and_empty_deletes_do_not_widen_the_search(self) -> None:
         count = 40

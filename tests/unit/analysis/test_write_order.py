@@ -210,7 +210,7 @@ class TestWholeRuns:
                 assert verdict.judgement is Judgement.ILLEGAL
                 assert read.op_id in {one.op_id for one in verdict.calls}
                 assert len(verdict.calls) <= 7
-                assert by_version(list(verdict.calls)) is Judgement.ILLEGAL, "they show it by themselves"
+                assert by_version(list(verdict.calls)) is Judgement.ILLEGAL, "the shown calls alone are illegal"
 
     @pytest.mark.slow
     def test_swapped_versions_of_two_keys_are_found_and_shown(self) -> None:

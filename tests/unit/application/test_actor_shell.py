@@ -1,7 +1,7 @@
 """`ApplicationActor` hosts a member's state machine: attaching to its peer, serving commands and reads, reconnecting.
 
 `run_with_actor` (running.py) runs the actor without Ray, and the test plays the peer over a real socket. Each
-attachment to the peer has a new *epoch*.
+attachment to the peer has a new *epoch*. Labels such as "schedule 14" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """`ApplicationHost` applies committed entries to a state machine, once and in order, and serves reads. It does no I/O.
 
-An *epoch* identifies one attachment to the peer. `Journal` is a state machine that records its commands.
+An *epoch* identifies one attachment to the peer. `Journal` is a state machine that records its commands. Labels such as
+"schedule 17" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """`read_snapshot` fetches a snapshot from the peer in slices, through Ray's object store or else inline.
 
-The object store may lose any object. `World` fakes Ray, the clock and the peer.
+The object store may lose any object. `World` fakes Ray, the clock and the peer. Labels such as "bug C15" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations

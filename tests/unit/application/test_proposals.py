@@ -1,7 +1,8 @@
 """`ApplicationHost` turns clients' batches into proposals, and gives each caller exactly one correct answer.
 
 The tests play both sides: `submit` is a client's call, `propose` takes the next proposal as the peer would, and `apply`
-commits it. An *attempt* is one try of a batch, and a *copy* is a network duplicate of an attempt.
+commits it. An *attempt* is one try of a batch, and a *copy* is a network duplicate of an attempt. Labels such as
+"schedule 22" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """`Sessions` makes a client's batch apply exactly once, however often it is in the log (dissertation §6.3).
 
 `batch(n)` has sequence number n. Its `opens` is the log index with which it may open a session, and `acked_below` says
-that the client has finished or abandoned all lower numbers, which are then *retired*.
+that the client has finished or abandoned all lower numbers, which are then *retired*. Labels such as "RF8" refer to
+docs/internals/hazards.md. Ruaft is the library that this project re-creates.
 """
 
 from __future__ import annotations
@@ -192,10 +193,10 @@ class TestTheWindow:
         assert result_count(replica.sessions) == 1
 
     def test_the_byte_limit_always_admits_the_oldest_unacknowledged_batch(self) -> None:
-        """Else the session stands still for ever: only an answer to it lets the client acknowledge more."""
+        """Otherwise the session stands still forever: only an answer to it lets the client acknowledge more."""
         replica = Replica(SessionLimits(result_bytes_max=6))
         assert replica.apply(batch(2, opens=0), batch(3), batch(4)) == (computed(1), computed(2), WindowExceeded())
-        assert replica.apply(batch(1)) == (WindowExceeded(),), "0 may be on its way"
+        assert replica.apply(batch(1)) == (WindowExceeded(),), "batch 0 may still be in flight"
         assert replica.apply(fence(5, acked_below=1), batch(1)) == (Computed(results=join_fragments([])), computed(3))
         assert replica.apply(batch(4)) == (WindowExceeded(),)
         assert replica.apply(batch(4, acked_below=4)) == (computed(4),)
@@ -336,7 +337,7 @@ def print_a_history() -> None:
         batches = [batch(rng.randrange(30), by=name, opens=rng.choice([None, replica.index])) for name in names]
         print(encode_outcomes(replica.apply(*batches, stamp_ms=stamp_ms)).hex())
         print(clients_of(replica.sessions), replica.sessions.dropped_to)
-    assert replica.sessions.dropped_to > 0, "a history that drops nothing shows nothing"
+    assert replica.sessions.dropped_to > 0, "the history must include an eviction"
 
 
 @dataclass
@@ -409,4 +410,4 @@ def test_nothing_is_applied_twice_while_sessions_come_and_go_and_old_copies_arri
     assert len(applied) == len(set(applied)), "a command was applied twice"
     assert set(applied) == set(results), "what was answered is what was applied"
     assert all(len(said) == 1 for said in results.values()), "two copies of a command got different results"
-    assert replica.sessions.dropped_to > 0, "a world that drops nothing shows nothing"
+    assert replica.sessions.dropped_to > 0, "the run must include an eviction"

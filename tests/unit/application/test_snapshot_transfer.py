@@ -1,7 +1,7 @@
 """The application's side of snapshots: sending its state to the peer in slices, and restoring from the peer.
 
 `run_with_actor` (running.py) runs the application without Ray. The test plays the peer, and the `ray` fixture fakes the
-object store. One snapshot is one *job*.
+object store. One snapshot is one *job*. Labels such as "bug C14" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

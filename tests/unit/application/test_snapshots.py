@@ -1,6 +1,7 @@
 """`ApplicationHost.snapshot` and `restore`: a restored host behaves exactly like the original.
 
-The snapshot is a stream of bytes with the client sessions, the state hash and the state machine's own state.
+The snapshot is a stream of bytes with the client sessions, the state hash and the state machine's own state. Labels
+such as "bug C8" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ class TestLookingAtANode:
         assert row["data_root"] == str(tmp_path / "not" / "yet")
         assert row["fsync_ms"] >= 0
         assert list(tmp_path.iterdir()) == []
-        assert FSYNC_COUNT % 2 == 1, "a median of an even number is nobody's time"
+        assert FSYNC_COUNT % 2 == 1, "an odd count makes the median a measured time"
 
     def test_a_root_that_cannot_be_written_is_a_problem_and_no_traceback(self) -> None:
         row = inspect_node("/proc/raft-actors")

@@ -158,7 +158,7 @@ class TestTokens:
         monkeypatch.setattr(ray_connection.ray, "init", lambda address, **_: joined.append(address))
         monkeypatch.setattr(ray_internals, "local_cluster_address", lambda: listener(GREETING))
         head(monkeypatch, AuthenticationError("InvalidAuthToken"))
-        assert "(on this machine) requires a token. Copy" in rejection("auto"), "another user's, for example"
+        assert "(on this machine) requires a token. Copy" in rejection("auto"), "as for another user's cluster"
         monkeypatch.setenv("RAY_AUTH_TOKEN", "sesame")
         connect_to_ray("auto")
         assert joined == ["auto"]

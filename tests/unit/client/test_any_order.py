@@ -74,7 +74,7 @@ class Scenario:
 
         rig.effect = effect
 
-    def go_on(self) -> None:
+    def random_step(self) -> None:
         rng, group, rig = self.rng, self.group, self.rng.choice(self.rigs)
         match rng.choice(
             ("ask", "ask", "ask", "block", "block", "elect", "wait", "reject", "deliver", "copy", "randomise_faults")
@@ -121,7 +121,7 @@ def test_each_operation_ends_and_its_outcome_is_true(first: int) -> None:
     for seed in range(first, first + 20):
         scenario = Scenario(seed)
         for _ in range(STEPS):
-            scenario.go_on()
+            scenario.random_step()
         scenario.heal()
         for rig in scenario.rigs:
             number = scenario.ask(rig, 60_000)

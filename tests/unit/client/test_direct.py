@@ -264,7 +264,9 @@ class TestInterruptionAtEveryLine:
         alarm = mock.Mock(side_effect=TimeoutError)
         for line in itertools.count(1):
             with contextlib.suppress(TimeoutError):
-                assert at_each_line(alarm, caller.put, only=line, within="server_link") < line, "it was swallowed"
+                assert at_each_line(alarm, caller.put, only=line, within="server_link") < line, (
+                    "the error was swallowed"
+                )
                 break
             caller.wait_for_fast_path()
         assert line > 15

@@ -111,7 +111,7 @@ class TestBatches:
         rig.submit()
         rig.now_ms += answer_ms
         rig.deliver_held()
-        assert not rig.held, "the fourth goes alone, and three come back behind it"
+        assert not rig.held, "the fourth is sent alone, and the three returning callers wait"
         [rig.submit() for _ in range(3)]
         rig.pump()
         assert [len(call.batch.operations) for call in rig.held if call.batch] == [4]
@@ -302,7 +302,7 @@ class TestFindingTheLeader:
         assert rig.result(number) == b"2"
 
     def test_batches_rejected_by_a_former_leader_keep_their_order(self) -> None:
-        """Else two writes of one key would take effect the other way round."""
+        """Otherwise two writes of one key would take effect the other way round."""
         rig = Rig(limits=ClientLimits(batch_count_max=1)).connected()
         rig.effect = lambda call: "hold"
         rig.submit(b"a")

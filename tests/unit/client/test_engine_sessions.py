@@ -235,7 +235,7 @@ class TestBarrierWrite:
         rig.pass_time(299)
         rig.submit()
         rig.pass_time(5_000)
-        assert sent(rig)[1:] == [(1, 2, 1, None, 1), (1, 3, 3, None, 0)], "the second was cut too early to say it"
+        assert sent(rig)[1:] == [(1, 2, 1, None, 1), (1, 3, 3, None, 0)], "batch 2 was built too early"
         rig.effect = lambda call: "deliver"
         rig.calls.clear()
         rig.submit()

@@ -50,7 +50,7 @@ def in_a_child(do: Callable[[], object]) -> str:
     os.close(writer)
     with open(reader, "rb") as answer:
         said = answer.read().decode()
-    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0, "it was stuck"
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0, "the child hung"
     return said
 
 
@@ -150,7 +150,7 @@ def test_coroutines_work_in_both_parent_and_child() -> None:
 
 
 def test_a_child_that_ends_leaves_the_rows_to_the_parent() -> None:
-    """The parent may be sending them, and the child would wait for that for ever."""
+    """The parent may be sending them, and the child would wait for that forever."""
     rows = RemoteRecorder("g", None, RunClock.start())
     with rows._sending:
         assert in_a_child(remote_recorder._flush_at_exit) == "None"

@@ -14,39 +14,39 @@ from raft_actors.errors import ConfigError
 M0, M1, M2 = MemberId(0), MemberId(1), MemberId(2)
 
 
-def route() -> Route:
-    given = Route(ClientLimits(suspicion_ms=100), random.Random(1))
-    given.know((M0, M1, M2))
-    return given
+def new_route() -> Route:
+    route = Route(ClientLimits(suspicion_ms=100), random.Random(1))
+    route.know((M0, M1, M2))
+    return route
 
 
 class TestRoundRobin:
     def test_each_client_starts_at_a_random_member(self) -> None:
         firsts = set()
         for seed in range(20):
-            given = Route(ClientLimits(), random.Random(seed))
-            given.know((M0, M1, M2))
-            firsts.add(given.round_robin(0)[0])
+            route = Route(ClientLimits(), random.Random(seed))
+            route.know((M0, M1, M2))
+            firsts.add(route.round_robin(0)[0])
         assert firsts == {M0, M1, M2}
 
     def test_the_order_continues_after_the_member_asked_last(self) -> None:
-        given = route()
-        given.was_asked(M1)
-        assert given.round_robin(0) == [M2, M0, M1]
+        route = new_route()
+        route.was_asked(M1)
+        assert route.round_robin(0) == [M2, M0, M1]
 
     def test_a_silent_member_comes_last_for_a_while(self) -> None:
-        given = route()
-        given.was_asked(M0)
-        given.silent(M1, 0)
-        assert given.round_robin(50) == [M2, M0, M1]
-        assert given.round_robin(100) == [M1, M2, M0]
+        route = new_route()
+        route.was_asked(M0)
+        route.silent(M1, 0)
+        assert route.round_robin(50) == [M2, M0, M1]
+        assert route.round_robin(100) == [M1, M2, M0]
 
     def test_a_silent_member_regains_its_position_when_it_answers(self) -> None:
-        given = route()
-        given.was_asked(M0)
-        given.silent(M1, 0)
-        given.spoke(M1)
-        assert given.round_robin(50) == [M1, M2, M0]
+        route = new_route()
+        route.was_asked(M0)
+        route.silent(M1, 0)
+        route.spoke(M1)
+        assert route.round_robin(50) == [M1, M2, M0]
 
     def test_the_order_is_empty_without_members(self) -> None:
         assert Route(ClientLimits(), random.Random(1)).round_robin(0) == []
@@ -54,50 +54,50 @@ class TestRoundRobin:
 
 class TestLeader:
     def test_a_member_that_answered_as_leader_is_the_leader(self) -> None:
-        given = route()
-        given.leads(M2)
-        assert given.leader == M2
+        route = new_route()
+        route.leads(M2)
+        assert route.leader == M2
 
     def test_a_hint_does_not_set_the_leader(self) -> None:
         """During an election the followers continue naming a leader that is dead."""
-        given = route()
-        given.does_not_lead(M0, M2)
-        assert given.leader is None
+        route = new_route()
+        route.does_not_lead(M0, M2)
+        assert route.leader is None
 
     def test_a_late_answer_does_not_replace_the_leader(self) -> None:
-        given = route()
-        given.leads(M1)
-        given.leads(M0)
-        assert given.leader == M1
+        route = new_route()
+        route.leads(M1)
+        route.leads(M0)
+        assert route.leader == M1
 
     @pytest.mark.parametrize("member", [M0, M1])
     def test_only_the_leaders_own_denial_clears_the_leader(self, member: MemberId) -> None:
-        given = route()
-        given.leads(M0)
-        given.does_not_lead(member, M2)
-        assert given.leader == (None if member == M0 else M0)
+        route = new_route()
+        route.leads(M0)
+        route.does_not_lead(member, M2)
+        assert route.leader == (None if member == M0 else M0)
 
     def test_a_silent_leader_is_forgotten(self) -> None:
-        given = route()
-        given.leads(M0)
-        given.silent(M0, 0)
-        assert given.leader is None
+        route = new_route()
+        route.leads(M0)
+        route.silent(M0, 0)
+        assert route.leader is None
 
     def test_a_hint_at_an_unknown_member_triggers_one_lookup(self) -> None:
         """The member may be new. If it was removed instead, it must not be looked up forever."""
-        given = route()
-        assert not given.know(given.members)
-        given.does_not_lead(M0, MemberId(9))
-        assert given.know(given.members)
-        assert not given.know(given.members)
-        given.does_not_lead(M0, MemberId(9))
-        assert not given.know((*given.members, MemberId(9))), "found meanwhile"
+        route = new_route()
+        assert not route.know(route.members)
+        route.does_not_lead(M0, MemberId(9))
+        assert route.know(route.members)
+        assert not route.know(route.members)
+        route.does_not_lead(M0, MemberId(9))
+        assert not route.know((*route.members, MemberId(9))), "found meanwhile"
 
     def test_a_leader_that_left_the_group_is_forgotten(self) -> None:
-        given = route()
-        given.leads(M2)
-        given.know((M0, M1))
-        assert given.leader is None
+        route = new_route()
+        route.leads(M2)
+        route.know((M0, M1))
+        assert route.leader is None
 
 
 class TestLimits:

@@ -1,7 +1,8 @@
 """Extends the random simulation in random_world.py with membership changes, leadership transfers and lost disks.
 
 The simulated administrator acts at any time, but never leaves a configuration that could take effect without a majority
-of intact disks. So after the faults end, the group must still commit, change members and transfer leadership.
+of intact disks. So after the faults end, the group must still commit, change members and transfer leadership. Labels
+such as "schedule 12" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Each outgoing message has `after`, the number of the write that it waits for. That is the newest write, except for a
 leader's requests and for pre-votes, which wait only for the term and vote. The tests feed events to one core and check
-its effects; `peer.sync()` reports that writes are durable.
+its effects; `peer.sync()` reports that writes are durable. Labels such as "bug A1" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ class TestRepliesWaitForTheNewestWrite:
 
 
 class TestRequests:
-    """A candidate's wait for everything; a leader's and a pre-candidate's for the write that made them legal."""
+    """A candidate's wait foreverything; a leader's and a pre-candidate's for the write that made them legal."""
 
     def test_a_vote_request_waits_for_the_own_vote_and_the_log_that_it_advertises(self) -> None:
         peer = follower(log=LOG)

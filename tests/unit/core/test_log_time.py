@@ -1,7 +1,8 @@
 """Log time in the Raft core: the clock that leaders stamp on entries, and by which leases expire.
 
 Log time must never run faster than real time, must continue across leader changes, and must stop while clients cannot
-renew their leases. The tests feed events to one core, or to `Several` cores, with a manual clock.
+renew their leases. The tests feed events to one core, or to `Several` cores, with a manual clock. Labels such as
+"schedule 23" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Quorum arithmetic (`majority` and `majority_reached`), compared with brute force."""
+"""Quorum arithmetic (`majority` and `majority_reached`), compared with brute force.
+
+Labels such as "RF1" refer to docs/internals/hazards.md. Ruaft is the library that this project re-creates.
+"""
 
 from __future__ import annotations
 

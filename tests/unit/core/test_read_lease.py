@@ -123,11 +123,11 @@ class TestGrant:
         assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]
 
     def test_later_entries_carry_the_remaining_lease_time(self) -> None:
-        peer, figures = holding(), []
+        peer, lease_times = holding(), []
         for wait_ms in (1, 240, 360):
             peer.wait(wait_ms).propose()
-            figures.append(last_entry(peer).read_lease_ms)
-        assert figures == [READ_LEASE_MS, 300, 0]
+            lease_times.append(last_entry(peer).read_lease_ms)
+        assert lease_times == [READ_LEASE_MS, 300, 0]
 
     def test_a_snapshot_carries_the_lease_time_of_its_last_entry(self) -> None:
         taken = snapshot_of(holding().state, EntryId(1, 1))

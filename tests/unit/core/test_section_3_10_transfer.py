@@ -1,7 +1,8 @@
 """Leadership transfer in the Raft core (dissertation §3.10).
 
 The leader brings the target's log up to date, and then sends it `TimeoutNow`, on which the target campaigns at once.
-The tests feed events to one core (member 0), or to `Several` cores, and check the effects.
+The tests feed events to one core (member 0), or to `Several` cores, and check the effects. Labels such as "bug A15"
+refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

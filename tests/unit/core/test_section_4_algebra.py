@@ -1,7 +1,7 @@
 """`after_change`, the pure function that applies a membership change to a configuration (dissertation §4.1).
 
 The last tests check exhaustively that the majorities before and after any single change overlap. `configuration(voters,
-learners)` builds a configuration from member ids.
+learners)` builds a configuration from member ids. Labels such as "bug D12" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

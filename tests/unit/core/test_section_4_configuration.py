@@ -1,7 +1,8 @@
 """Which configuration the Raft core uses, and who counts towards a quorum under it (dissertation §4.1, §4.2).
 
 The configuration *in force* is the newest one in the log. Voters are identified by directory id, so a member with a
-wiped disk does not count. The tests feed events to one core, member 0.
+wiped disk does not count. The tests feed events to one core, member 0. Labels such as "bug D2" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations

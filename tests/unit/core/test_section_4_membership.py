@@ -1,7 +1,7 @@
 """Membership changes at one leader (dissertation §4.1 to §4.3): when they take effect, and which are rejected.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
-leader's own disk.
+leader's own disk. Labels such as "bug D2" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class TestInForce:
         }
 
     def test_a_change_is_committed_by_the_new_majority(self) -> None:
-        """Of {0, 1} both are needed, where two of three were."""
+        """The new configuration {0, 1} needs both members."""
         peer = ready_leader()
         change(peer, remove(2))
         peer.sync()
@@ -187,7 +187,7 @@ class TestMadeForOneConfiguration:
     """A request names the configuration that it was made for, because it may arrive very late (schedule 12)."""
 
     def test_a_late_duplicate_request_is_rejected(self) -> None:
-        """ "Replace member 3": its second copy would remove the new directory, or remove and add for ever."""
+        """ "Replace member 3": its second copy would remove the new directory, or remove and add forever."""
         peer = ready_leader(4)
         started(change(peer, remove(3), made_for=0))
         peer.sync()

@@ -1,7 +1,7 @@
 """Membership changes across leader changes, and a leader that removes itself (dissertation §4.1 to §4.3).
 
 `Several` holds several Raft cores. Messages move only when the test says so: `group.carry(0, 1)` delivers member 0's
-messages to member 1.
+messages to member 1. Labels such as "bug D1" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class TestAcrossLeaders:
     def test_a_new_member_catches_up_and_can_become_the_leader(self) -> None:
         """From nothing to leading: §4.2.1, catching up as a learner."""
         group = led_by_0(configuration(range(3)), spare=(3,))
-        assert not some(group[3].time_out(), SendRequest), "who is not listed never campaigns"
+        assert not some(group[3].time_out(), SendRequest), "an unlisted member never campaigns"
         started(change(group[0], add(3)))
         group.carry(0, 1, 2, 3)
         group.beat(0, 1, 2, 3)

@@ -1,6 +1,7 @@
 """Terms in the Raft core (Raft §5.1): a later term is adopted, and a request with an earlier term is rejected.
 
-The tests put one core in each role, feed it a message, and check its state and effects.
+The tests put one core in each role, feed it a message, and check its state and effects. Labels such as "bug A8" refer
+to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Leader election in the Raft core (Raft §5.2).
 
 The tests feed events to one core (member 0), play the other members' messages, and check the effects. `peer.sync()`
-reports that the core's writes are durable.
+reports that the core's writes are durable. Labels such as "RF1" refer to docs/internals/hazards.md. Ruaft is the
+library that this project re-creates.
 """
 
 from __future__ import annotations
@@ -152,7 +153,7 @@ class TestAskingAgain:
         peer.sync()
         first = requests(peer.sent, kind)
         for _ in range(3):
-            assert peer.fail(peer.newest(3)) == [], "at once would be without end, where the process is dead"
+            assert peer.fail(peer.newest(3)) == [], "an immediate retry of a dead member would loop"
             effects = peer.beat()
             assert {type(effect) for effect in effects} == {SendRequest}, "no write, and no timer is touched"
             assert requests(effects, kind) == {3: first[3]}
@@ -285,7 +286,7 @@ class TestLosing:
     @pytest.mark.parametrize("make", [pre_candidate, candidate])
     @pytest.mark.parametrize("later", [0, 1])
     def test_a_leader_of_our_term_or_later_ends_the_campaign(self, make: object, later: int) -> None:
-        """Of our own term too (bug A9)."""
+        """Even a leader of the candidate's own term (bug A9)."""
         assert callable(make)
         peer = make(follower(log=LOG))
         effects = peer.ask(append(peer.state.current_term + later, EntryId(1, 2)), sender=2)

@@ -1,7 +1,8 @@
 """Raft §5.3, end: finding where two logs agree takes one round for each term, not one for each entry.
 
 "The leader can decrement nextIndex to bypass all of the conflicting entries in that term; one AppendEntries RPC will be
-required for each term with conflicting entries, rather than one RPC per entry." (Bug B14, Ruaft's fault RF4.)
+required for each term with conflicting entries, rather than one RPC per entry." (Bug B14, Ruaft's fault RF4.) Labels
+such as "bug B14" refer to docs/internals/hazards.md. Ruaft is the library that this project re-creates.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """How a follower handles AppendEntries (Raft §5.3, and the numbered receiver rules of Fig. 2).
 
-The tests send requests to one core with `peer.ask`, and check its reply, log and writes.
+The tests send requests to one core with `peer.ask`, and check its reply, log and writes. Labels such as "bug B2" refer
+to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Log replication at the leader (Raft §5.3): proposals, message sizes, pacing, and the handling of replies.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` and `peer.rejected(n, ...)` play member n's reply, and
-`peer.sync()` the leader's own disk.
+`peer.sync()` the leader's own disk. Labels such as "bug G12" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class TestProposing:
         assert effects == [ProposalRejected(proposal_id=5, reason=ProposalRejection.NOT_LEADER, leader=2)]
 
     def test_uncommitted_bytes_are_bounded(self) -> None:
-        """Bug G12: a leader without a quorum would collect for ever."""
+        """Bug G12: a leader without a quorum would collect forever."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         peer = leader_of_all(settings=room_for_two)
         assert some(peer.propose(), ProposalStarted)

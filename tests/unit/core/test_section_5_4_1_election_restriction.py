@@ -1,4 +1,7 @@
-"""Raft §5.4.1: "the voter denies its vote if its own log is more up-to-date than that of the candidate"."""
+"""Raft §5.4.1: "the voter denies its vote if its own log is more up-to-date than that of the candidate".
+
+Labels such as "bug A6" refer to docs/internals/hazards.md.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """When the leader commits an entry (Raft §5.4.2), and why it never counts copies of an earlier term's entry.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
-leader's own disk.
+leader's own disk. Labels such as "RF1" refer to docs/internals/hazards.md. Ruaft is the library that this project
+re-creates.
 """
 
 from __future__ import annotations

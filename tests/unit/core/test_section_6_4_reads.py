@@ -1,7 +1,8 @@
 """Linearizable reads by read index in the Raft core (dissertation §6.4).
 
 The leader confirms a read when a majority has answered a *round* of heartbeats sent after the read arrived. The tests
-feed events to one core; `peer.accepted(n)` plays member n's answer.
+feed events to one core; `peer.accepted(n)` plays member n's answer. Labels such as "bug E3" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The leader's side of InstallSnapshot (Raft §7, Fig. 13). The tests feed events to one core, member 0.
 
 Here the message is only an *offer*: it names the snapshot, and the follower fetches the bytes itself. The leader's log
-starts after index 4 (its *base*), and its newest snapshot is at index 8.
+starts after index 4 (its *base*), and its newest snapshot is at index 8. Labels such as "bug C13" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ class TestTheLeader:
     def test_heartbeats_continue_while_an_offer_is_unanswered(self):
         peer = self.offering()
         beats = requests(peer.beat(), AppendEntries)
-        assert beats[2].prev_entry == GENESIS_ID, "everybody holds that, whatever we have compacted"
+        assert beats[2].prev_entry == GENESIS_ID, "every member holds the genesis"
         assert not beats[2].entries
 
     def test_an_answer_counts_for_check_quorum_and_reads(self):

@@ -1,7 +1,8 @@
 """Snapshots in the Raft core (Raft §7, Fig. 13): compaction, restart, and a follower that installs a snapshot.
 
 The tests feed events to one core. `offer(...)` is a leader's InstallSnapshot message, which only names a snapshot, and
-`peer.stored(...)` reports that a snapshot file is durable. The log's *base* is its last compacted entry.
+`peer.stored(...)` reports that a snapshot file is durable. The log's *base* is its last compacted entry. Labels such as
+"bug C7" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

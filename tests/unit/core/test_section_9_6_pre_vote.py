@@ -2,7 +2,8 @@
 
 Pre-vote (dissertation §9.6) keeps a disconnected member from raising the term. Stickiness (§4.2.3) makes voters reject
 pre-votes while they hear a leader. Check quorum (§6.2) makes an isolated leader step down. News of a leader's restart
-or death starts an election early. The tests feed events to one core, and check the effects.
+or death starts an election early. The tests feed events to one core, and check the effects. Labels such as "bug A12"
+refer to docs/internals/hazards.md. Ruaft is the library that this project re-creates.
 """
 
 from __future__ import annotations
@@ -260,7 +261,7 @@ class TestCheckQuorum:
     """ "A leader steps down if an election timeout elapses without a successful round of heartbeats to a majority." """
 
     def test_a_leader_without_a_majority_steps_down(self) -> None:
-        """Bug A14: it can send, but hears nobody; stickiness alone would keep it for ever (Ruaft's RF11)."""
+        """Bug A14: it can send, but hears nobody; stickiness alone would keep it forever (Ruaft's RF11)."""
         peer = leader_of_all()
         peer.wait(SETTINGS.check_quorum_ms).beat()
         assert peer.state.role is Role.LEADER

@@ -44,7 +44,7 @@ def test_an_expired_fault_is_undone_and_end_reports_how_long_ago() -> None:
     asked_ns = time.monotonic_ns()
     ago_ns = active.end("stop 1")
     assert ago_ns is not None
-    assert ago_ns >= asked_ns - undone_ns, "not when it was asked"
+    assert ago_ns >= asked_ns - undone_ns, "the time of the expiry, and not of the call"
     assert ago_ns <= time.monotonic_ns() - began_ns - 0.02e9
     assert active.end("stop 1") is None
 

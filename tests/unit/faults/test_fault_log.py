@@ -232,7 +232,7 @@ class TestTookEffect:
         others.process.plan.set_rules([_of_another_kind(rule)])
         others.process.send(request(0, 1), MANY)
         others.update_log()
-        assert (fault.took_effect, fault.offered) == (False, MANY), "what another kind does is no bite of this one"
+        assert (fault.took_effect, fault.offered) == (False, MANY), "another kind's effect does not count"
 
     def test_a_message_that_matches_two_rules_counts_once(self) -> None:
         run = Run()
@@ -317,7 +317,7 @@ class TestEnd:
         run.process.plan.heal()
         assert run.update_log() == [fault]
         assert fault.ended_ns == run.now_ns
-        assert fault.before == {}, "nobody needs them any more"
+        assert fault.before == {}, "the baseline counts are freed"
         assert run.update_log() == [], "once"
         assert fault.ended_ns == run.now_ns - 1
 
@@ -397,7 +397,7 @@ class TestRows:
             "t_end": 1002,
             "params": {"ms": "5", "took_effect": True, "offered": 3, "touched": 3},
         }
-        assert rows[1]["params"] == {"only": "peer", "took_effect": False}, "of messages it says nothing"
+        assert rows[1]["params"] == {"only": "peer", "took_effect": False}, "no message counts"
         assert [row["t_end"] for row in rows[1:]] == [None, None]
 
     def test_the_log_keeps_its_own_copy_of_the_parameters(self) -> None:

@@ -53,7 +53,7 @@ def start() -> Iterator[Callable[[], psutil.Process]]:
         assert process.stdout is not None
         process.stdin.write(b"?\n")
         process.stdin.flush()
-        assert process.stdout.readline() == b"?\n", "it does not run"
+        assert process.stdout.readline() == b"?\n", "the process is not running"
         return psutil.Process(process.pid)
 
     yield run
@@ -94,7 +94,7 @@ class TestPauses:
         agent.stop(LONG_S, process.pid)
         deadline_s = time.monotonic() + 10
         while not (guard := guards()):
-            assert time.monotonic() < deadline_s, "nobody would let it go on if the hand died"
+            assert time.monotonic() < deadline_s, "the pause has no guard process"
         agent.end("run", process.pid)
         _, alive = psutil.wait_procs(guard, timeout=10)
         assert alive == []

@@ -153,7 +153,7 @@ def test_a_restart_ends_the_fault_only_when_the_agent_confirms_or_dies(world: Ca
         (fault,) = w.fault_log.faults
         with pytest.raises(FaultUnanswered, match="member 0 may run again"):
             await w.faults.do("restart", 0)
-        assert fault.ended_ns is None, "it is kept down still, for all that is known"
+        assert fault.ended_ns is None, "the member may still be down"
         agent.answers["unlock"] = ActorDiedError()  # the directory lock dies with the agent
         await w.faults.do("restart", 0)
         assert fault.ended_ns is not None

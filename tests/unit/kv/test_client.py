@@ -292,7 +292,7 @@ class TestTheClientItself:
         assert pickle.dumps(Client("prod")) == pickle.dumps(Client("prod")), "an identity would travel, and be shared"
 
     def test_an_unpickled_client_records_if_the_original_did(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Else its writes are missing in the run, and whoever reads them seems to have read what nobody wrote."""
+        """Otherwise its writes are missing in the run, and whoever reads them seems to have read what nobody wrote."""
         there = Rows()
         monkeypatch.setattr(raft_actors.kv.client, "find_recorder", {"recorded": there}.get)
         given = Client("recorded", record=Rows())

@@ -44,7 +44,7 @@ class TestAStart:
         rejection = judge_version(self.OPTIONS, [settings])
         assert "raft-actors 0.9.1" in str(rejection)
         assert MIGRATION in str(rejection)
-        assert judge_version(self.OPTIONS, [settings, kv.Config().settings()]) is None, "a leftover rejects nothing"
+        assert judge_version(self.OPTIONS, [settings, kv.Config().settings()]) is None, "an old leftover is ignored"
 
     @pytest.mark.parametrize(("version", "named"), [(b"\2", "an earlier version"), (b"\4", "use that version")])
     def test_another_versions_data_is_rejected_for_any_state_machine(self, version: bytes, named: str) -> None:

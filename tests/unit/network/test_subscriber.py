@@ -143,7 +143,7 @@ def test_messages_wait_for_the_first_orders(ray: FakeRay) -> None:
     assert (report.node, report.version) == (0, 0)
     assert begun.empty()
     ray.answers.put(Orders(version=3, rules=(HOLD,)))
-    assert begun.get(timeout=DEADLINE_S) == "begun", "the link to 2 is whole"
+    assert begun.get(timeout=DEADLINE_S) == "begun", "the link to member 2 is not cut"
     assert ray.next_report().version == 3
     assert begun.empty()
     assert [held.message.dst for held in wire.held()] == [1]

@@ -75,7 +75,7 @@ class TestTime:
 
     def test_each_copy_arrives_at_its_own_time(self) -> None:
         network = Network(Duplicate(probability=1.0, late_ms=(30, 30)))
-        assert not network.send("a", now_ms=7), "the first copy is at its time too, though that is now"
+        assert not network.send("a", now_ms=7), "a duplicated message is always scheduled"
         assert [network.at(now_ms) for now_ms in (7, 36, 37, 1000)] == [["a"], [], ["a"], []]
 
     def test_due_messages_arrive_in_time_order(self) -> None:
@@ -134,7 +134,7 @@ class TestLost:
             told.add(network.transit.next_ms)
             assert network.at(10_000 + UNTOLD_MS[1]) == ["a lost"]
         times = sorted(at for at in told if at is not None)
-        assert len(times) > 90, "they are drawn, each for itself"
+        assert len(times) > 90, "each time is drawn separately"
         assert 10_000 + UNTOLD_MS[0] <= times[0]
         assert times[-1] <= 10_000 + UNTOLD_MS[1]
 

@@ -135,7 +135,7 @@ class TestLost:
         pending = [Call(b"yes").send(wire) for _ in range(20)]
         wire.set_rules(())
         call = Call(b"yes").send(wire)
-        assert call.told.get_nowait().result() == b"yes", "not here and now"
+        assert call.told.get_nowait().result() == b"yes", "delivered synchronously"
         assert all(each.is_silent for each in pending), "none was under way any more"
         assert all(isinstance(each.next_told().exception(), CallLost) for each in pending)
         assert [each.begun.qsize() for each in (*pending, call)] == [*[0] * 20, 1]

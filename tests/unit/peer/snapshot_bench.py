@@ -80,7 +80,7 @@ class Bench:
 
     # Events from the engine.
 
-    def look(self, ms: int = 0) -> Bench:
+    def poll(self, ms: int = 0) -> Bench:
         """Advances the clock by `ms`, and polls the manager."""
         self.now_ms += ms
         applied = None if self.applied is None else LogIndex(self.applied)
@@ -102,7 +102,7 @@ class Bench:
     def taking(self) -> Bench:
         """Grows the log until the manager asks the application for a snapshot."""
         self.log_bytes += DUE
-        self.look()
+        self.poll()
         assert self.ports.asked
         return self
 
@@ -119,7 +119,7 @@ class Bench:
 
     # Answers to the manager's requests.
 
-    def give(
+    def deliver_slice(
         self,
         size: int = 10,
         *,
@@ -135,7 +135,7 @@ class Bench:
         self.manager.slice_arrived(self.job if job is None else job, slice_, memoryview(data), self.now_ms)
         return self
 
-    def lose(self) -> Bench:
+    def lose_slice(self) -> Bench:
         self.manager.slice_lost(self.job, self.now_ms)
         return self
 
@@ -154,7 +154,7 @@ class Bench:
 
     def complete(self, size: int = 10, *, last: EntryId = AT_8) -> SnapshotMeta | None:
         """Delivers and writes the whole snapshot, and gives the file its final name."""
-        self.give(size, ends=True, last=last).written()
+        self.deliver_slice(size, ends=True, last=last).written()
         assert self.orders[-1] == NameSnapshot(job=self.job)
         return self.filed(FileStep.NAMED)
 
@@ -180,7 +180,7 @@ class Bench:
         return [order for order in self.orders if isinstance(order, StoreSlice)]
 
     @property
-    def given_up(self) -> list[int]:
+    def abandoned_jobs(self) -> list[int]:
         """Jobs whose files were abandoned."""
         return [order.job for order in self.orders if isinstance(order, AbandonSnapshot)]
 
@@ -189,7 +189,7 @@ class Bench:
         return any(isinstance(order, NameSnapshot) for order in self.orders)
 
     @property
-    def asks(self) -> list[tuple[int, bool]]:
+    def slice_requests(self) -> list[tuple[int, bool]]:
         """Offset of each slice that was asked for, and whether by reference."""
         asked = self.ports.asked or [request for _, _, request in self.ports.fetched]
         return [(each.offset, each.by_reference) for each in asked]
@@ -202,4 +202,4 @@ class Bench:
     @property
     def offset(self) -> int:
         """The offset of the slice that was requested last."""
-        return self.asks[-1][0]
+        return self.slice_requests[-1][0]

@@ -267,7 +267,7 @@ class TestEntries:
     def test_an_application_that_reads_nothing_is_disconnected_timing_sensitive(
         self, harness: Harness, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The apply command daemon writes: it may be held up for a while, not for ever."""
+        """The apply command daemon writes: it may be held up for a while, not forever."""
         monkeypatch.setattr(application_listener, "WRITE_TIMEOUT_S", 0.02)
         _, link = harness.attach()
         ended: queue.SimpleQueue[application_messages.ApplyAnswer | None] = queue.SimpleQueue()

@@ -1,7 +1,7 @@
 """A peer's disk work: the order of log writes and compactions, which thread writes, and snapshot file I/O.
 
 `Bench` runs the loops of the disk and snapshot daemons, mostly in the test's own thread, on a fake storage that records
-its calls.
+its calls. Labels such as "schedule 5" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """`PeerEngine` and snapshots: where an attaching application continues, and when a snapshot is taken or fetched.
 
 `Bench` drives one engine with a manual clock, and `bench.ports` records what the engine asks for. By default the log
-holds entries 5 to 10, and the newest snapshot is at index 8.
+holds entries 5 to 10, and the newest snapshot is at index 8. Labels such as "schedule 10" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations

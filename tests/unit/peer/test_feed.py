@@ -1,7 +1,8 @@
 """`ApplicationFeed` decides which committed entries a peer sends to its application next.
 
 At most two calls are in flight. Each attachment of the application is an *epoch*, and answers from earlier epochs are
-ignored. The log here has six entries, and two fit in one call.
+ignored. The log here has six entries, and two fit in one call. Labels such as "schedule 22" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class TestProposals:
         call = next_call(feed)
         assert call.proposals == {1: 41}
         feed.answered(call.call_id, applied(2), LAST, 0)
-        assert feed.leadership_ended() is None, "applied is applied"
+        assert feed.leadership_ended() is None, "an applied proposal is not lost"
 
     def test_proposals_are_reported_as_lost_when_leadership_ends(self) -> None:
         """Another leader may commit a different entry at the same index (schedule 22, bug B15)."""

@@ -1,7 +1,8 @@
 """The lifecycle of a `Peer`: startup, joining or bootstrapping a group, failure and kill.
 
 The `begin` fixture starts a peer with real threads on a `Node`: a fake machine with an in-memory disk (node.py). A
-failed peer may leave a STOPPED file, which keeps it failed across restarts.
+failed peer may leave a STOPPED file, which keeps it failed across restarts. Labels such as "schedule 10" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations

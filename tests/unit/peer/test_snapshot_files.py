@@ -24,7 +24,7 @@ class TestNamingTheFile:
         peer = follower(log=TEN, commit=8)
         bench = Bench(peer).taking()
         peer.ask(append(3, last_of(TEN), commit=8), 2)  # another term, and not durable yet
-        bench.give().written().give(ends=True).written()
+        bench.deliver_slice().written().deliver_slice(ends=True).written()
         assert not bench.named
         peer.sync()
         bench.manager.durable()
@@ -32,10 +32,10 @@ class TestNamingTheFile:
 
     def test_naming_does_not_wait_for_later_log_writes(self) -> None:
         peer = follower(log=TEN, commit=8)
-        bench = Bench(peer).taking().give()
+        bench = Bench(peer).taking().deliver_slice()
         peer.ask(append(3, last_of(TEN), commit=8), 2)
         assert peer.state.durable_seq < peer.state.write_seq
-        bench.written().give(ends=True).written()
+        bench.written().deliver_slice(ends=True).written()
         assert bench.named
 
     def test_a_fetched_snapshot_waits_for_the_write_that_the_core_names(self) -> None:
@@ -43,35 +43,35 @@ class TestNamingTheFile:
         fetch = only(peer.ask(offer(2, snapshot(2, 20))), FetchSnapshot)
         assert fetch.after > peer.state.durable_seq
         bench = Bench(peer).fetching(snapshot(2, 20), after=fetch.after)
-        bench.give(ends=True, last=EntryId(2, 20)).written()
+        bench.deliver_slice(ends=True, last=EntryId(2, 20)).written()
         assert not bench.named
         peer.sync()
         bench.manager.durable()
         assert bench.named
 
     def test_naming_waits_until_every_slice_is_written(self) -> None:
-        bench = Bench().taking().give().give(ends=True)
+        bench = Bench().taking().deliver_slice().deliver_slice(ends=True)
         bench.manager.durable()
         assert not bench.named
         assert not bench.written().named
         assert bench.written().named
 
     def test_naming_is_ordered_once(self) -> None:
-        bench = Bench().taking().give(ends=True).written()
+        bench = Bench().taking().deliver_slice(ends=True).written()
         bench.manager.durable()
         assert [type(order) for order in bench.orders].count(NameSnapshot) == 1
 
     def test_an_abandoned_snapshot_is_not_named(self) -> None:
-        bench = Bench().taking().give().reject().written()
+        bench = Bench().taking().deliver_slice().reject().written()
         bench.manager.durable()
         assert not bench.named
 
     def test_a_fully_received_snapshot_does_not_time_out_on_a_slow_disk(self) -> None:
-        bench = Bench().taking().give(ends=True).look(10 * STALL_TIMEOUT_MS).written()
-        assert (bench.named, bench.given_up) == (True, [])
+        bench = Bench().taking().deliver_slice(ends=True).poll(10 * STALL_TIMEOUT_MS).written()
+        assert (bench.named, bench.abandoned_jobs) == (True, [])
 
     def test_the_core_learns_of_a_snapshot_only_after_naming(self) -> None:
-        bench = Bench().taking().give(ends=True)
+        bench = Bench().taking().deliver_slice(ends=True)
         assert bench.filed(FileStep.WRITTEN) is None
         assert bench.filed(FileStep.NAMED) == snapshot(1, 8)
         ((kind, details),) = bench.ends
@@ -81,19 +81,19 @@ class TestNamingTheFile:
 class TestAFileThatCannotBeWritten:
     @pytest.mark.parametrize("when", ["writing", "naming"])
     def test_a_write_error_is_reported_and_the_snapshot_is_retried(self, when: str) -> None:
-        bench = Bench().taking().give(ends=when == "naming")
+        bench = Bench().taking().deliver_slice(ends=when == "naming")
         if when == "naming":
             bench.written()
         assert bench.filed(FileStep.ENDED, "no space left") is None
         assert bench.manager.error == "no space left"
         assert bench.ends == [("snapshot_failed", {"why": "no space left", "source": None})]
-        count = len(bench.asks)
-        assert len(bench.look(RETRY_MS[0]).asks) == count + 1
+        count = len(bench.slice_requests)
+        assert len(bench.poll(RETRY_MS[0]).slice_requests) == count + 1
         assert bench.complete() == snapshot(1, 8)
         assert bench.manager.error is None
 
     def test_reports_about_another_job_are_ignored(self) -> None:
-        bench = Bench().taking().give(ends=True)
+        bench = Bench().taking().deliver_slice(ends=True)
         for step in FileStep:
             assert bench.filed(step, job=bench.job - 1) is None
         assert not bench.named
@@ -117,11 +117,11 @@ class TestOneAtATime:
     def test_an_own_snapshot_waits_until_a_fetchs_file_is_gone(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         bench.log_bytes = DUE
-        assert bench.look().ports.asked == []
-        bench.reject().look(RETRY_MS[0])
+        assert bench.poll().ports.asked == []
+        bench.reject().poll(RETRY_MS[0])
         assert bench.ports.asked == []
         bench.filed(FileStep.ENDED)
-        assert len(bench.look().ports.asked) == 1
+        assert len(bench.poll().ports.asked) == 1
 
     def test_further_offers_start_no_second_fetch(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
@@ -131,11 +131,11 @@ class TestOneAtATime:
 
     def test_a_new_leaders_offer_replaces_a_stalled_fetch(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
-        bench.look(2 * DEADLINE_MS - 1).offered(snapshot(1, 20), source=2)
-        bench.look(1).offered(snapshot(1, 20), source=1)
-        assert bench.given_up == []
+        bench.poll(2 * DEADLINE_MS - 1).offered(snapshot(1, 20), source=2)
+        bench.poll(1).offered(snapshot(1, 20), source=1)
+        assert bench.abandoned_jobs == []
         bench.offered(snapshot(1, 20), source=2)
-        assert (bench.given_up, bench.ends) == ([bench.job], []), "no failure"
+        assert (bench.abandoned_jobs, bench.ends) == ([bench.job], []), "no failure"
         bench.filed(FileStep.ENDED)
         bench.offered(snapshot(1, 20), source=2)
         assert [to for to, _, _ in bench.ports.fetched][-1] == 2
@@ -144,12 +144,12 @@ class TestOneAtATime:
     def test_a_job_that_is_not_stalled_is_not_abandoned_for_an_offer(self, how: str) -> None:
         bench = Bench()
         if how == "our own, all of it is here":
-            bench.taking().give(ends=True)
+            bench.taking().deliver_slice(ends=True)
         else:
-            bench.fetching(snapshot(1, 20)).give(ends=how == "all of it is here", last=EntryId(1, 20))
+            bench.fetching(snapshot(1, 20)).deliver_slice(ends=how == "all of it is here", last=EntryId(1, 20))
         bench.now_ms += 3 * DEADLINE_MS
         bench.offered(snapshot(1, 20), source=2)
-        assert bench.given_up == []
+        assert bench.abandoned_jobs == []
 
     def test_an_offer_waits_after_a_failure_too(self) -> None:
         bench = Bench().fetching().fail()
@@ -180,8 +180,8 @@ class TestHowLargeTheLogMayGrow:
     def due_at(self, bench: Bench, *, since: int = 0) -> int:
         """Returns the log size at which the next snapshot is taken."""
         bench.commits(9)
-        bench.log_bytes, count = since, len(bench.asks)
-        while len(bench.look().asks) == count:
+        bench.log_bytes, count = since, len(bench.slice_requests)
+        while len(bench.poll().slice_requests) == count:
             bench.log_bytes += 1
             assert bench.log_bytes < 2 * SMALL_STATE_BYTES, "never"
         return bench.log_bytes
@@ -200,9 +200,9 @@ class TestHowLargeTheLogMayGrow:
         bench.peer.ask(append(1, EntryId(1, 20), [entry(1, 21)]))
         bench.commits(21)
         bench.log_bytes += DUE - 1
-        assert bench.look().ports.asked == []
+        assert bench.poll().ports.asked == []
         bench.log_bytes += 1
-        assert len(bench.look().ports.asked) == 1
+        assert len(bench.poll().ports.asked) == 1
 
     def test_a_compaction_does_not_delay_the_next_snapshot(self) -> None:
         bench = Bench().taking()
@@ -224,7 +224,7 @@ class TestHowLargeTheLogMayGrow:
         assert self.due_at(bench) == DUE
 
     def test_a_large_state_gets_snapshots_less_often(self) -> None:
-        """Else snapshots would write many times what the log does."""
+        """Otherwise snapshots would write many times what the log does."""
         bench = Bench().taking()
         bench.complete(2 * SMALL_STATE_BYTES)
         assert self.due_at(bench) == DUE + SMALL_STATE_BYTES
@@ -254,7 +254,7 @@ class TestHowLargeTheLogMayGrow:
         assert self.due_at(bench, since=700) == 700 - behind + DUE
 
     def test_after_a_restart_without_a_snapshot_the_whole_log_counts(self) -> None:
-        assert Bench(log_bytes=DUE).look().asks, "all of this log lies behind the genesis"
+        assert Bench(log_bytes=DUE).poll().slice_requests, "the whole log counts"
 
 
 class TestAnIdleLog:
@@ -264,7 +264,7 @@ class TestAnIdleLog:
         """Ten entries in a log of five times the target, which the newest snapshot seems to cover."""
         bench = Bench().commits(snapshot_at)
         bench.log_bytes = 10 * DUE
-        stored = bench.look().complete(last=EntryId(1, snapshot_at))
+        stored = bench.poll().complete(last=EntryId(1, snapshot_at))
         assert stored is not None
         bench.peer.stored(stored)
         bench.ports.asked.clear()
@@ -275,36 +275,36 @@ class TestAnIdleLog:
 
     def test_an_idle_log_with_newer_entries_gets_another_snapshot(self) -> None:
         bench = self.after_a_burst(snapshot_at=9)
-        assert not bench.look(IDLE_MS - 1).asks
-        assert bench.look(1).asks
+        assert not bench.poll(IDLE_MS - 1).slice_requests
+        assert bench.poll(1).slice_requests
         assert not self.needs_compaction(bench), "the older snapshot stays while the next one can shrink the log"
 
     def test_an_idle_log_is_compacted_to_a_snapshot_that_covers_all_of_it(self) -> None:
         bench = self.after_a_burst(snapshot_at=10)
-        assert not self.needs_compaction(bench.look(IDLE_MS - 1))
-        assert self.needs_compaction(bench.look(1))
-        assert not bench.asks
+        assert not self.needs_compaction(bench.poll(IDLE_MS - 1))
+        assert self.needs_compaction(bench.poll(1))
+        assert not bench.slice_requests
 
     @pytest.mark.parametrize("snapshot_at", [9, 10])
     def test_an_idle_log_of_the_target_size_is_left_alone(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at).compacted(8 * DUE)
         bench.log_bytes = 2 * DUE
-        assert not bench.look(IDLE_MS).asks
+        assert not bench.poll(IDLE_MS).slice_requests
         assert not self.needs_compaction(bench)
 
     @pytest.mark.parametrize("snapshot_at", [9, 10])
     def test_nothing_is_decided_while_a_compaction_is_running(self, snapshot_at: int) -> None:
         bench = self.after_a_burst(snapshot_at=snapshot_at)
         bench.manager.compacting(LogIndex(0))
-        assert not bench.look(10 * IDLE_MS).asks
+        assert not bench.poll(10 * IDLE_MS).slice_requests
         assert not self.needs_compaction(bench)
 
     def test_a_write_restarts_the_idle_time(self) -> None:
-        bench = self.after_a_burst(snapshot_at=9).look(IDLE_MS - 1)
+        bench = self.after_a_burst(snapshot_at=9).poll(IDLE_MS - 1)
         bench.peer.ask(append(1, last_of(TEN), [entry(1, 11)]))
-        assert not bench.look(1).look(IDLE_MS - 1).asks
-        assert bench.look(1).asks
+        assert not bench.poll(1).poll(IDLE_MS - 1).slice_requests
+        assert bench.poll(1).slice_requests
 
     def test_a_start_keeps_the_older_snapshot_because_the_state_may_be_as_large_as_the_log(self) -> None:
         bench = Bench(restored(log=TEN[4:], base=EntryId(1, 4), taken=snapshot(1, 10)), log_bytes=10 * DUE, applied=10)
-        assert not self.needs_compaction(bench.look().look(IDLE_MS))
+        assert not self.needs_compaction(bench.poll().poll(IDLE_MS))

@@ -1,6 +1,7 @@
 """`SnapshotSliceReader` serves slices of a peer's snapshot files, and keeps one open file for each requester.
 
-The files are fakes that count opens and reads. Each holds the bytes `STATE`.
+The files are fakes that count opens and reads. Each holds the bytes `STATE`. Labels such as "bug C10" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -141,7 +142,7 @@ class TestReading:
         reader = SliceReader()
         reader.all_from(0, 60)
         assert reader.all_from(offset, 60) == STATE[offset:]
-        assert reader.files.open_count == 0, "a file that was read to its end must not hold its room on the disk"
+        assert reader.files.open_count == 0, "a fully read file must be closed"
 
     @pytest.mark.parametrize("offset", [201, 10**12])
     def test_an_offset_past_the_end_returns_none(self, offset: int) -> None:

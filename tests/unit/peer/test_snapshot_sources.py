@@ -20,38 +20,38 @@ AT_20 = EntryId(1, 20)
 def test_a_stalled_fetch_is_abandoned_for_the_new_offer() -> None:
     bench = Bench().fetching()
     first = bench.job
-    bench.lose().now_ms += 2 * DEADLINE_MS
+    bench.lose_slice().now_ms += 2 * DEADLINE_MS
     bench.offered(snapshot(1, 20), source=2)
-    assert bench.given_up == [first]
-    assert bench.manager.error is None, "that is no failure: the next one begins at once"
+    assert bench.abandoned_jobs == [first]
+    assert bench.manager.error is None, "abandoning a stalled fetch is not an error"
     bench.filed(FileStep.ENDED, job=first)
     bench.offered(snapshot(1, 20), source=2)
     assert [to for to, _, _ in bench.ports.fetched] == [1, 2]
 
 
-@pytest.mark.parametrize("what", ["the last leader", "something came lately", "the disk is slow", "it is whole"])
+@pytest.mark.parametrize("what", ["same leader", "recent progress", "the disk is slow", "all slices received"])
 def test_a_fetch_continues_unless_it_stalls_and_another_leader_offers(what: str) -> None:
     bench = Bench().fetching()
     bench.now_ms += 2 * DEADLINE_MS - 1
     match what:
-        case "the last leader":
+        case "same leader":
             bench.now_ms += 1
-        case "something came lately":
-            bench.give(last=AT_20).written()
+        case "recent progress":
+            bench.deliver_slice(last=AT_20).written()
             bench.now_ms += 2 * DEADLINE_MS - 1
         case "the disk is slow":
-            bench.give(last=AT_20).now_ms += 2 * DEADLINE_MS
+            bench.deliver_slice(last=AT_20).now_ms += 2 * DEADLINE_MS
         case _:
-            bench.give(last=AT_20, ends=True).written().now_ms += 2 * DEADLINE_MS
-    bench.offered(snapshot(1, 20), source=1 if what == "the last leader" else 2)
-    assert not bench.given_up
+            bench.deliver_slice(last=AT_20, ends=True).written().now_ms += 2 * DEADLINE_MS
+    bench.offered(snapshot(1, 20), source=1 if what == "same leader" else 2)
+    assert not bench.abandoned_jobs
 
 
 def test_an_own_snapshot_is_abandoned_for_an_offer() -> None:
-    bench = Bench().taking().give()
+    bench = Bench().taking().deliver_slice()
     own = bench.job
     bench.offered(snapshot(1, 20), source=2)
-    assert bench.given_up == [own]
+    assert bench.abandoned_jobs == [own]
     assert bench.manager.error is None
     bench.filed(FileStep.ENDED, job=own)
     bench.offered(snapshot(1, 20), source=2)
@@ -61,8 +61,8 @@ def test_an_own_snapshot_is_abandoned_for_an_offer() -> None:
 def test_a_failed_own_snapshot_does_not_delay_a_fetch() -> None:
     bench = Bench().taking().reject()
     bench.filed(FileStep.ENDED)
-    bench.look()
-    assert len(bench.asks) == 1, "it is left alone for a while"
+    bench.poll()
+    assert len(bench.slice_requests) == 1, "the failed snapshot is not retried yet"
     bench.offered(snapshot(1, 20), source=2)
     assert [to for to, _, _ in bench.ports.fetched] == [2]
 
@@ -77,17 +77,17 @@ def test_an_own_snapshot_does_not_restart_between_two_offers(by_hand: bool) -> N
         bench.offered(snapshot(1, 20), source=2)
         bench.filed(FileStep.ENDED)
         for _ in range(6):
-            bench.look(20)
+            bench.poll(20)
     assert [to for to, _, _ in bench.ports.fetched][:1] == [2]
-    assert len(bench.asks) == 1
+    assert len(bench.slice_requests) == 1
 
 
 def test_an_own_snapshot_resumes_when_the_offers_stop() -> None:
     bench = Bench().taking()
     bench.offered(snapshot(1, 20), source=2)
     bench.filed(FileStep.ENDED)
-    bench.look(OFFERS_APART * CONFIG.heartbeat_interval_ms)
-    assert len(bench.asks) == 2
+    bench.poll(OFFERS_APART * CONFIG.heartbeat_interval_ms)
+    assert len(bench.slice_requests) == 2
 
 
 def test_the_backoff_for_one_source_does_not_apply_to_another() -> None:

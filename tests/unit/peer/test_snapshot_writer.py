@@ -1,6 +1,7 @@
 """The snapshot writer executes file orders (store a slice, name the file, abandon it) on an in-memory disk.
 
-One snapshot file is one *job*. Each order gets one result, and orders for a finished job do nothing.
+One snapshot file is one *job*. Each order gets one result, and orders for a finished job do nothing. Labels such as
+"bug C15" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

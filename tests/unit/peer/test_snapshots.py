@@ -1,7 +1,8 @@
 """The snapshot manager: when a snapshot starts, and how its slices are requested, retried and timed out.
 
 `Bench` (snapshot_bench.py) drives the manager by hand. `taking()` starts a snapshot of the member's own application,
-and `fetching()` one that a leader offers. `DUE` is the log growth that triggers a snapshot.
+and `fetching()` one that a leader offers. `DUE` is the log growth that triggers a snapshot. Labels such as "bug C10"
+refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ class TestWhenASnapshotIsDue:
     def test_a_snapshot_is_due_at_half_of_snapshot_log_bytes(self) -> None:
         bench = Bench()
         bench.log_bytes = DUE - 1
-        assert not bench.look().asks
+        assert not bench.poll().slice_requests
         bench.log_bytes = DUE
-        assert bench.look().asks == [(0, True)]
+        assert bench.poll().slice_requests == [(0, True)]
 
     def test_the_request_carries_slice_size_and_provenance(self) -> None:
         (asked,) = Bench().taking().ports.asked
@@ -45,7 +46,7 @@ class TestWhenASnapshotIsDue:
         """After a restart, the peer's commit index may be below its application's applied index."""
         bench = Bench(applied=applied)
         bench.log_bytes = DUE
-        assert bool(bench.look().asks) is due
+        assert bool(bench.poll().slice_requests) is due
 
     @pytest.mark.parametrize(("applied", "due"), [(5, False), (6, False), (7, True)])
     def test_the_applied_index_must_be_beyond_the_last_snapshot(self, applied: int, due: bool) -> None:
@@ -53,25 +54,25 @@ class TestWhenASnapshotIsDue:
         peer.stored(snapshot(1, 6))
         bench = Bench(peer, applied=applied)
         bench.log_bytes = 10 * DUE
-        assert bool(bench.look().asks) is due
+        assert bool(bench.poll().slice_requests) is due
 
     def test_retries_after_failures_back_off_up_to_a_minute(self) -> None:
         bench, begun = Bench().taking(), []
         for _ in range(9):
             begun.append(bench.now_ms)
             bench.fail()
-            count = len(bench.asks)
-            while len(bench.asks) == count:
-                bench.look(500)
+            count = len(bench.slice_requests)
+            while len(bench.slice_requests) == count:
+                bench.poll(500)
         waits = [later - earlier for earlier, later in pairwise([*begun, bench.now_ms])]
         assert waits == [1_000, 2_000, 4_000, 8_000, 16_000, 32_000, 60_000, 60_000, 60_000]
         assert (waits[0], waits[-1]) == RETRY_MS
         bench.complete()
         bench.log_bytes += DUE
-        bench.commits(9).look().fail()
-        count = len(bench.asks)
-        assert len(bench.look(RETRY_MS[0] - 1).asks) == count
-        assert len(bench.look(1).asks) == count + 1, "a success makes the wait short again"
+        bench.commits(9).poll().fail()
+        count = len(bench.slice_requests)
+        assert len(bench.poll(RETRY_MS[0] - 1).slice_requests) == count
+        assert len(bench.poll(1).slice_requests) == count + 1, "a success makes the wait short again"
 
     def test_job_numbers_differ_between_starts(self) -> None:
         """The application may still send slices of a state that this peer's predecessor asked for."""
@@ -84,11 +85,11 @@ class TestExplicitRequests:
         bench = Bench().taking().fail()
         bench.log_bytes = 0
         bench.manager.want(7, 8)
-        assert len(bench.look().asks) == 2
+        assert len(bench.poll().slice_requests) == 2
         assert bench.ports.ended == []
         bench.complete()
         assert bench.ports.ended == [(7, Saved(index=8))]
-        bench.look(10**6)
+        bench.poll(10**6)
         assert len(bench.ports.ended) == 1
 
     def test_a_request_that_the_newest_snapshot_covers_is_answered_at_once(self) -> None:
@@ -102,7 +103,7 @@ class TestExplicitRequests:
         bench.manager.want(7, 9)
         bench.commits(9).complete()
         assert bench.ports.ended == []
-        bench.look()
+        bench.poll()
         bench.complete(last=EntryId(1, 9))
         assert bench.ports.ended == [(7, Saved(index=9))]
 
@@ -110,22 +111,22 @@ class TestExplicitRequests:
         """A client may have its answer before the peer has the application's."""
         bench = Bench(applied=7)
         bench.manager.want(7, 8)
-        assert not bench.look().asks
+        assert not bench.poll().slice_requests
         bench.applied = 8
-        assert bench.look().asks
+        assert bench.poll().slice_requests
 
     @pytest.mark.parametrize("end", ["rejected", "file", "patience", "application"])
     def test_a_failed_request_gets_the_reason(self, end: str) -> None:
         bench = Bench()
         bench.manager.want(7, 8)
         bench.manager.want(8, 8)
-        bench.look()
+        bench.poll()
         if end == "rejected":
             bench.reject("it cannot")
         elif end == "file":
             bench.filed(FileStep.ENDED, "no space")
         elif end == "patience":
-            bench.look(STALL_TIMEOUT_MS)
+            bench.poll(STALL_TIMEOUT_MS)
         else:
             bench.manager.application_changed(bench.now_ms)
         bench.filed(FileStep.ENDED)
@@ -137,7 +138,7 @@ class TestExplicitRequests:
     def test_a_request_fails_without_an_application(self) -> None:
         bench = Bench(applied=None)
         bench.manager.want(7, 8)
-        bench.look()
+        bench.poll()
         assert [(number, type(answer)) for number, answer in bench.ports.ended] == [(7, NotSaved)]
 
     def test_a_fetched_snapshot_satisfies_a_request(self) -> None:
@@ -172,8 +173,8 @@ class TestWhatASnapshotCovers:
         ],
     )
     def test_a_snapshot_that_is_not_at_a_committed_entry_is_abandoned(self, last: EntryId, why: str) -> None:
-        bench = Bench().taking().give(last=last)
-        assert (bench.stores, bench.given_up) == ([], [bench.job]), why
+        bench = Bench().taking().deliver_slice(last=last)
+        assert (bench.stores, bench.abandoned_jobs) == ([], [bench.job]), why
         assert bench.manager.error == f"the state after {last} is of no use here"
 
     @pytest.mark.parametrize("index", [4, 6])
@@ -183,71 +184,71 @@ class TestWhatASnapshotCovers:
         peer = follower(log=(*log_of(1, 1, 1, 1), entry(1, 5, members), *log_of(1, 1, 1, after=5)), commit=8)
         peer.stored(snapshot(1, 3))
         peer.stored(snapshot(1, 6, members=members, placed=EntryId(1, 5)))
-        bench = Bench(peer).taking().give(last=EntryId(1, index))
-        assert bench.given_up == [bench.job]
+        bench = Bench(peer).taking().deliver_slice(last=EntryId(1, index))
+        assert bench.abandoned_jobs == [bench.job]
 
     def test_a_slice_with_another_last_entry_ends_the_job(self) -> None:
         """Slices of two snapshots must not be joined (bug C10)."""
-        bench = Bench().taking().give().give(last=EntryId(1, 7))
-        assert (len(bench.stores), bench.given_up) == (1, [bench.job])
+        bench = Bench().taking().deliver_slice().deliver_slice(last=EntryId(1, 7))
+        assert (len(bench.stores), bench.abandoned_jobs) == (1, [bench.job])
 
     def test_a_fetched_snapshot_must_be_the_one_offered(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
         assert bench.complete(last=EntryId(1, 20)) == snapshot(1, 20)
-        bench = Bench().fetching(snapshot(1, 20)).give(last=EntryId(1, 19))
-        assert (bench.stores, bench.given_up) == ([], [bench.job])
+        bench = Bench().fetching(snapshot(1, 20)).deliver_slice(last=EntryId(1, 19))
+        assert (bench.stores, bench.abandoned_jobs) == ([], [bench.job])
 
     @pytest.mark.parametrize("data", [b"", bytes(9), bytes(11)])
     def test_data_that_does_not_match_its_slice_header_is_not_written(self, data: bytes) -> None:
-        bench = Bench().taking().give(data=data)
-        assert (bench.stores, bench.given_up) == ([], [bench.job])
+        bench = Bench().taking().deliver_slice(data=data)
+        assert (bench.stores, bench.abandoned_jobs) == ([], [bench.job])
 
     def test_only_the_last_slice_may_be_empty(self) -> None:
-        assert Bench().taking().give(0).given_up
-        bench = Bench().taking().give().give(0, ends=True)
-        assert (len(bench.stores), bench.given_up) == (2, [])
+        assert Bench().taking().deliver_slice(0).abandoned_jobs
+        bench = Bench().taking().deliver_slice().deliver_slice(0, ends=True)
+        assert (len(bench.stores), bench.abandoned_jobs) == (2, [])
 
 
 class TestSlices:
     def test_the_next_slice_is_requested_while_one_is_being_written(self) -> None:
-        bench = Bench().taking().give(10)
+        bench = Bench().taking().deliver_slice(10)
         assert [order.slice_.offset for order in bench.stores] == [0]
-        assert bench.asks == [(0, True), (10, True)]
+        assert bench.slice_requests == [(0, True), (10, True)]
 
     def test_at_most_two_slices_wait_to_be_written(self) -> None:
         bench = Bench().taking()
         for _ in range(SLICES_AHEAD_MAX):
-            bench.give()
-        assert len(bench.asks) == SLICES_AHEAD_MAX
-        assert len(bench.look(ASK_AGAIN_MS).asks) == SLICES_AHEAD_MAX
+            bench.deliver_slice()
+        assert len(bench.slice_requests) == SLICES_AHEAD_MAX
+        assert len(bench.poll(ASK_AGAIN_MS).slice_requests) == SLICES_AHEAD_MAX
         bench.written()
-        assert bench.asks[-1] == (20, True)
-        assert len(bench.asks) == SLICES_AHEAD_MAX + 1, "one written, one more asked for"
+        assert bench.slice_requests[-1] == (20, True)
+        assert len(bench.slice_requests) == SLICES_AHEAD_MAX + 1, "one written, one more asked for"
 
     @pytest.mark.parametrize("how", ["twice", "before", "behind", "other job", "next job"])
     def test_an_unrequested_slice_is_ignored(self, how: str) -> None:
-        bench = Bench().taking().give(10)
-        told = (list(bench.orders), list(bench.asks))
+        bench = Bench().taking().deliver_slice(10)
+        told = (list(bench.orders), list(bench.slice_requests))
         if how in ("twice", "before", "behind"):
-            bench.give(10, offset={"twice": 0, "before": 5, "behind": 20}[how])
+            bench.deliver_slice(10, offset={"twice": 0, "before": 5, "behind": 20}[how])
         else:
-            bench.give(10, job=bench.job + (1 if how == "next job" else -1))
-        assert (bench.orders, bench.asks) == told
-        bench.give(10)
+            bench.deliver_slice(10, job=bench.job + (1 if how == "next job" else -1))
+        assert (bench.orders, bench.slice_requests) == told
+        bench.deliver_slice(10)
         assert [order.slice_.offset for order in bench.stores] == [0, 10]
 
     def test_no_slice_is_requested_or_accepted_after_the_last(self) -> None:
-        bench = Bench().taking().give(10, ends=True).give(10, offset=10)
-        bench.lose().look(STALL_TIMEOUT_MS).reject()
-        assert (len(bench.stores), len(bench.asks), bench.given_up) == (1, 1, [])
+        bench = Bench().taking().deliver_slice(10, ends=True).deliver_slice(10, offset=10)
+        bench.lose_slice().poll(STALL_TIMEOUT_MS).reject()
+        assert (len(bench.stores), len(bench.slice_requests), bench.abandoned_jobs) == (1, 1, [])
 
     def test_slices_of_an_abandoned_job_are_ignored(self) -> None:
-        bench = Bench().taking().reject().give()
-        assert (bench.stores, len(bench.asks)) == ([], 1)
+        bench = Bench().taking().reject().deliver_slice()
+        assert (bench.stores, len(bench.slice_requests)) == ([], 1)
 
     def test_slices_are_fetched_from_the_member_that_offered_them(self) -> None:
         bench = Bench().fetching(snapshot(1, 20))
-        bench.give(10, last=EntryId(1, 20))
+        bench.deliver_slice(10, last=EntryId(1, 20))
         to, _, request = bench.ports.fetched[-1]
         assert (to, request.cluster_id, request.asker) == (1, CLUSTER_ID, directory(0))
         assert (request.term, request.index, request.offset) == (1, 20, 10)
@@ -257,74 +258,74 @@ class TestLostSlices:
     """A slice in Ray's object store can be lost. It is then requested again, smaller and inline (bug C16)."""
 
     def test_after_a_loss_all_slices_are_requested_inline(self) -> None:
-        bench = Bench().taking().give(10).written().lose()
-        assert len(bench.look(ASK_AGAIN_MS - 1).asks) == 2
-        assert bench.look(1).asks[-1] == (10, False)
+        bench = Bench().taking().deliver_slice(10).written().lose_slice()
+        assert len(bench.poll(ASK_AGAIN_MS - 1).slice_requests) == 2
+        assert bench.poll(1).slice_requests[-1] == (10, False)
         assert bench.ports.asked[-1].bytes_max == INLINE_BYTES_MAX
-        assert bench.give(10).asks[-1] == (20, False)
+        assert bench.deliver_slice(10).slice_requests[-1] == (20, False)
 
     def test_a_lost_slice_from_another_peer_is_also_requested_inline(self) -> None:
-        bench = Bench().fetching().lose().look(ASK_AGAIN_MS)
+        bench = Bench().fetching().lose_slice().poll(ASK_AGAIN_MS)
         assert [(to, request.by_reference) for to, _, request in bench.ports.fetched] == [(1, True), (1, False)]
 
     def test_a_loss_in_another_job_is_ignored(self) -> None:
         bench = Bench().taking()
         bench.manager.slice_lost(bench.job - 1, bench.now_ms)
-        assert len(bench.look(ASK_AGAIN_MS).asks) == 1
+        assert len(bench.poll(ASK_AGAIN_MS).slice_requests) == 1
 
     def test_an_answer_that_never_comes_is_asked_for_again_after_two_deadlines(self) -> None:
         bench = Bench().taking()
-        assert len(bench.look(2 * DEADLINE_MS - 1).asks) == 1
-        assert bench.look(1).asks[1:] == [(0, False)]
+        assert len(bench.poll(2 * DEADLINE_MS - 1).slice_requests) == 1
+        assert bench.poll(1).slice_requests[1:] == [(0, False)]
 
     def test_after_a_repeated_request_the_first_answer_wins(self) -> None:
-        bench = Bench().taking().look(2 * DEADLINE_MS)
-        bench.give(70_000, offset=0).give(10, offset=0)
+        bench = Bench().taking().poll(2 * DEADLINE_MS)
+        bench.deliver_slice(70_000, offset=0).deliver_slice(10, offset=0)
         assert [order.slice_.size for order in bench.stores] == [70_000]
-        assert bench.asks[-1] == (70_000, False)
+        assert bench.slice_requests[-1] == (70_000, False)
 
 
 class TestAbandoningAJob:
     def test_a_stalled_job_is_abandoned_at_the_timeout(self) -> None:
         bench = Bench().taking()
         for _ in range(STALL_TIMEOUT_MS // 100 - 1):
-            bench.look(100)
-        assert bench.given_up == []
-        assert bench.look(100).given_up == [bench.job]
+            bench.poll(100)
+        assert bench.abandoned_jobs == []
+        assert bench.poll(100).abandoned_jobs == [bench.job]
 
     @pytest.mark.parametrize("progress", ["slice", "written"])
     def test_progress_restarts_the_stall_timeout(self, progress: str) -> None:
-        bench = Bench().taking().give()
+        bench = Bench().taking().deliver_slice()
         for _ in range(2):
-            bench.look(STALL_TIMEOUT_MS - 1)
+            bench.poll(STALL_TIMEOUT_MS - 1)
             if progress == "slice":
-                bench.give()
+                bench.deliver_slice()
             else:
                 bench.written()
-            assert bench.given_up == []
+            assert bench.abandoned_jobs == []
         if progress == "slice":
             bench.written()
-        assert bench.look(STALL_TIMEOUT_MS).given_up == [bench.job]
+        assert bench.poll(STALL_TIMEOUT_MS).abandoned_jobs == [bench.job]
 
     def test_a_slow_disk_is_waited_for(self) -> None:
         bench = Bench().taking()
         for _ in range(SLICES_AHEAD_MAX):
-            bench.give()
-        assert bench.look(10 * STALL_TIMEOUT_MS).given_up == []
-        assert bench.written().look(STALL_TIMEOUT_MS - 1).given_up == []
+            bench.deliver_slice()
+        assert bench.poll(10 * STALL_TIMEOUT_MS).abandoned_jobs == []
+        assert bench.written().poll(STALL_TIMEOUT_MS - 1).abandoned_jobs == []
 
     def test_lost_slices_are_no_progress(self) -> None:
         bench = Bench().fetching()
         for _ in range(STALL_TIMEOUT_MS // ASK_AGAIN_MS):
-            bench.lose().look(ASK_AGAIN_MS)
-        assert bench.given_up == [bench.job]
+            bench.lose_slice().poll(ASK_AGAIN_MS)
+        assert bench.abandoned_jobs == [bench.job]
 
     def test_a_fetch_overtaken_by_entries_is_abandoned_without_an_error(self) -> None:
         """Another leader sent the entries during the transfer (bug C1)."""
         peer = follower(log=TEN, commit=8)
-        bench = Bench(peer).fetching(snapshot(1, 9)).give(last=EntryId(1, 9))
+        bench = Bench(peer).fetching(snapshot(1, 9)).deliver_slice(last=EntryId(1, 9))
         peer.ask(append(1, EntryId(1, 10), commit=10))
-        assert bench.look().given_up == [bench.job]
+        assert bench.poll().abandoned_jobs == [bench.job]
         assert (bench.manager.error, bench.ends) == (None, [])
         bench.filed(FileStep.ENDED)
         assert bench.offered(snapshot(1, 30)) is None
@@ -332,28 +333,28 @@ class TestAbandoningAJob:
 
     def test_a_job_is_abandoned_once_when_the_application_goes_away(self) -> None:
         """A new application attaches before the file is removed, and the old application's rejection arrives late."""
-        bench = Bench().taking().give()
+        bench = Bench().taking().deliver_slice()
         for _ in range(2):
             bench.manager.application_changed(bench.now_ms)
-        bench.reject().look(STALL_TIMEOUT_MS)
-        assert bench.given_up == [bench.job]
+        bench.reject().poll(STALL_TIMEOUT_MS)
+        assert bench.abandoned_jobs == [bench.job]
         assert [kind for kind, _ in bench.ends] == ["snapshot_failed"]
         bench.filed(FileStep.ENDED)
-        assert len(bench.look(RETRY_MS[0]).given_up) == 1
-        assert bench.asks[-1] == (0, True)
+        assert len(bench.poll(RETRY_MS[0]).abandoned_jobs) == 1
+        assert bench.slice_requests[-1] == (0, True)
 
     def test_a_new_application_does_not_affect_a_fetch_or_a_complete_snapshot(self) -> None:
-        fetching, whole = Bench().fetching(), Bench().taking().give(ends=True)
+        fetching, whole = Bench().fetching(), Bench().taking().deliver_slice(ends=True)
         for bench in (fetching, whole):
             bench.manager.application_changed(bench.now_ms)
-            assert bench.given_up == []
+            assert bench.abandoned_jobs == []
 
     def test_progress_is_reported_as_text(self) -> None:
         bench = Bench()
         assert bench.manager.progress() is None
         bench.taking()
         assert bench.manager.progress() == "taking one, 0.0 MiB"
-        bench.give(2**20)
+        bench.deliver_slice(2**20)
         assert bench.manager.progress() == "taking one at 8, 1.0 MiB"
         assert bench.reject().manager.progress() is None
         assert Bench().fetching().manager.progress() == "fetching one from member 1 at 20, 0.0 MiB"

@@ -122,7 +122,7 @@ class TestCopies:
         assert report(comparison, THREE[1], at(1024), THREE)
 
     def test_equal_reports_from_all_voters_agree_even_if_copied(self) -> None:
-        """All continued from one snapshot. Without agreement their provenance would stay for ever, and later one wrong
+        """All continued from one snapshot. Without agreement their provenance would stay forever, and later one wrong
         member would put all in doubt."""
         comparison = HashComparison()
         assert not report(comparison, THREE[0], at(1024), THREE)

@@ -242,7 +242,7 @@ def test_a_bucket_that_hangs_holds_back_no_write_no_compaction_and_no_kill(group
 
 
 def test_a_snapshot_leaves_in_memory_what_the_archive_lacks(group: Group) -> None:
-    """Else every snapshot of the leader would make a gap, and be uploaded."""
+    """Otherwise every snapshot of the leader would make a gap, and be uploaded."""
     leader = group.leader()
     leader.write()
     leader.flush()
@@ -313,7 +313,7 @@ class TestAwaitingTheFirstSnapshot:
         assert group.archive().newest is not None
         group.gate.failure = BucketError("gone")
         self.start(group, "a", 1)
-        assert first.reported.rejection is None, "it has its file"
+        assert first.reported.rejection is None, "the member has stored that the archive is restorable"
         late.start()
         wait_for(lambda: late.counted == "a")
         self.start(group, "b", 1)

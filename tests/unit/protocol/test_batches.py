@@ -1,6 +1,7 @@
 """The encoding of command batches: round trips, golden bytes, and `Malformed` for invalid input.
 
-A log entry holds the batches of many clients, so one bad batch must not affect the others.
+A log entry holds the batches of many clients, so one bad batch must not affect the others. Labels such as "schedule 17"
+refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -127,7 +128,7 @@ class TestEntry:
         assert (before.commands, behind.commands) == ([b"before"], [b"behind"])
 
     def test_a_batch_of_another_version_does_not_affect_the_others(self) -> None:
-        """Of another version, framed by a server that does not open it."""
+        """A server frames a batch without decoding it."""
         batches = split_batches(join_batches([b"\x09 something else", ONE]))
         assert batches == [None, decode_batch(ONE)]
 

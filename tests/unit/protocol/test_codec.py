@@ -1,6 +1,7 @@
 """The binary codec of log entries, the genesis record and Raft messages.
 
-Each value has exactly one encoding, which golden bytes pin. Invalid input raises `CodecError` and nothing else.
+Each value has exactly one encoding, which golden bytes pin. Invalid input raises `CodecError` and nothing else. Labels
+such as "schedule 19" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

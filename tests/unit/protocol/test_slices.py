@@ -1,4 +1,7 @@
-"""`StateSlicer` cuts a state machine's snapshot, a stream of fragments, into checksummed slices for transfer."""
+"""`StateSlicer` cuts a state machine's snapshot, a stream of fragments, into checksummed slices for transfer.
+
+Labels such as "bug C14" refer to docs/internals/hazards.md.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The guarantees of the `Storage` interface, as a base class of tests.
 
-test_contract.py runs it on each implementation.
+test_contract.py runs it on each implementation. Labels such as "schedule 5" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -207,7 +207,7 @@ class StorageContract:
             found = storage.recovered
             assert 0 < found.base.index <= 30
             assert found.entries == tuple(command(1, index, 100) for index in range(found.base.index + 1, 41))
-            assert found.hard_state == vote(4, OTHER), "the vote went with the old files (schedule 5 d)"
+            assert found.hard_state == vote(4, OTHER), "the vote was lost with the old files"
             assert found.genesis == GENESIS
             assert found.snapshot == meta(1, 30)
         storage.write([append(command(4, 41))])

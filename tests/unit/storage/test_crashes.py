@@ -1,7 +1,8 @@
 """`FileStorage` loses no acknowledged write, at whichever system call the machine crashes or the disk fails.
 
 A fixed workload runs on `FaultyFiles`, a simulated file system in which a power cut keeps any part of the unsynced
-data. After the restart the log must hold all acknowledged write groups, plus at most the one in flight.
+data. After the restart the log must hold all acknowledged write groups, plus at most the one in flight. Labels such as
+"schedule 4" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -75,7 +76,7 @@ class Oracle:
 
     def check_recovered(self, found: Recovered) -> None:
         """Checks what `open` recovered. All of it counts as acknowledged from now on."""
-        assert found.incarnation.start_count > self.start_count_told, "a start counter was told twice"
+        assert found.incarnation.start_count > self.start_count_told, "a start count was reused"
         assert self.directory_id_told in (None, found.incarnation.directory_id), "the directory changed its id"
         self.start_count_told = found.incarnation.start_count
         self.directory_id_told = found.incarnation.directory_id
@@ -268,13 +269,13 @@ class TestErrorAtEveryCall:
         with pytest.raises(StorageFailed):
             storage.write(group)
         files.kill()
-        assert start(files, oracle).recovered.hard_state == vote(9, OTHER), "read from the page cache, and now told"
+        assert start(files, oracle).recovered.hard_state == vote(9, OTHER), "recovered from the page cache"
         files.power_cut(nothing)
         assert start(files, oracle).recovered.hard_state == vote(9, OTHER)
 
 
 class TestWhatRecoveryLeavesBehind:
-    """A start must not make a later one see damage, or keep files for ever."""
+    """A start must not make a later one see damage, or keep files forever."""
 
     def test_a_torn_tail_is_never_judged_again(self):
         files, oracle = FaultyFiles(), Oracle()

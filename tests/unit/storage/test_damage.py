@@ -2,6 +2,7 @@
 
 A *mark* is a record which says that everything before it was synced. Damage before a mark must raise `LogDamaged`,
 unless no data is affected. Only an unmarked last write group may be dropped as torn (docs/internals/divergence.md).
+Labels such as "bug F8" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -102,18 +103,18 @@ class TestEveryBit:
 
     def test_no_flipped_bit_before_a_mark_changes_data_silently(self):
         files = log(marked=True)
-        told = 0
+        reported_count = 0
         for name in log_files(files):
             for at in range(len(files.cached_names[name].cache)):
                 outcome = opened(files, flip(name, at, at % 8))
                 if isinstance(outcome, LogDamaged):
                     assert outcome.file.endswith(".seg")
                     assert 0 <= outcome.offset <= at, "it names a place at or before the flipped bit"
-                    told += 1
+                    reported_count += 1
                 else:
                     assert isinstance(outcome, Recovered), outcome
                     assert content(outcome) == WHOLE, f"{name} byte {at}: lost or changed in silence"
-        assert told > 500
+        assert reported_count > 500
 
     def test_without_a_mark_only_the_last_group_may_be_dropped(self):
         files = log(marked=False)
@@ -148,7 +149,7 @@ class TestEveryLength:
             outcome = opened(files, cut(name, size))
             assert isinstance(outcome, Recovered), outcome
             assert content(outcome) in (WHOLE, WITHOUT_LAST)
-            assert outcome.incarnation.start_count >= 3, "a counter that was told never comes again"
+            assert outcome.incarnation.start_count >= 3, "a start count is never reused"
 
     def test_a_truncated_earlier_file_loses_no_data_silently(self):
         files = log(marked=True)

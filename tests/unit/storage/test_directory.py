@@ -1,6 +1,7 @@
 """A member's data directory on the real file system: safe locations, permissions, locking, identity and marker files.
 
-The helper `rejected` checks that opening raises the expected error and changes nothing on the disk.
+The helper `rejected` checks that opening raises the expected error and changes nothing on the disk. Labels such as "bug
+F16" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

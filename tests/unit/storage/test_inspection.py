@@ -139,13 +139,13 @@ class TestQuarantine:
         storage.write([append(command(1, 1))])
         storage.close()
         before = storage.recovered.incarnation.directory_id
-        aside = quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=before)
-        assert aside is not None
+        quarantined = quarantine(str(place), group=GROUP, member_id=MEMBER, directory_id=before)
+        assert quarantined is not None
         again = open_at(place)
         assert again.recovered.incarnation.directory_id != before
         assert again.recovered.entries == ()
         again.close()
-        old = open_at(Path(aside))
+        old = open_at(Path(quarantined))
         assert old.recovered.entries == (command(1, 1),)
         old.close()
 

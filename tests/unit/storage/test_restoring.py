@@ -85,7 +85,7 @@ FAULTY = SimulatedTarget(
 )
 
 
-def place_at(folder: Path) -> RestoreTarget:
+def target_at(folder: Path) -> RestoreTarget:
     return RestoreTarget(
         path=str(folder / GROUP / "0"),
         group=GROUP,
@@ -95,9 +95,9 @@ def place_at(folder: Path) -> RestoreTarget:
     )
 
 
-def write_restored(place: RestoreTarget, files: FaultyFiles | None = None) -> RestoreWriter:
+def write_restored(target: RestoreTarget, files: FaultyFiles | None = None) -> RestoreWriter:
     """Writes a staging directory. Uses no `with`, because a crashed machine does not clean up."""
-    restoring = RestoreWriter(place, GENESIS, PLACES, meta(2, 3), files=files)
+    restoring = RestoreWriter(target, GENESIS, PLACES, meta(2, 3), files=files)
     for chunk in state_at(3):
         restoring.write(chunk)
     restoring.finish(LATER_ENTRIES, Term(7), FIRST)
@@ -160,15 +160,15 @@ class TestCrashesWhileItIsWritten:
                 write_restored(FAULTY, files)
         else:
             write_restored(FAULTY, files)
-        seeded = 0
+        restored_count = 0
         for keep in keeps(random.Random(number)):
             after = files.copy()
             after.power_cut(keep)
-            seeded += self.look(after)
+            restored_count += self.look(after)
         killed = files.copy()
         killed.kill()
-        seeded += self.look(killed)
-        assert seeded == 8 or number < CALLS, "what was finished did not last"
+        restored_count += self.look(killed)
+        assert restored_count == 8 or number < CALLS, "what was finished did not last"
 
     @staticmethod
     def look(files: FaultyFiles) -> bool:
@@ -196,11 +196,11 @@ class TestCrashesWhileItIsWritten:
 
 class TestRestoredDirectory:
     def test_the_genesis_is_of_a_new_cluster_with_one_voter_and_empty_slots(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
-        restoring = write_restored(place)
-        assert not os.path.lexists(place.path)
-        rename_into_place(place)
-        storage = place.open(place.path)
+        target = target_at(tmp_path)
+        restoring = write_restored(target)
+        assert not os.path.lexists(target.path)
+        rename_into_place(target)
+        storage = target.open(target.path)
         check_whole(storage)
         mine = storage.recovered.incarnation.directory_id
         genesis = storage.recovered.genesis
@@ -217,11 +217,11 @@ class TestRestoredDirectory:
         storage.close()
 
     def test_without_a_snapshot_the_log_begins_with_the_first_entry(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
-        with RestoreWriter(place, GENESIS, PLACES[:1], None) as restoring:
+        target = target_at(tmp_path)
+        with RestoreWriter(target, GENESIS, PLACES[:1], None) as restoring:
             restoring.finish((), Term(0))
-        rename_into_place(place)
-        storage = place.open(place.path)
+        rename_into_place(target)
+        storage = target.open(target.path)
         assert (storage.recovered.entries, storage.recovered.snapshot) == ((), None)
         assert storage.recovered.hard_state == vote(1)
         assert is_restored(storage.recovered)
@@ -233,17 +233,17 @@ class TestRestoredDirectory:
     def test_the_log_ends_with_the_new_clusters_first_command(
         self, tmp_path: Path, snapshot: SnapshotMeta | None, behind: tuple[Entry, ...]
     ) -> None:
-        place = place_at(tmp_path)
+        target = target_at(tmp_path)
         if snapshot is None:
             behind = tuple(replace(each, id=EntryId(each.term, LogIndex(each.index - 3))) for each in behind)
         before = behind[-1].id if behind else snapshot.last if snapshot else GENESIS_ID
         stamp_ms = behind[-1].stamp_ms if behind else snapshot.stamp_ms if snapshot else 0
-        with RestoreWriter(place, GENESIS, PLACES, snapshot) as restoring:
+        with RestoreWriter(target, GENESIS, PLACES, snapshot) as restoring:
             for chunk in state_at(3) if snapshot else ():
                 restoring.write(chunk)
             restoring.finish(behind, Term(7), FIRST)
-        rename_into_place(place)
-        storage = place.open(place.path)
+        rename_into_place(target)
+        storage = target.open(target.path)
         assert storage.recovered.entries[-1] == Entry(
             id=EntryId(Term(7), LogIndex(before.index + 1)), payload=FIRST, stamp_ms=stamp_ms
         )
@@ -251,17 +251,17 @@ class TestRestoredDirectory:
         storage.close()
 
     def test_an_existing_directory_is_not_replaced(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
-        write_restored(place)
-        os.mkdir(place.path)
+        target = target_at(tmp_path)
+        write_restored(target)
+        os.mkdir(target.path)
         with pytest.raises(FileExistsError):
-            rename_into_place(place)
-        assert os.listdir(place.path) == []
+            rename_into_place(target)
+        assert os.listdir(target.path) == []
 
     def test_the_rename_is_synced(self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         """Both names stand in the directory above, which is synced after the change."""
-        place = place_at(tmp_path)
-        write_restored(place)
+        target = target_at(tmp_path)
+        write_restored(target)
         calls: list[str] = []
         rename, sync = Files.rename, Files.sync
 
@@ -275,23 +275,23 @@ class TestRestoredDirectory:
 
         monkeypatch.setattr(Files, "rename", watched_rename)
         monkeypatch.setattr(Files, "sync", watched_sync)
-        rename_into_place(place)
-        assert calls == ["0.founding to 0", f"sync {os.path.dirname(place.path)}"]
+        rename_into_place(target)
+        assert calls == ["0.founding to 0", f"sync {os.path.dirname(target.path)}"]
 
     def test_a_failed_restore_leaves_nothing(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
-        with pytest.raises(KeyError), RestoreWriter(place, GENESIS, PLACES, meta(2, 3)):
+        target = target_at(tmp_path)
+        with pytest.raises(KeyError), RestoreWriter(target, GENESIS, PLACES, meta(2, 3)):
             raise KeyError
         assert list((tmp_path / GROUP).iterdir()) == []
 
     def test_each_restore_gets_a_new_cluster_id(self, tmp_path: Path) -> None:
-        ids = {write_restored(place_at(tmp_path / str(number))).genesis.cluster_id for number in range(3)}
+        ids = {write_restored(target_at(tmp_path / str(number))).genesis.cluster_id for number in range(3)}
         assert len(ids) == 3
 
 
-def old_directory(place: RestoreTarget) -> DirectoryId:
+def old_directory(target: RestoreTarget) -> DirectoryId:
     """Creates a directory with a snapshot, later entries, a membership change and a higher term. Returns its id."""
-    storage = place.open(place.path)
+    storage = target.open(target.path)
     storage.write_genesis(GENESIS)
     storage.write([vote(2), append(entry(1, 1), command(1, 2), command(2, 3))])
     take_snapshot(storage, 2, 3)
@@ -309,12 +309,12 @@ def holds(storage: FileStorage) -> list[Any]:
     return [covered, read_snapshot(storage, covered), commands]
 
 
-def recover(place: RestoreTarget) -> Genesis:
+def recover(target: RestoreTarget) -> Genesis:
     """Takes the steps of `kv.recover`, in this process."""
-    root = str(Path(place.path).parents[1])
+    root = str(Path(target.path).parents[1])
     restorer = Restorer(replace(options_of(1, data_dir=root, allow_unsafe_data_dir=True), group=GROUP))
     try:
-        restorer.open_member(place.member_id)
+        restorer.open_member(target.member_id)
         return restorer.restore()
     finally:
         if restorer._directory._old is not None:  # as the end of the restorer's process would
@@ -323,12 +323,12 @@ def recover(place: RestoreTarget) -> Genesis:
 
 class TestRecoveryInPlace:
     def test_the_new_directory_holds_all_data_of_the_old_one(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
-        before = old_directory(place)
-        genesis = recover(place)
+        target = target_at(tmp_path)
+        before = old_directory(target)
+        genesis = recover(target)
         assert [member.member_id for member in genesis.configuration.members] == [0, 1, 2, 3]
         assert genesis.settings == b"limits"
-        new, old = place.open(place.path), place.open(place.path + QUARANTINE_SUFFIX)
+        new, old = target.open(target.path), target.open(target.path + QUARANTINE_SUFFIX)
         assert old.recovered.incarnation.directory_id == before
         assert holds(new) == holds(old)
         assert new.recovered.incarnation.directory_id != before
@@ -342,29 +342,29 @@ class TestRecoveryInPlace:
         old.close()
 
     def test_an_empty_or_removed_member_is_rejected_and_left_unchanged(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
+        target = target_at(tmp_path)
         with pytest.raises(RecoveryRejected, match="has no data directory at"):
-            recover(place)
-        place.open(place.path).close()
+            recover(target)
+        target.open(target.path).close()
         with pytest.raises(RecoveryRejected, match="never belonged to a cluster"):
-            recover(place)
-        storage = place.open(place.path)
+            recover(target)
+        storage = target.open(target.path)
         storage.write_genesis(GENESIS)
         without = Configuration(members=CONFIGURATION.members[1:])
         storage.write([vote(1), append(entry(1, 1, without))])
         storage.close()
         with pytest.raises(RecoveryRejected, match="was removed from the group"):
-            recover(place)
+            recover(target)
         assert os.listdir(tmp_path / GROUP) == ["0"]
 
     def test_the_old_directory_can_be_inspected_without_changing_it(self, tmp_path: Path) -> None:
-        place = place_at(tmp_path)
-        old_directory(place)
-        names = {path.name: path.read_bytes() for path in Path(place.path).iterdir() if path.name != "LOCK"}
-        seen = inspect_directory(place.path, group=GROUP, member_id=MEMBER)
+        target = target_at(tmp_path)
+        old_directory(target)
+        names = {path.name: path.read_bytes() for path in Path(target.path).iterdir() if path.name != "LOCK"}
+        seen = inspect_directory(target.path, group=GROUP, member_id=MEMBER)
         assert (seen.last, seen.snapshot_index, seen.stopped) == (EntryId(Term(2), LogIndex(6)), 3, None)
         assert seen.cluster == GENESIS.cluster_id.hex()
-        assert {path.name: path.read_bytes() for path in Path(place.path).iterdir() if path.name != "LOCK"} == names
+        assert {path.name: path.read_bytes() for path in Path(target.path).iterdir() if path.name != "LOCK"} == names
 
 
 CHANGES = ("make_directory", "write", "sync", "sync_data", "rename", "link", "unlink")
@@ -407,25 +407,25 @@ class TestKilledAtEachStep:
     ) -> None:
         number, between = 0, 0
         while True:
-            place = place_at(tmp_path / str(number))
-            before = old_directory(place)
+            target = target_at(tmp_path / str(number))
+            before = old_directory(target)
             steps = Steps()
             steps.stop_at = number
             with steps.watched(monkeypatch):
                 try:
-                    recover(place)
+                    recover(target)
                     break
                 except MachineStopped:
                     pass
-            there = peek_identity(place.path, group=GROUP, member_id=MEMBER)
-            assert (there is None) == is_recovery_interrupted(place.path)
+            there = peek_identity(target.path, group=GROUP, member_id=MEMBER)
+            assert (there is None) == is_recovery_interrupted(target.path)
             between += there is None
             if there == before:
-                assert not os.path.exists(place.path + QUARANTINE_SUFFIX)
+                assert not os.path.exists(target.path + QUARANTINE_SUFFIX)
             else:
-                assert peek_identity(place.path + QUARANTINE_SUFFIX, group=GROUP, member_id=MEMBER) == before
-            genesis = recover(place)
-            storage = place.open(place.path)
+                assert peek_identity(target.path + QUARANTINE_SUFFIX, group=GROUP, member_id=MEMBER) == before
+            genesis = recover(target)
+            storage = target.open(target.path)
             assert storage.recovered.genesis == genesis
             assert genesis.cluster_id != GENESIS.cluster_id
             assert storage.recovered.entries[-1].index == 6
@@ -437,7 +437,7 @@ class TestKilledAtEachStep:
                 command(2, 6).payload.data,  # type: ignore[union-attr]
             ]
             storage.close()
-            assert not os.path.exists(place.path + STAGING_SUFFIX)
+            assert not os.path.exists(target.path + STAGING_SUFFIX)
             shutil.rmtree(tmp_path / str(number))
             number += 1
         assert number > 20
@@ -449,39 +449,39 @@ class TestKilledAtEachStep:
     ) -> None:
         number = 0
         while True:
-            place = place_at(tmp_path / str(number))
+            target = target_at(tmp_path / str(number))
             steps = Steps()
             steps.stop_at = number
             with steps.watched(monkeypatch):
                 try:
-                    write_restored(place)
-                    rename_into_place(place)
+                    write_restored(target)
+                    rename_into_place(target)
                     break
                 except MachineStopped:
                     pass
-            if not os.path.exists(place.path):
-                write_restored(place)
-                rename_into_place(place)
-            storage = place.open(place.path)
+            if not os.path.exists(target.path):
+                write_restored(target)
+                rename_into_place(target)
+            storage = target.open(target.path)
             check_whole(storage)
             storage.close()
-            assert not os.path.exists(place.path + STAGING_SUFFIX)
+            assert not os.path.exists(target.path + STAGING_SUFFIX)
             number += 1
         assert number > 20
 
 
 def test_a_genesis_supersedes_only_its_direct_predecessor(tmp_path: Path) -> None:
-    genesis = write_restored(place_at(tmp_path)).genesis
+    genesis = write_restored(target_at(tmp_path)).genesis
     later = restore_from_cluster(genesis.cluster_id, tmp_path)
     assert supersedes(genesis, GENESIS)
     assert supersedes(later, genesis)
     assert not supersedes(GENESIS, genesis)
     assert not supersedes(genesis, genesis)
-    assert not supersedes(later, GENESIS), "only the next one is told"
+    assert not supersedes(later, GENESIS), "only the direct predecessor is superseded"
 
 
 def restore_from_cluster(cluster_id: bytes, folder: Path) -> Any:
-    with RestoreWriter(place_at(folder / "later"), replace(GENESIS, cluster_id=cluster_id), PLACES, None) as restoring:
+    with RestoreWriter(target_at(folder / "later"), replace(GENESIS, cluster_id=cluster_id), PLACES, None) as restoring:
         restoring.finish((), Term(1))
     members = restoring.genesis.configuration.members
     assert restoring.genesis.cluster_id == successor_cluster_id(cluster_id, GROUP, members, b"limits")

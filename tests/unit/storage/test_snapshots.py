@@ -1,6 +1,7 @@
 """Snapshot files in `FileStorage` (ADR 10): falling back from a damaged one, deleting covered files, failed writes.
 
 The tests run on `FaultyFiles`, a simulated file system. `start(files)` kills the process and reopens the storage.
+Labels such as "bug C15" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -256,7 +257,7 @@ class TestDeletingFiles:
         for at in (30, 35, 60):
             take_snapshot(storage, term, at)
             storage.compact(LogIndex(at))
-            assert (log_names(files)[0] == cut) == (at < 60), "what this test is for"
+            assert (log_names(files)[0] == cut) == (at < 60), "the test's precondition"
             storage = start(files)
             found = storage.recovered
             assert found.base.index <= at
@@ -324,7 +325,7 @@ class TestDeletingFiles:
             files.fail_at = 4
             with pytest.raises(StorageFailed):
                 FileStorage.open(PATH, group=GROUP, member_id=MEMBER, segment_bytes_max=700, files=files)
-            assert any(call.startswith("link") for call in files.calls), "what this test is for"
+            assert any(call.startswith("link") for call in files.calls), "the test's precondition"
         assert sum(".snap" in name for name in files.cached_names) == 1
 
     def test_one_failed_deletion_does_not_prevent_the_others(self):
@@ -381,7 +382,7 @@ class TestAWriter:
             image = files.copy()
             files.power_cut(nothing)
             found = start(files).recovered
-            assert found.snapshot is None, "a name that was never told to be durable"
+            assert found.snapshot is None, "the snapshot was never reported as durable"
             assert found.entries[-1] == command(1, 6)
             image.power_cut(everything)
             found = start(image).recovered

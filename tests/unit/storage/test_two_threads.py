@@ -46,7 +46,7 @@ class TestTwoThreads:
         def in_between() -> None:  # the log's new file is being made, and its name is not synced
             committed.start()
             committed.join(0.3)
-            assert not sink.committed, "the snapshot's commit syncs a directory that is the log's just now"
+            assert not sink.committed, "the commit must wait for the log's directory sync"
 
         files.before_sync = in_between
         storage.write([append(command(1, 9))])

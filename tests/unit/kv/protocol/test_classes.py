@@ -309,7 +309,7 @@ class TestAClassThatIsDefinedTwice:
         stored = put(later["State"].DONE)
         assert actor["is_done"](lambda: decode(stored))
 
-    def test_what_a_library_makes_on_request_is_told_apart_by_its_fields(self) -> None:
+    def test_generated_classes_are_distinguished_by_their_fields(self) -> None:
         first = put(next(pd.DataFrame({"a": [1]}).itertuples())), put(dataclasses.make_dataclass("Made", ["a"])(1))
         alive = next(pd.DataFrame({"b": [2]}).itertuples()), dataclasses.make_dataclass("Made", ["b"])(2)
         assert [repr(decode(each)) for each in first] == ["Pandas(Index=0, a=1)", "Made(a=1)"]

@@ -1,7 +1,8 @@
 """`store.lease()` from the holder's side: renewal, expiry, release, and use in coroutines.
 
 The servers run in this process. `clocks.pass_time` advances time; with `awake=False` the client is paused and renews
-nothing. During an outage the store's log time stands still.
+nothing. During an outage the store's log time stands still. Labels such as "schedule 21" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """`store.queue`: claiming and acknowledging items, and the methods that it shares with `ray.util.queue.Queue`.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). `state()[:3]` is (waiting, claimed, dead).
-`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing.
+`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. Labels such as "schedule
+25" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

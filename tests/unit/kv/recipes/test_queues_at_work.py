@@ -352,7 +352,7 @@ class TestBackoffAndDelays:
     def test_closing_a_client_uses_a_try_only_if_the_item_was_read(
         self, store: kv.Client, servers: WatchedServers, is_begun: bool, dead: int
     ) -> None:
-        """A script that reads its item and raises must not get it for ever."""
+        """A script that reads its item and raises must not get it forever."""
         store.queue("jobs", tries=1).put("a")
         with kv.Client("test", make_client=lambda: GroupClient("test", servers)) as worker:
             job = worker.queue("jobs").claim()
@@ -461,7 +461,7 @@ class TestBatches:
         commands.clear()
         assert (jobs.get_nowait_batch(1000), len(commands)) == (list(range(1000)), 2)
 
-    def test_of_two_callers_who_want_all_items_one_gets_them(self, queues: Queues) -> None:
+    def test_one_of_two_competing_batch_gets_takes_all_items(self, queues: Queues) -> None:
         jobs = queues()
         jobs.put_nowait_batch(range(10))
         with ThreadPoolExecutor(2) as threads:

@@ -118,7 +118,7 @@ def test_the_recorded_history_is_legal(seed: int) -> None:
     for thread in threads:
         thread.join()
     assert {"commit", "scan", "get_many"} <= {row["op"] for row in rows.rows if row["status"] == "ok"}
-    assert not any(row.get("leased") for row in rows.rows), "or any key may go at any time, and little is judged"
+    assert not any(row.get("leased") for row in rows.rows), "leased keys would weaken the check"
     calls = calls_of(rows.rows)
     order = judge_by_version(calls)
     assert order.judgement is not Judgement.ILLEGAL, str(order)

@@ -2,6 +2,7 @@
 
 If the servers no longer have the history (a *gap*), the watch rereads the state and yields the difference. The servers
 run in this process: `servers.silence(0)` stops member 0's answers to watches, and `servers.silence()` resumes all.
+Labels such as "schedule 31" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ def play(seed: int) -> Counter[str]:
             else:
                 model.judge(command, result)
             if must_obey_the_quota(command, model):
-                assert machine.size_bytes <= max(size_bytes, quota_bytes), "a grant has its right"
+                assert machine.size_bytes <= max(size_bytes, quota_bytes), "an accepted command obeys the quota"
             model.compare(machine.query)
         if rng.random() < 0.05:
             machine = restored(machine)

@@ -1,6 +1,7 @@
 """Queues and counters in the state machine. `QueueStore` applies commands directly to one `KVMachine`.
 
-A consumer *claims* an item under a lease, and then acknowledges it. `state()[:3]` is (waiting, claimed, dead).
+A consumer *claims* an item under a lease, and then acknowledges it. `state()[:3]` is (waiting, claimed, dead). Labels
+such as "schedule 33" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

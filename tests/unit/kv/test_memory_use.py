@@ -114,7 +114,7 @@ def test_a_large_value_that_was_read_and_replaced_is_gone() -> None:
     assert kept_bytes(play) < VALUE_BYTES / 10
 
 
-def test_of_two_large_appends_only_the_value_is_kept() -> None:
+def test_large_appends_keep_only_the_resulting_value() -> None:
     def play(replica: Replica) -> None:
         replica.apply(append("x" * VALUE_BYTES))
         replica.apply(append("x" * VALUE_BYTES), sequence=1)

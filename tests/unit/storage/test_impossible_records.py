@@ -1,4 +1,7 @@
-"""The decoders reject impossible contents even if the checksum is valid. Each case was found by campaigns/fuzz.py."""
+"""The decoders reject impossible contents even if the checksum is valid. Each case was found by campaigns/fuzz.py.
+
+Labels such as "bug F13" refer to docs/internals/hazards.md.
+"""
 
 from __future__ import annotations
 
