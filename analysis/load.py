@@ -22,7 +22,7 @@ from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.run import Run, entry
 from raft_actors.errors import ConfigError, RunError, WrongArgumentType
 from raft_actors.recording.columns import Columns, columns_in, columns_of
-from raft_actors.recording.schema import FRAMES, RUN_FORMAT, Column, ColumnType, FrameSchema, Row
+from raft_actors.recording.schema import FRAMES, RUN_FORMAT, RUN_FORMAT_MIN, Column, ColumnType, FrameSchema, Row
 
 try:
     from pyarrow.parquet import read_schema
@@ -241,6 +241,11 @@ def _read_meta(directory: Path) -> dict[str, Any]:
         raise RunError(
             f"{directory} has format {meta['format']}, this version reads up to {RUN_FORMAT}; update raft-actors"
         )
+    if meta["format"] < RUN_FORMAT_MIN:
+        raise RunError(
+            f"{directory} has format {meta['format']}, from before raft-actors 1.0.0, which this version cannot read: "
+            "analyse the run with 1.0.0"
+        )
     for name, kind, opening in META_TYPES:
         if type(meta.get(name, None if opening else kind())) is not kind:
             raise RunError(f"{path}: {name} must be {kind.__name__}, got {meta.get(name)!r:.80}{DAMAGED}")
@@ -291,8 +296,6 @@ def _load_parquet(path: Path, frame: FrameSchema, meta: dict[str, Any]) -> pd.Da
         loaded = pd.read_parquet(path, columns=[name for name in frame.column_names if name in present])
     except (ValueError, OSError) as error:
         raise RunError(f"{path} cannot be read ({error}){DAMAGED}") from error
-    younger = [column.name for column in frame.columns if column.since > meta["format"]]
-    loaded = loaded.assign(**{name: None for name in younger if name not in loaded.columns})
     missing = [name for name in frame.column_names if name not in loaded.columns]
     if missing:
         raise RunError(f"{path} lacks the columns {missing}{DAMAGED}")

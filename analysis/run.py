@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
 
-from raft_actors.recording.schema import FRAMES, RUN_FORMAT
+from raft_actors.recording.schema import FRAMES
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -97,8 +97,7 @@ class Run:
     @property
     def ineffective(self) -> list[str]:
         """The ids of the faults that definitely had no effect. A run with such a fault proves nothing."""
-        name = "bit" if self.meta.get("format", RUN_FORMAT) < 8 else "took_effect"
-        took_effect = entry(self.faults["params"], name)
+        took_effect = entry(self.faults["params"], "took_effect")
         return [
             str(fault_id) for fault_id, each in zip(self.faults["fault_id"], took_effect, strict=True) if each is False
         ]

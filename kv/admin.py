@@ -150,7 +150,7 @@ def start(
             seconds.
         BucketError: A member's node cannot use `storage_path` or `restore_from`. The message names the node.
         ArchiveRejected: A running cluster owns the archive (`ArchiveInUse`). Or the archive belongs to another store,
-            is damaged, has a newer format or lacks `restore_point`. Or `restore_from` does not hold the requested
+            is damaged, has another format or lacks `restore_point`. Or `restore_from` does not hold the requested
             state.
         Superseded: The store is running, but another cluster has taken over its archive.
         IncompatibleVersion: The running store uses another version of raft-actors, or this version cannot read the

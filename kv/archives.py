@@ -123,7 +123,7 @@ def inspect_archive(
         A report with the restore points, time spans, owners and flaws.
 
     Raises:
-        ArchiveRejected: There is no archive of this name, or a later release wrote it in a newer format.
+        ArchiveRejected: There is no archive of this name, or this release cannot read its format.
         BucketError: The bucket or the folder cannot be read.
         ConfigError: The path or an option is invalid.
     """
@@ -178,7 +178,7 @@ def delete_archive(
 
     Raises:
         ArchiveInUse: The store is running. Nothing was deleted.
-        ArchiveRejected: A later release wrote the archive. Nothing was deleted.
+        ArchiveRejected: This release cannot read the archive's format. Nothing was deleted.
         BucketError: A request failed. Call again to complete the deletion.
         ConfigError: The path or an option is invalid.
     """

@@ -32,12 +32,7 @@ from raft_actors.protocol.codec import require_whole
 
 MACHINE_VERSION: Final = 7
 """Version of the commands, the results and `apply`. It no longer changes: since 1.0.0, stored bytes keep their meaning
-(ADR 43).
-
-Version 2 added a number to the result of a delete. 3 added a leading type byte to commands and results. 4 added
-commits. 5 added leases, queues, counters and rate limiters. 6 added settings, wait queues, expiry and the quota. 7
-reduced the overhead that the quota charges per key.
-"""
+(ADR 43)."""
 
 CREATED_BY: Final = "created_by"
 """The field in the genesis settings that names the release that created the store. Every later release keeps this field

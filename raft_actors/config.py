@@ -25,8 +25,7 @@ RETAIN_S = 24 * 3600.0
 RETAIN_S_MAX = 366 * RETAIN_S
 RETAIN_BYTES_MAX = 10 * 1024 * MIB
 UNNAMED_STARTS = ""
-"""The start id that represents all starts of a data directory for which it has no STARTS file, or has lost it. It is
-also the start id in the records of an archive of format 1."""
+"""The start id that represents all starts of a data directory for which it has no STARTS file, or has lost it."""
 
 
 def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:

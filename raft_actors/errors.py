@@ -146,7 +146,7 @@ class RecoveryRejected(RequestRejected):
 
 
 class ArchiveRejected(RequestRejected):
-    """The archive at `storage_path` belongs to another store, has a newer format, or lacks the requested restore point
+    """The archive at `storage_path` belongs to another store, has another format, or lacks the requested restore point
     (`points` lists the available restore points).
 
     What to do: Check the path, the store's name and the restore point.
@@ -360,6 +360,10 @@ class TooManyCallbacks(RequestRejected):
 
 class ArchiveTooNew(ArchiveRejected):
     """A later release wrote the archive, in a format that this release cannot read."""
+
+
+class ArchiveTooOld(ArchiveRejected):
+    """A version before 1.0.0 wrote the archive. Every function that can raise `ArchiveTooNew` can raise this too."""
 
 
 class RecorderUnreachable(RunError):

@@ -209,8 +209,7 @@ def calls_of(rows: Iterable[Mapping[str, Any]]) -> list[Call]:
     """The calls of a run's `ops`, in the rows' order; an operation on several keys is one call for each of them, all
     with its op_id and its times.
 
-    A row holds fingerprints of values, enough to compare two values and to compute an append. Runs of format 1 have
-    none: their versions, unique in a store, show which write a get saw, but not whether the value was right. A scan
+    A row holds fingerprints of values, enough to compare two values and to compute an append. A scan
     also counts as finding the history's other keys in its range missing, except keys already gone permanently;
     otherwise a queue's calls would be quadratic in its jobs. Stale reads are omitted, because they promise nothing that
     a history could break, and so are operations whose row names no keys: see `unnamed_writes`, `unnamed_reads`. The end

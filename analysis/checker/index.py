@@ -220,7 +220,7 @@ def find_missing_intervals(index: AnswersIndex) -> None:
     """Find the spans of positions in which each key may be missing, and end the versions that were removed.
 
     A key may be missing before its first number, and from a removal to its next number. A delete is told its number,
-    unless its outcome is unknown or the run is older than format 4. The clock bounds the position of such a delete: at
+    unless its outcome is unknown or the history omits the number. The clock bounds the position of such a delete: at
     or above all numbers that had been reached when it began, and below every number of a write that began after it had
     returned. Call it when all numbers are in the index.
     """

@@ -426,7 +426,12 @@ def _checked_settings(name: str, kind: str, settings: object) -> SettingsName:
 
 def _read_dump(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
     header = read_json(next(lines))
-    if header[MARK] not in range(1, VERSION + 1):
+    if header[MARK] == 1:
+        raise ValueError(
+            "the dump has format 1, from before raft-actors 1.0.0, which this version cannot read: load it into a "
+            "store with 1.0.0, and dump that store"
+        )
+    if header[MARK] != VERSION:
         raise ValueError(
             f"the dump has format {header[MARK]!r}, but this version reads only formats up to {VERSION}: upgrade "
             "raft-actors"

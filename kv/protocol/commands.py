@@ -95,7 +95,8 @@ class Opcode(IntEnum):
     QUOTA = 63
     """The command sets the quota, and the query reads it."""
 
-    # Clients send these instead of the commands without "_V2", which stay for the logs that hold them (ADR 43).
+    # Clients send these instead of the commands without "_V2", which only clients before 1.0.0 sent. Those stay,
+    # because a restore by 1.0.0 copies them into a log of its own format (ADR 43).
     ADD_V2 = 64
     """Like `ADD`, but the key keeps its lease."""
     APPEND_V2 = 65

@@ -8,8 +8,7 @@ All objects have the same layout, given here with sizes in bytes:
     magic (8), format (4), length of the fields (4), fields (a JSON object), body, checksum (8)
 
 The checksum covers everything before it. The fields include the object's own name, so a renamed object is detected as
-damaged. A reader ignores unknown fields, and rejects a higher format. Decoders raise only `BadObject` and
-`ArchiveTooNew`.
+damaged. A reader ignores unknown fields. Decoders raise only `BadObject`, `ArchiveTooNew` and `ArchiveTooOld`.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from raft_actors.archive.layout import (
 from raft_actors.config import ArchiveSettings
 from raft_actors.core.entries import Entry, Genesis, SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.errors import ArchiveTooNew
+from raft_actors.errors import ArchiveTooNew, ArchiveTooOld
 from raft_actors.protocol.entries import (
     CHUNK_BYTES_MAX,
     decode_configuration,
@@ -55,6 +54,8 @@ T = TypeVar("T")
 
 ARCHIVE_FORMAT: Final = 2
 """The format that this release writes, and the highest that it reads."""
+ARCHIVE_FORMAT_MIN: Final = 2
+"""The format of release 1.0.0, and the lowest that this release reads."""
 
 MAGIC: Final = b"RAFTCOPY"
 _HEAD: Final = Struct("<8sII")  # magic, format, length of the fields
@@ -117,10 +118,6 @@ def decode_settings(name: RevisionName, data: bytes | None) -> ArchiveSettings:
         return ArchiveSettings.from_fields(fields)
 
 
-def _settings_in(fields: Mapping[str, object]) -> ArchiveSettings | None:
-    return ArchiveSettings.from_fields(fields) if "retain_s" in fields else None
-
-
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Record:
     """A generation's record: how the generation began. It is written once, before the generation uploads anything."""
@@ -132,9 +129,9 @@ class Record:
     continues: bool = False
     """Whether this generation's log continues that restore point. If not, the generation needs its own snapshot."""
     start_id: str = ""
-    """`ArchiveOptions.start_id` of the only start that writes this generation. Empty in format 1."""
+    """`ArchiveOptions.start_id` of the only start that writes this generation."""
     began_us: int = 0
-    """When the generation began, in microseconds since 1970. 0 in format 1."""
+    """When the generation began, in microseconds since 1970."""
     settings: ArchiveSettings = field(default_factory=ArchiveSettings)
     """The settings with which the generation began."""
 
@@ -157,9 +154,9 @@ def decode_record(name: RecordName, data: bytes | None) -> Record:
             base=None if fields["base"] is None else _name(fields["base"], ManifestName),
             segments=tuple(_name(text, SegmentName) for text in _typed(fields["pieces"], list)),
             continues=_typed(fields["continues"], bool),
-            start_id=_typed(fields.get("start_id", ""), str),
-            began_us=_typed(fields.get("began_us", 0), int),
-            settings=_settings_in(fields) or ArchiveSettings(),
+            start_id=_typed(fields["start_id"], str),
+            began_us=_typed(fields["began_us"], int),
+            settings=ArchiveSettings.from_fields(fields),
         )
         if record.base is None and (record.continues or record.segments):
             raise ValueError("a point without a snapshot")
@@ -223,9 +220,9 @@ def decode_heartbeat(name: HeartbeatName, data: bytes | None) -> Heartbeat:
             index=_typed(fields["index"], int),
             snapshot_index=_typed(fields["snapshot_index"], int),
             ended=_typed(fields["ended"], bool),
-            start_id=_typed(fields.get("start_id", ""), str),
-            settings=_settings_in(fields),
-            horizon=Horizon(*(_typed(each, int) for each in fields.get("horizon", NO_HORIZON))),
+            start_id=_typed(fields["start_id"], str),
+            settings=ArchiveSettings.from_fields(fields) if "retain_s" in fields else None,
+            horizon=Horizon(*(_typed(each, int) for each in fields["horizon"])),
         )
 
 
@@ -349,6 +346,13 @@ def _opened(name: Name, data: bytes | None) -> Iterator[tuple[dict[str, Any], by
             raise ArchiveTooNew(
                 f"{name} of the archive was written by raft-actors {fields.get('written_by')} in format {version}, and "
                 f"{__version__} reads up to format {ARCHIVE_FORMAT}: use that release or a later one",
+                name=str(name),
+            )
+        if version < ARCHIVE_FORMAT_MIN:
+            raise ArchiveTooOld(
+                f"{name} of the archive has format {version}, from before raft-actors 1.0.0, which {__version__} "
+                "cannot read: start the store with 1.0.0 and run `raft-kv snapshot save FILE`, then use this version "
+                "to run `raft-kv snapshot restore FILE` with another --data-dir and --storage-path",
                 name=str(name),
             )
         if fields["name"] != str(name):

@@ -95,7 +95,7 @@ class SegmentName:
     index: LogIndex
     term: Term
     time_us: int = field(default=0, kw_only=True)
-    """Microseconds since 1970 by the leader's clock, read after all these entries were committed. 0 in format 1."""
+    """Microseconds since 1970 by the leader's clock, read after all these entries were committed."""
 
     def __str__(self) -> str:
         return f"{log_from(self.generation, self.first)}-{self.index:016d}-{self.term}{_suffix(self.time_us)}"
@@ -150,6 +150,10 @@ class ManifestName:
     def __str__(self) -> str:
         return f"{self.upload}.manifest-{self.part_count:06d}{_suffix(self.first)}"
 
+    @property
+    def time_us(self) -> int:
+        return self.upload.time_us
+
     def parts(self) -> list[PartName]:
         """Returns the names of the parts, in order."""
         return [PartName(self.upload, number) for number in range(1, self.part_count + 1)]
@@ -185,7 +189,10 @@ _SNAPSHOT: Final = re.compile(
 
 
 def parse(text: str) -> Name | None:
-    """Parses an object's name. Returns None if this release never writes such a name."""
+    """Parses an object's name. Returns None if no object of an archive has such a name.
+
+    Names from before 1.0.0 have no time. They are parsed too, so that such an archive is rejected, not taken for empty.
+    """
     name: Name | None = None
     if found := _SEGMENT.fullmatch(text):
         generation, first, last = Generation(int(found[1]), found[2]), LogIndex(int(found[3])), LogIndex(int(found[4]))
@@ -271,14 +278,6 @@ class Listing:
     def size_bytes(self, names: Iterable[Name]) -> int:
         """Returns the total size of these objects, which must be listed."""
         return sum(self.objects[name].size_bytes for name in names)
-
-    def time_us(self, name: SegmentName | ManifestName) -> int:
-        """Returns when a listed object was uploaded, in microseconds since 1970.
-
-        Names in format 1 carry no time, so the bucket's timestamp is used for them.
-        """
-        written_us = name.time_us if isinstance(name, SegmentName) else name.upload.time_us
-        return written_us or round(self.objects[name].modified_s * 1e6)
 
 
 async def list_archive(bucket: Bucket, *, start_after: str = "", known: Mapping[Name, Listed] | None = None) -> Listing:

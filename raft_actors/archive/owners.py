@@ -100,7 +100,7 @@ from raft_actors.archive.layout import (
 )
 from raft_actors.archive.limits import ArchiveLimits
 from raft_actors.config import ArchiveOptions
-from raft_actors.errors import ArchiveDamaged, ArchiveInUse, BucketError, BucketForbidden, BucketFull
+from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveTooOld, BucketError, BucketForbidden, BucketFull
 
 FLOOR_GAP_US: Final = 2**33
 """The minimum distance between the floors (`Owner.floor_us`) of two consecutive generations. With this distance, the
@@ -190,11 +190,11 @@ async def find_generation(bucket: Bucket, cluster_id: bytes, options: ArchiveOpt
     """
     names = [name for name in Listing(await bucket.list(OWNERS)).records if name.cluster_id == cluster_id]
     for name in reversed(names[-_LATER_GENERATIONS_MAX:]):
-        with suppress(BadObject):
+        with suppress(BadObject, ArchiveTooOld):  # a record from before 1.0.0 is not this start's
             start_id = decode_record(name, await bucket.get(str(name))).start_id
             if start_id == options.start_id:
                 return name
-            if not start_id or start_id in (options.earlier_starts or ()):
+            if start_id in (options.earlier_starts or ()):
                 break
     return None
 

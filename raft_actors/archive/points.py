@@ -98,7 +98,7 @@ class GenerationObjects:
 
     @property
     def start_id(self) -> str | None:
-        """The start whose members wrote this generation: empty in format 1, and None if it is not known."""
+        """The start whose members wrote this generation, or None if it is not known."""
         return self.record.start_id if self.record is not None else (self.heartbeat and self.heartbeat.start_id) or None
 
     @property

@@ -39,7 +39,14 @@ from raft_actors.archive.reading import OnProgress, require_intact
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions, ArchiveSettings
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, BucketError, RecoveryRejected
+from raft_actors.errors import (
+    ArchiveDamaged,
+    ArchiveInUse,
+    ArchiveRejected,
+    ArchiveTooOld,
+    BucketError,
+    RecoveryRejected,
+)
 
 T = TypeVar("T")
 
@@ -269,8 +276,7 @@ def _is_last_upload_unrecorded(found: Survey, data: LocalData) -> bool:
 
     It may then come from a clone of the disks. The entries cannot be compared directly, because the local log may have
     compacted that index. But each start runs on one set of disks. So the entry is local if the start that uploaded it
-    ran on these disks, and was still running when the log reached that entry. A start of format 1 has no id, and is
-    looked up as `UNNAMED_STARTS`.
+    ran on these disks, and was still running when the log reached that entry.
     """
     if found.cluster_id != data.cluster_id or found.last_upload is None:
         return False
@@ -475,7 +481,7 @@ class Starter:
             # Another cluster may have run for so long that the survey omits the recovered start's generations.
             names = found.listing.records
             for name, data in zip(names, await self._bucket.get_many(list(map(str, names))), strict=True):
-                with suppress(BadObject):
+                with suppress(BadObject, ArchiveTooOld):  # a record from before 1.0.0 is not the recovered start's
                     earlier.append(decode_record(name, data).settings)
         return found.settings if any(each.given_by == started.given_by for each in earlier) else started
 

@@ -143,7 +143,7 @@ class Survey:
 
     def written_us(self, point: Point) -> int:
         """Returns when a point's last object was uploaded, in microseconds since 1970."""
-        return self.listing.time_us(point.segments[-1] if point.segments else point.snapshot)
+        return (point.segments[-1] if point.segments else point.snapshot).time_us
 
     def best(self, without: Collection[str] = ()) -> Point | None:
         """Returns the latest restore point that needs none of the objects named in `without`."""

@@ -19,7 +19,7 @@ class Tail:
     def __init__(self, found: Survey, record: RecordName, point: Point) -> None:
         listing = found.listing
         self.index = point.last.index
-        self.snapshot_us = listing.time_us(point.snapshot)
+        self.snapshot_us = point.snapshot.time_us
         self.snapshot_bytes = listing.size_bytes([point.snapshot, *point.snapshot.parts()])
         self.log_bytes = listing.size_bytes(point.segments)
         self.segment_count = len(point.segments)

@@ -151,12 +151,12 @@ def _states_of(listing: Listing, objects: GenerationObjects, last_index: int) ->
             source=segment,
             first=segment.first,
             index=segment.index,
-            since_us=listing.time_us(segment),
+            since_us=segment.time_us,
         )
         for segment in objects.segments
     ]
     for root in reversed(list(objects.roots(listing))):  # keeps the order of two snapshots with equal timestamps
-        first, since_us = root.snapshot.first or inf, listing.time_us(root.snapshot)
+        first, since_us = root.snapshot.first or inf, root.snapshot.time_us
         if root == inherited:
             first, since_us = inf, _recorded_us(listing, objects)
         states.append(
@@ -188,9 +188,9 @@ def _states_of(listing: Listing, objects: GenerationObjects, last_index: int) ->
 def _recorded_us(listing: Listing, objects: GenerationObjects) -> int:
     """Returns when the generation began according to its record, or 0 if it has no record.
 
-    A record in format 1 holds no time, so the bucket's timestamp of the record is used.
+    If the record is damaged, the bucket's timestamp of the record is used.
     """
-    if objects.record is not None and objects.record.began_us:
+    if objects.record is not None:
         return objects.record.began_us
     name = next((name for name in listing.records if name.generation == objects.generation), None)
     return 0 if name is None else round(listing.objects[name].modified_s * 1e6)

@@ -22,7 +22,6 @@ from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
-import xxhash
 from optuna.storages.journal import BaseJournalBackend
 
 from raft_actors import ConfigError, IncompatibleVersion, kv
@@ -111,7 +110,7 @@ class JournalBackend(BaseJournalBackend):
 
         Raises:
             HistoryGone: The journal has lost records that this backend has read or written.
-            IncompatibleVersion: A later release of raft-actors wrote a record that this release cannot read.
+            IncompatibleVersion: Another version of raft-actors wrote a record that this release cannot read.
             OperationError: The store has not answered in time.
         """
         with self._lock:
@@ -155,13 +154,18 @@ class JournalBackend(BaseJournalBackend):
                 f"the journal {self._name!r} has the format {item['format']}, but this version reads only formats up "
                 f"to {FORMAT}: upgrade raft-actors"
             )
+        if "id" not in item:
+            raise IncompatibleVersion(
+                f"the journal {self._name!r} is from before raft-actors 1.0.0, and this version cannot read it: use "
+                "1.0.0 and `optuna.copy_study` to copy its studies to a journal of another name"
+            )
         with self._lock:
-            if item.get("after") and item["after"] not in self._ids:
+            if item["after"] and item["after"] not in self._ids:
                 return False
             if position < len(self._numbers):
                 self._require_history(holds=self._numbers[position] == number)
                 return True
-            record_id = _id_of(item)
+            record_id = item["id"]
             self._numbers.append(number)
             self._ids.add(record_id)
             self._unread.pop(record_id, None)
@@ -242,11 +246,6 @@ class JournalBackend(BaseJournalBackend):
         after = self._after
         state = {"_after": after, "_unread": {after: True} if after else {}, "_is_outdated": self._is_outdated}
         return partial(type(self), timeout_s=self._timeout_s), (self._store, self._name), state
-
-
-def _id_of(item: dict[str, Any]) -> str:
-    """Returns the record's id. For an item without one, hashes the content, which includes its writer's random id."""
-    return str(item.get("id") or xxhash.xxh3_64_hexdigest((item.get("json") or item["key"]).encode()))
 
 
 def _left_s(until_s: float) -> float:

@@ -88,14 +88,10 @@ def _line(frame_name: str, rows: Sequence[Row]) -> bytes:
 
 
 def columns_in(frame: FrameSchema, found: object) -> Columns:
-    """Validates a line's parsed JSON and returns its columns. Runs before format 7 have one row per line. Raises
-    ValueError, describing the fault."""
-    if type(found) is not dict:
-        raise ValueError(f"a line of a recorded run must be a JSON object of columns, got {type(found).__name__}")
-    if not any(type(values) is list for values in found.values()):
-        return columns_of(frame, [found])
-    lengths = {len(values) if type(values) is list else -1 for values in found.values()}
-    if len(lengths) > 1:
+    """Validates a line's parsed JSON and returns its columns. Raises ValueError, describing the fault."""
+    if type(found) is not dict or any(type(values) is not list for values in found.values()):
+        raise ValueError("a line of a recorded run must be a JSON object with one list for each column")
+    if len({len(values) for values in found.values()}) > 1:
         raise ValueError("the line has columns of different lengths: each column must have one value for each row")
     known = {column.key: column for column in frame.columns}
     if unknown := found.keys() - known.keys():

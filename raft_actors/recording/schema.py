@@ -20,13 +20,9 @@ from typing import Any, Final, Self, TypeAlias
 Row: TypeAlias = dict[str, Any]
 
 RUN_FORMAT: Final = 10
-"""Format of a run directory. Any change to a column raises it, and analysis rejects what is newer than itself.
-
-2: `ops` says what a judge of its history has to know (`value`, `found`, `if_version`, `consistency`, `parts`).
-3: and where a scan looked (`scanned`). 4: a delete that removed something has its number as `version`.
-5: commits, and what they depended on (`conditions`). 6: writes with a lease (`leased`). 7: a line holds columns of many
-rows; calls between processes are recorded (`rpcs`), and more gauges. 8: a fault's `bit` is called `took_effect`.
-9: writes with a time to live (`expires`), and the range of a `delete_prefix` (`scanned`). 10: lease reads."""
+"""Format of a run directory. Any change to a column raises it."""
+RUN_FORMAT_MIN: Final = 10
+"""The format of release 1.0.0, and the lowest that `analysis` reads."""
 
 INT64_MIN: Final = -(2**63)
 INT64_MAX: Final = 2**63 - 1
@@ -69,8 +65,6 @@ class Column:
     required: bool = False
     values: tuple[str, ...] = ()
     """The only values a NAME column may hold; empty: any."""
-    since: int = 1
-    """The run format that introduced this column; in older runs it is null."""
     is_node: bool = False
     """Whether the column may name members. Files hold their numbers as text, loaded frames as ints."""
     is_member: bool = False
@@ -146,34 +140,30 @@ OPS: Final = FrameSchema(
         ),
         Column("error", "`code` of the error it ended with"),
         _count("value_size", "size of the encoded value, written or read", "bytes"),
-        _text("value", "fingerprint of the value, written or read (schema.py)", since=2),
+        _text("value", "fingerprint of the value, written or read (schema.py)"),
         _flag(
             "found",
             "whether the key that was read or deleted was there; of a commit, whether its conditions held",
-            since=2,
         ),
-        _count("if_version", "the version that a conditional write asked for", since=2),
-        Column("consistency", "what a read was promised", values=("linearizable", "lease", "stale"), since=2),
+        _count("if_version", "the version that a conditional write asked for"),
+        Column("consistency", "what a read was promised", values=("linearizable", "lease", "stale")),
         _details(
             "parts",
             "[version, fingerprint] by key, of put_many, commit, get_many and scan; [0, null]: a missing key,"
             " [number, null] for one that a commit removed,"
             ' [null, "?"] for a counter whose sum is not known; null for too many keys',
-            since=2,
         ),
-        _details("conditions", "the versions by key that a commit depended on; 0 for a missing key", since=5),
+        _details("conditions", "the versions by key that a commit depended on; 0 for a missing key"),
         _flag(
             "leased",
             "whether what was written goes with a lease, which appends and adds keep: it may be gone later "
             "although no row removes it",
-            since=6,
         ),
-        _flag("expires", "whether what was written has a time to live, which appends and adds keep", since=9),
+        _flag("expires", "whether what was written has a time to live, which appends and adds keep"),
         _details(
             "scanned",
             "where a scan looked: `prefix`, `start_after`, and whether there was `more` after its last key;"
             " of a step of delete_prefix, `until` is its last key",
-            since=3,
         ),
     ),
 )
@@ -235,14 +225,14 @@ SAMPLES: Final = FrameSchema(
         _time("t_sample", "when it was taken", row_name="time"),
         _member("member", "whose gauges", required=True),
         _count("log_bytes", "size of its log files", "bytes"),
-        _count("last_index", "index of its newest log entry", since=7),
-        _count("commit_index", "index up to which it knows entries to be committed", since=7),
+        _count("last_index", "index of its newest log entry"),
+        _count("commit_index", "index up to which it knows entries to be committed"),
         _count("lag_entries", "entries committed and not yet applied", "count"),
         _count("in_flight", "calls to other members that are open", "count"),
         _count("rss_bytes", "resident memory of its process", "bytes"),
         _number("cpu_percent", "of one core, since the sample before", "%"),
-        _count("fsyncs", "times that its log was synced since the sample before", "count", since=7),
-        _number("fsync_ms", "how long one of them took on average, writing included", "ms", since=7),
+        _count("fsyncs", "times that its log was synced since the sample before", "count"),
+        _number("fsync_ms", "how long one of them took on average, writing included", "ms"),
         _number("longest_stall_ms", "longest stall of its engine thread in the last minute", "ms"),
     ),
 )

@@ -39,7 +39,8 @@ def task_key(queue_name: str, task_id: str) -> str:
 
 
 def legacy_task_key(task_id: str) -> str:
-    """Where development versions kept the record, without its queue. No new task gets such a key."""
+    """Where development versions kept the record, without its queue. No new task gets such a key, but release
+    1.0.0 stores the result of an existing task there."""
     return f"serve/tasks/{task_id}"
 
 

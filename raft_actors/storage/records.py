@@ -41,8 +41,8 @@ from raft_actors.storage.log_state import ImpossibleRecord, LogRecord
 
 FORMAT_VERSION: Final = 3
 """The format in which a member's files and backups are written. A greater one is `StorageError`."""
-READABLE_FORMATS: Final = range(2, FORMAT_VERSION + 1)
-"""These formats have the same records, and differ in the commands that a log may hold. A lower one is `StorageError`.
+READABLE_FORMATS: Final = range(3, FORMAT_VERSION + 1)
+"""Release 1.0.0 writes format 3. A lower format is from a development version, and raises `StorageError`.
 
 A directory may hold files of several formats. Each start begins a new segment, and a reader looks at the newest segment
 first. So an earlier release rejects a directory before it meets a command that it does not know (ADR 43)."""

@@ -9,7 +9,7 @@ from typing import Final
 from raft_actors.archive import formats
 from raft_actors.archive.layout import Generation, HeartbeatName, RevisionName, parse
 from raft_actors.config import ArchiveSettings
-from raft_actors.errors import ArchiveTooNew
+from raft_actors.errors import ArchiveTooNew, ArchiveTooOld
 from tests.campaigns.storage.target import Decoder
 from tests.support.archive.samples import SAMPLES, resealed
 
@@ -37,7 +37,7 @@ ARCHIVE: Final[tuple[Decoder, ...]] = (
             name=f"archive: {kind}",
             decode=partial(_DECODE[kind], sample.name),
             samples=(sample.data,),
-            errors=(formats.BadObject, ArchiveTooNew),
+            errors=(formats.BadObject, ArchiveTooNew, ArchiveTooOld),
             encode=partial(sample.encode, sample.name),
             seal=resealed,
         )
@@ -47,7 +47,7 @@ ARCHIVE: Final[tuple[Decoder, ...]] = (
         name="archive: heartbeat with a retention",
         decode=partial(formats.decode_object, _HEARTBEAT),
         samples=(formats.encode_heartbeat(_HEARTBEAT, formats.Heartbeat(nonce="n", start_id="s", settings=_SETTINGS)),),
-        errors=(formats.BadObject, ArchiveTooNew),
+        errors=(formats.BadObject, ArchiveTooNew, ArchiveTooOld),
         encode=partial(formats.encode_heartbeat, _HEARTBEAT),
         seal=resealed,
     ),
@@ -55,7 +55,7 @@ ARCHIVE: Final[tuple[Decoder, ...]] = (
         name="archive: settings",
         decode=partial(formats.decode_settings, _CHANGE),
         samples=(formats.encode_settings(_CHANGE, _SETTINGS),),
-        errors=(formats.BadObject, ArchiveTooNew),
+        errors=(formats.BadObject, ArchiveTooNew, ArchiveTooOld),
         encode=partial(formats.encode_settings, _CHANGE),
         seal=resealed,
     ),

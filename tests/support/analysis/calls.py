@@ -158,7 +158,7 @@ def any_history(rng: random.Random, ops: Sequence[Op] = OPS) -> History:
             store = (*store[:2], store[2] + rng.choice((0, 0, 1)))  # a write of another key
             result, store = next(effects(store, made, store[2] + 1))
             if isinstance(result, Deleted) and rng.randrange(3) == 0:
-                result = replace(result, version=None)  # as in runs before format 4
+                result = replace(result, version=None)  # a history may omit a delete's number
             made = replace(made, result=result if made.outcome is OK else None)
         calls.append(with_times(made, 10 * number, widest, rng))
     for _ in range(rng.choice((0, 1, 2))):

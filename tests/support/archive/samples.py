@@ -45,9 +45,9 @@ def _at(term: int, index: int) -> EntryId:
 
 
 _GENERATION: Final = Generation(7, "0123456789abcdef")
-_UPLOAD: Final = Upload(_GENERATION, LogIndex(40), Term(3), "fedcba9876543210")
+_UPLOAD: Final = Upload(_GENERATION, LogIndex(40), Term(3), "fedcba9876543210", time_us=2**50)
 _MANIFEST: Final = ManifestName(_UPLOAD, 1)
-_SEGMENT: Final = SegmentName(_GENERATION, LogIndex(41), LogIndex(43), Term(4))
+_SEGMENT: Final = SegmentName(_GENERATION, LogIndex(41), LogIndex(43), Term(4), time_us=2**50 + 1)
 _PAYLOADS: Final = (Noop(), Command(data=b"put"), CONFIGURATION)
 
 SAMPLES: Final = {
@@ -59,7 +59,7 @@ SAMPLES: Final = {
     ),
     "record": Sample(
         RecordName(Generation(8, "00000000000000ff"), b"c" * 16),
-        formats.Record(base=_MANIFEST, segments=(_SEGMENT,), continues=True),
+        formats.Record(base=_MANIFEST, segments=(_SEGMENT,), continues=True, start_id="keeper", began_us=2**50 + 2),
         formats.encode_record,
         formats.decode_record,
     ),

@@ -17,7 +17,7 @@ FOLDER = Path(__file__).parent
 NAME = "prod"
 """The store's name."""
 RELEASES = sorted((path.name.removesuffix(".tar.xz") for path in FOLDER.glob("*.tar.xz")), key=Version)
-"""Oldest first. 1.0.0.dev0 is the data of commit 9ea29ded, in file format 2 and archive format 1."""
+"""Oldest first."""
 
 
 @dataclass(frozen=True, slots=True)

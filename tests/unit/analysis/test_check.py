@@ -236,8 +236,8 @@ class TestVerdicts:
         assert checked(recorded(tmp_path / "twin", [*rows, seen[1]])).judgement is Judgement.OK
 
     def test_keys_that_were_checked_only_individually_are_named(self, tmp_path: Path) -> None:
-        """Two reads of both keys saw one of them missing each, in the one order and in the other. The run is older than
-        format 4, in which a delete has a number."""
+        """Two reads of both keys saw one of them missing each, in the one order and in the other. The deletes
+        have no numbers."""
         rows = [op("put", 0, "j", version=1, value=A), op("put", 0, "k", version=2, value=A)]
         rows += [op("delete", 10, key, found=True, t_return=20) for key in ("j", "k")]
         one, other = {"j": [0, None], "k": [2, A]}, {"j": [1, A], "k": [0, None]}

@@ -107,13 +107,6 @@ class TestSummary:
         assert result.exit_code == 0, result.output
         assert "the run is void: faults that did nothing: f2" in result.stderr
 
-    def test_a_void_run_of_format_7_is_also_recognised(self, tmp_path: Path) -> None:
-        with RunWriter(tmp_path / "run", FACTS) as writer:
-            writer.record("faults", {"fault_id": "f1", "kind": "drop", "t_start": 1, "params": {"bit": False}})
-        meta = tmp_path / "run" / "meta.json"
-        meta.write_text(json.dumps(json.loads(meta.read_text()) | {"format": 7}))
-        assert "the run is void: faults that did nothing: f1" in invoke(tmp_path / "run").stderr
-
     def test_an_empty_run_is_no_failure(self, tmp_path: Path) -> None:
         RunWriter(tmp_path / "run", FACTS).close()
         result = invoke(tmp_path / "run")

@@ -262,6 +262,7 @@ class TestWhatIsNoRunIsRejected:
         ("change", "text"),
         [
             ({"format": RUN_FORMAT + 1}, "update raft-actors"),
+            ({"format": 9}, "from before raft-actors 1.0.0"),
             ({"utc_start_ns": "now"}, "utc_start_ns must be int"),
             ({"closed": None}, "closed must be bool"),
             ({"rows": 3}, "rows must be dict"),
@@ -285,7 +286,7 @@ class TestFramesAreCheckedWhenLoaded:
     def test_a_line_that_lacks_a_column_is_named_with_its_place(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run")
         with (run_path / "ops.jsonl").open("a") as spool:
-            spool.write('{"op_id":"4","client":"c1","op":"put","status":"ok"}\n')
+            spool.write('{"op_id":["4"],"client":["c1"],"op":["put"],"status":["ok"]}\n')
         with pytest.raises(RunError, match=r"ops\.jsonl, line 2: column 't_invoke' is missing"):
             load_run(run_path)
 

@@ -155,7 +155,7 @@ def any_run(rng: random.Random, *, begins_empty: bool = True) -> History:
                 result, (value, version, newest) = next(effects((*stores[key], newest), made, newest + 1))
                 stores[key] = value, version
                 if isinstance(result, Deleted) and rng.randrange(3) == 0:
-                    result = replace(result, version=None)  # as in runs before format 4
+                    result = replace(result, version=None)  # a history may omit a delete's number
                 made = replace(made, result=result if outcome is OK else None)
             parts.append(made)
         timed = with_times(parts[0], 10 * number, widest, rng)

@@ -129,16 +129,6 @@ class TestDirectoriesWithoutARecordOfTheLastUpload:
             path.plan(local=[replace(clone.local[0], last=None)])
         assert path.plan(local=[replace(original.local[0], last=None)]).action is Action.RESUME
 
-    def test_resume_an_archive_of_format_1_which_has_no_start_ids(self, tmp_path: pathlib.Path) -> None:
-        path = Path()
-        leader = path.running().resume(start_id="")
-        assert leader.flush(1)
-        assert leader.end()
-        leader.history.write(50)
-        (local,) = leader.local
-        assert local.last is not None
-        assert path.plan(local=[replace(local, starts=read_starts(str(tmp_path), local.last))]).action is Action.RESUME
-
     @pytest.mark.parametrize("keeper_has_read_them", [False, True])
     def test_a_clone_that_is_already_running_is_superseded(
         self, tmp_path: pathlib.Path, keeper_has_read_them: bool

@@ -9,9 +9,10 @@ import pytest
 
 from raft_actors.archive import formats
 from raft_actors.archive.layout import parse
+from raft_actors.errors import ArchiveTooOld
 from tests.support.archive.samples import SAMPLES, resealed
 
-GOLDEN = json.loads((Path(__file__).parent / "objects_of_format_1.json").read_text())
+GOLDEN = json.loads((Path(__file__).parent / "objects_of_format_2.json").read_text())
 """For each kind, the name and the bytes that release 1.0.0 writes. Never regenerate it."""
 
 
@@ -22,11 +23,22 @@ def changed(data: bytes, **fields: object) -> bytes:
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
-def test_an_object_of_the_first_format_is_read_like_a_new_one(kind: str) -> None:
+def test_an_object_of_the_first_release_is_read_like_a_new_one(kind: str) -> None:
     sample, (name, text) = SAMPLES[kind], GOLDEN[kind]
     assert (parse(name), str(sample.name)) == (sample.name, name)
     assert sample.decode(sample.name, bytes.fromhex(text)) == sample.value
     assert sample.decode(sample.name, sample.data) == sample.value
+
+
+@pytest.mark.parametrize("kind", SAMPLES)
+def test_an_object_of_format_1_is_rejected_as_too_old(kind: str) -> None:
+    sample = SAMPLES[kind]
+    with pytest.raises(ArchiveTooOld, match="raft-kv snapshot save"):
+        sample.decode(sample.name, resealed(sample.data[:8] + b"\1" + sample.data[9:]))
+
+
+def test_a_name_of_format_1_is_not_ignored() -> None:
+    assert parse(f"lives/00000007-{'0' * 16}/log-{1:016d}-{2:016d}-1") is not None
 
 
 @pytest.mark.parametrize("kind", SAMPLES)

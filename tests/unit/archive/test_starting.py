@@ -18,7 +18,7 @@ from raft_actors.archive.owners import FLOOR_GAP_US, Waiting
 from raft_actors.archive.starting import Action, LocalData, StartPlan
 from raft_actors.archive.uploader import EndCheck
 from raft_actors.core.types import EntryId, LogIndex, Term
-from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, ArchiveTooNew, BucketError
+from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, ArchiveTooNew, ArchiveTooOld, BucketError
 from tests.support.archive.memory_bucket import failing
 from tests.support.archive.rig import NOW_US, History, Leader, Path
 
@@ -309,6 +309,17 @@ class TestBadPaths:
             (leader or path.running()).run(10)
         before = dict(path.bucket.objects)
         with pytest.raises(ArchiveTooNew, match=r"9\.1\.0"):
+            path.plan(take_over=True)
+        assert path.bucket.objects == before
+
+    def test_a_format_from_before_the_first_release_is_rejected_and_left_unchanged(self) -> None:
+        path = Path()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(formats, "ARCHIVE_FORMAT", 1)
+            patch.setattr(formats, "ARCHIVE_FORMAT_MIN", 1)
+            path.running().run(10)
+        before = dict(path.bucket.objects)
+        with pytest.raises(ArchiveTooOld):
             path.plan(take_over=True)
         assert path.bucket.objects == before
 

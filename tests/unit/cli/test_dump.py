@@ -107,8 +107,9 @@ class TestLines:
             (lambda lines: [*lines[:-1], lines[-1][:5]], "not JSON"),
             (lambda lines: [*lines, *lines], "after the end"),
             (lambda lines: [lines[0].replace("2", "3", 1), *lines[1:]], "upgrade raft-actors"),
+            (lambda lines: [lines[0].replace("2", "1", 1), *lines[1:]], "from before raft-actors 1.0.0"),
         ],
-        ids=["last line", "last bytes", "twice", "newer"],
+        ids=["last line", "last bytes", "twice", "newer", "older"],
     )
     def test_an_incomplete_dump_is_rejected(self, backup: str, change: object, why: str) -> None:
         lines = run("--backup", backup).stdout.splitlines(keepends=True)

@@ -29,12 +29,6 @@ from tests.support.releases.replay import History, format_numbers, histories, ou
 ADD_DATA = "add it to tests/support/releases/workload.py, raise the version, and run `make release-data`"
 SUPERSEDED = {opcode for opcode in Opcode if f"{opcode.name}_V2" in Opcode.__members__}
 """The commands that only older logs hold."""
-RENAMED = {
-    "AWAIT_ROOM": "AWAIT_CAPACITY",
-    "CONSUMER_WITH_TURN": "CONSUMER_WITH_RESERVATION",
-    "PRODUCER_WITH_TURN": "PRODUCER_WITH_RESERVATION",
-}
-"""Constants that a release's facts list under an earlier name. Only their numbers are stored."""
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -48,20 +42,12 @@ def test_old_commands_have_their_old_results(release: str, tmp_path: Path) -> No
 @pytest.mark.parametrize("release", RELEASES)
 def test_numbers_keep_their_meaning_and_new_ones_raise_the_formats(release: str, tmp_path: Path) -> None:
     facts = ReleaseData.unpack(release, tmp_path).facts
-    released = {
-        kind: {RENAMED.get(name, name): number for name, number in numbers.items()}
-        for kind, numbers in facts["vocabulary"].items()
-    }
+    released = facts["vocabulary"]
     for kind, numbers in released.items():
         assert numbers.items() <= vocabulary()[kind].items()
     if released != vocabulary():
         stale = [name for name, number in format_numbers().items() if number <= facts["formats"][name]]
         assert not stale, f"{release} would skip the new commands in silence: raise these format numbers"
-
-
-def test_older_data_has_the_commands_that_no_client_sends_any_more(tmp_path: Path) -> None:
-    logs = (histories(ReleaseData.unpack(release, tmp_path))["directory"] for release in RELEASES[:-1])
-    assert SUPERSEDED - {Opcode(command[0]) for log in logs for command in log.commands()} == set()
 
 
 @pytest.fixture(scope="module")

@@ -147,12 +147,22 @@ def test_a_large_record_with_an_unknown_outcome_keeps_its_parts(
 
 def test_format_1_stays_readable_and_a_newer_format_is_rejected(backend: JournalBackend, kv_store: kv.Client) -> None:
     kv_store.put_many({"optuna/default/k/0": '{"n"', "optuna/default/k/1": ":2}"})
-    items = [{"format": 1, "json": '{"n":1}', "later": 0}, {"format": 1, "key": "k", "parts": 2}, {"format": 2}]
+    items = [
+        {"format": 1, "id": "a", "after": "", "json": '{"n":1}', "later": 0},
+        {"format": 1, "id": "k", "after": "a", "key": "k", "parts": 2},
+        {"format": 2},
+    ]
     kv_store.queue("optuna/default").put_nowait_batch(items)
     logs = backend.read_logs(0)
     assert [next(logs), next(logs)] == records(1, 2)
     with pytest.raises(IncompatibleVersion, match="format 2"):
         next(logs)
+
+
+def test_a_record_from_before_the_first_release_is_rejected(backend: JournalBackend, kv_store: kv.Client) -> None:
+    kv_store.queue("optuna/default").put({"format": 1, "json": '{"n":1}'})
+    with pytest.raises(IncompatibleVersion, match=r"from before raft-actors 1\.0\.0"):
+        next(backend.read_logs(0))
 
 
 def test_bad_arguments_are_rejected(kv_store: kv.Client) -> None:

@@ -117,18 +117,6 @@ def test_a_pickled_trial_is_as_outdated_as_its_original(first_call: str) -> None
         assert [trial.user_attrs for trial in new.trials] == [{}]
 
 
-def test_the_loss_of_records_without_an_id_is_also_detected(store: kv.Client, servers: WatchedServers) -> None:
-    saved = servers.group.save()
-    store.queue("optuna/default").put({"format": 1, "json": '{"n":1}'})
-    backend = JournalBackend(store)
-    assert list(backend.read_logs(0)) == [{"n": 1}]
-    backend.append_logs([{"n": 2}])
-    assert list(JournalBackend(store).read_logs(0)) == [{"n": 1}, {"n": 2}]
-    restore(servers, saved)
-    backend.append_logs([{"n": 3}])
-    assert list(JournalBackend(store).read_logs(0)) == []
-
-
 def test_a_restore_between_two_pages_ends_the_read(
     store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,4 +1,4 @@
-"""Data directories of the present format, byte by byte. Those of format 2 are continued; an older format is rejected.
+"""Data directories of the present format, byte by byte. A format from before 1.0.0 is rejected.
 
 `RAFT_GOLDEN_REWRITE=1 pytest tests/unit/storage/test_golden.py` writes the golden files again. A diff of them needs
 another format number (docs/internals/formats.md) and, once a version was released, a reader for the old one.
@@ -6,19 +6,18 @@ another format number (docs/internals/formats.md) and, once a version was releas
 
 from __future__ import annotations
 
-import itertools
 import os
 from pathlib import Path
 
 import pytest
 
 from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Term
-from raft_actors.errors import MIGRATION, BackupError, LogDamaged, StorageError
+from raft_actors.errors import MIGRATION, BackupError, StorageError
 from raft_actors.storage import records, snapshots
 from raft_actors.storage.backups import BackupReader
 from raft_actors.storage.records import FORMAT_VERSION
 from raft_actors.storage.wal import FileStorage
-from tests.support.storage.faulty_files import PATH, FaultyFiles, Inode, MachineStopped, everything, nothing
+from tests.support.storage.faulty_files import PATH, FaultyFiles, Inode
 from tests.support.storage.logs import (
     CONFIGURATION,
     GENESIS,
@@ -101,9 +100,8 @@ def read(name: str) -> FileStorage:
     return start(load(name))
 
 
-@pytest.mark.parametrize("name", ["whole", "format-2/whole"])
-def test_a_whole_log_can_be_read(name):
-    storage = read(name)
+def test_a_whole_log_can_be_read():
+    storage = read("whole")
     found = storage.recovered
     assert found.incarnation.start_count == 3
     assert found.genesis == GENESIS
@@ -119,9 +117,8 @@ def test_a_whole_log_can_be_read(name):
     assert found.snapshot == meta(2, 4)
 
 
-@pytest.mark.parametrize("name", ["compacted", "format-2/compacted"])
-def test_a_compacted_log_can_be_read(name):
-    storage = read(name)
+def test_a_compacted_log_can_be_read():
+    storage = read("compacted")
     found = storage.recovered
     assert found.incarnation.start_count == 4
     assert found.genesis == GENESIS
@@ -138,58 +135,28 @@ def test_the_golden_files_contain_every_record_type(kind):
     assert any(marker in path.read_bytes() for path in GOLDEN.glob("*/*") if path.is_file())
 
 
-class TestADirectoryOfFormat2:
-    """Its process was killed: the last write group, with entry 5, has no mark after it."""
-
-    NEWEST = "log-00000004.seg"
-
-    @pytest.mark.parametrize("keep", [nothing, everything])
-    def test_is_continued_after_a_power_cut_at_any_step_of_the_first_start(self, keep):
-        expected = read("whole").recovered.entries
-        for step in itertools.count(1):
-            files = load("format-2/whole")
-            files.stop_at = step
-            try:
-                FileStorage.open(PATH, group=GROUP, member_id=MEMBER, segment_bytes_max=600, files=files)
-                break
-            except MachineStopped:
-                files.power_cut(keep)
-            start(files).write([append(command(2, 6))])
-            assert start(files).recovered.entries == (*expected, command(2, 6))
-        assert step > 5
-
-    def test_loses_only_a_torn_last_group(self):
-        files = load("format-2/whole")
-        del files.cached_names[self.NEWEST].cache[-1]
-        assert start(files).recovered.entries == read("whole").recovered.entries[:-1]
-
-    def test_has_marks_that_still_tell_damage_from_a_torn_end(self):
-        files = load("format-2/whole")
-        data = files.cached_names[self.NEWEST].cache
-        data[data.rindex(records.MAGIC + bytes([2, records.GROUP_HEADER])) - 1] ^= 1
-        with pytest.raises(LogDamaged, match="says it was synced"):
-            start(files)
-
-    def test_is_rejected_by_its_own_release_after_one_start_of_this_one(self, monkeypatch):
-        files = load("format-2/whole")
+def test_a_directory_is_rejected_after_one_start_of_a_release_with_a_newer_format(monkeypatch):
+    files = load("whole")
+    with monkeypatch.context() as patch:
+        patch.setattr(records, "FORMAT_VERSION", FORMAT_VERSION + 1)
+        patch.setattr(records, "READABLE_FORMATS", range(FORMAT_VERSION, FORMAT_VERSION + 2))
         start(files)
-        monkeypatch.setattr(records, "FORMAT_VERSION", 2)
-        with pytest.raises(StorageError, match=f"has format {FORMAT_VERSION}"):
-            start(files)
+    with pytest.raises(StorageError, match=f"has format {FORMAT_VERSION + 1}"):
+        start(files)
 
 
 @pytest.fixture
 def older(monkeypatch) -> FaultyFiles:
     """The files of `whole`, marked with a format that this version no longer reads."""
     with monkeypatch.context() as patch:
-        patch.setattr(records, "FORMAT_VERSION", 1)
-        patch.setattr(records, "READABLE_FORMATS", range(1, 2))
-        patch.setattr(snapshots, "READABLE_FORMATS", range(1, 2))
+        patch.setattr(records, "FORMAT_VERSION", 2)
+        patch.setattr(records, "READABLE_FORMATS", range(2, 3))
+        patch.setattr(snapshots, "READABLE_FORMATS", range(2, 3))
         return whole()
 
 
 def test_a_directory_of_an_older_format_is_rejected_and_says_the_way_over(older):
-    with pytest.raises(StorageError, match="file format 1") as rejection:
+    with pytest.raises(StorageError, match="file format 2") as rejection:
         start(older)
     assert MIGRATION in str(rejection.value)
 
@@ -200,7 +167,7 @@ def test_a_single_file_of_an_older_format_is_no_damage(name, older):
     files = whole()
     inode = files.cached_names[name]
     inode.cache[:] = older.cached_names[name].cache
-    with pytest.raises(StorageError, match=name):
+    with pytest.raises(StorageError, match=f"{name} was written by an earlier version"):
         start(files)
 
 
@@ -208,6 +175,6 @@ def test_a_backup_of_an_older_format_is_rejected_and_says_the_way_over(older, tm
     """The newest snapshot of a member is a backup, too."""
     snapshot = tmp_path / "snap-00000000000000000004-00000002.snap"
     snapshot.write_bytes(older.cached_names[snapshot.name].cache)
-    with pytest.raises(BackupError, match="file format 1") as rejection:
+    with pytest.raises(BackupError, match="file format 2") as rejection:
         BackupReader(str(snapshot))
     assert MIGRATION in str(rejection.value)

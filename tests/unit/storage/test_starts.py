@@ -37,7 +37,7 @@ def test_a_group_without_a_path_gets_no_file(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_a_directory_of_format_1_that_loses_its_path_remembers_where(tmp_path: Path) -> None:
+def test_a_start_without_storage_path_is_recorded_if_the_starts_file_was_lost(tmp_path: Path) -> None:
     (tmp_path / "COPY").write_text("/copy/g")
     record_start(str(tmp_path), None, at(1), {})
     assert read_starts(str(tmp_path), at(9)) == {UNNAMED_STARTS: at(1)}
