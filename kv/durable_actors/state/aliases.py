@@ -5,6 +5,9 @@ Each entry is pickled alone, so a restart would turn a shared object into two. T
     self.current = self.jobs["a"]  # an *alias*: the snapshot records it, and a load makes the two one object again
     self.tags = self.jobs["a"].tags  # a mutable part of an entry: the snapshot raises `TypeMismatch`
 
+A restart must not fail on a state that was committed. So if `__setstate__` or a migration shares a part, that entry
+is treated as an alias, which is correct but costs time at every snapshot.
+
 Code has to use an entry in order to share anything with that entry. So only the entries that the snapshot compares
 anyway are examined, and no table is scanned.
 """
@@ -12,9 +15,10 @@ anyway are examined, and no table is scanned.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 from functools import partial
 from types import CellType
-from typing import Any, NamedTuple
+from typing import Any
 
 from raft_actors import cpython
 from raft_actors.kv.durable_actors.state.entries import TableEntries
@@ -25,38 +29,51 @@ from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.errors import TypeMismatch
 
 
-class UsedEntry(NamedTuple):
+@dataclass(slots=True)
+class UsedEntry:
     """An entry that the present snapshot compares."""
 
     entries: TableEntries
     key: Any
     value: Any
+    shares_a_part: bool = False
+    """Whether an attribute holds a mutable part of the entry."""
 
 
 def find_aliases(
-    attributes: Mapping[str, Any], pickled: Pickled, tables: Mapping[int, TableEntries], codec: StateCodec
+    attributes: Mapping[str, Any],
+    pickled: Pickled,
+    tables: Mapping[int, TableEntries],
+    codec: StateCodec,
+    *,
+    is_restart: bool,
 ) -> list[UsedEntry]:
-    """Returns the entries that the attributes hold as a whole. Raises `TypeMismatch` if an attribute holds a mutable
-    part of an entry, other than through such a whole entry.
+    """Returns the entries that have to be pickled with the attributes. Raises `TypeMismatch` if an attribute has begun
+    to hold a mutable part of an entry, other than through a whole entry.
 
-    `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id."""
+    `pickled`: the dump of the attributes. `tables`: the tables in the attributes, by id. `is_restart`: whether the
+    attributes have just been loaded from the store."""
     if not (used := _used_entries(tables)):
         return []
-    parts = saved_parts([entry.value for entry in used], skipped=[codec.actor], separate_tables=tables)
+    parts_of = partial(saved_parts, skipped=[codec.actor], separate_tables=tables)
+    parts = parts_of([entry.value for entry in used])
     common = cpython.written_among(pickled.pickler, set(parts))
-    aliases = [entry for entry in used if not common.isdisjoint(map(id, same_memory(entry.value)))]
-    whole = {id(each): each for entry in aliases for each in same_memory(entry.value)}
+    objects_of_entries = (same_memory(entry.value) for entry in used)
+    whole = {
+        id(each): each for objects in objects_of_entries if common.intersection(map(id, objects)) for each in objects
+    }
 
-    if suspects := {key for key in common.difference(whole) if _can_change(parts[key])}:
-        held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole.values()], separate_tables=tables)
-        shared = held_by(list(attributes.values()))
-        # Containers come last, so that the error names an object and not its `__dict__`.
-        for key in sorted(shared, key=lambda key: kind_of(parts[key]) is Kind.CONTAINER):
-            if not codec.is_saved_by_name(parts[key]):
-                name = next((name for name, value in attributes.items() if key in held_by([value])), "")
-                entry = next((each for each in used if key in held_by([each.value], skipped=[codec.actor])), used[0])
-                raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", parts[key], entry)
-    return _without_repeated_constants(aliases)
+    suspects = {key for key in common.difference(whole) if _can_change(parts[key])}
+    held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole.values()], separate_tables=tables)
+    shared = {key for key in suspects and held_by(list(attributes.values())) if not codec.is_saved_by_name(parts[key])}
+    for entry in used if shared else ():
+        if shared_here := [part for key, part in parts_of([entry.value]).items() if key in shared]:
+            if not (is_restart or entry.entries.aliased.get(entry.key)):
+                part = min(shared_here, key=lambda each: type(each) is dict)  # name an object, not its `__dict__`
+                name = next((name for name, value in attributes.items() if id(part) in held_by([value])), "")
+                raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
+            entry.shares_a_part = True
+    return _without_repeated_constants([entry for entry in used if entry.shares_a_part or id(entry.value) in whole])
 
 
 def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
@@ -78,8 +95,8 @@ def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
 def _shared_part_error(attribute: str, part: object, entry: UsedEntry) -> TypeMismatch:
     return TypeMismatch(
         f"the attribute {attribute} shares a {type(part).__name__} with {entry.entries.describe(entry.key)}, and a "
-        "restart would make two objects of it: let the attribute hold the whole entry or its key, give one side a "
-        "copy.deepcopy, or use a dict instead of the kv.Table"
+        "restart would make two objects of it: let the attribute hold the whole entry or its key, or give one side a "
+        "copy.deepcopy"
     )
 
 

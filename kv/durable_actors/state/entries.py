@@ -79,8 +79,8 @@ class TableEntries:
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
-        self.aliased: dict[Any, None] = {}
-        """The entries that saved attributes held at the last snapshot (aliases.py)."""
+        self.aliased: dict[Any, bool] = {}
+        """The entries that saved attributes held at the last snapshot; True: they held a part (aliases.py)."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
         self._has_warned = False
@@ -104,7 +104,7 @@ class TableEntries:
                 "that is not saved: take the entry in the actor's own __setstate__",
                 key,
             )
-        self.table._entries[key], self.aliased[key] = value, None
+        self.table._entries[key], self.aliased[key] = value, False
 
     def key_text(self, key: Any) -> bytes:
         return self._saved[key].key_text if key in self._saved else json.dumps(key).encode()

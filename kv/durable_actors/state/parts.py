@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
@@ -41,13 +42,26 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
     parts = {key: part for key, (_, part) in cpython.memo_of(pickler).items() if type(part) not in SCALARS}
     for each in (values, *skipped):
         parts.pop(id(each), None)
-    return parts
+    return parts | {id(each): each for part in parts.values() for each in _copied_by_getstate(part)}
+
+
+def _copied_by_getstate(value: Any) -> list[Any]:
+    """If `__getstate__` returns `{"tags": list(self.tags)}`, then `self.tags` is a part that no pickler sees."""
+    if kind_of(value) is not Kind.MUTABLE or not isinstance(type(value).__getstate__, FunctionType):
+        return []
+    with contextlib.suppress(Exception):  # the state may be no dict, and the value may have no `__dict__`
+        state = value.__getstate__()
+        copied = [
+            each for name, each in vars(value).items() if kind_of(state.get(name)) in (Kind.CONTAINER, Kind.TUPLE)
+        ]
+        return [each for each in copied if kind_of(each) is Kind.CONTAINER]
+    return []
 
 
 def saved_among(
     ids: set[int], values: list[Any], *, skipped: Collection[Any], separate_tables: Container[int]
 ) -> set[int]:
-    """Returns those of the ids that are in `saved_parts`, and is faster for large values."""
+    """Returns those of the ids that a pickle of the values would hold. Faster than `saved_parts` for large values."""
     return cpython.written_among(_search(values, skipped, separate_tables), ids.difference(map(id, skipped)))
 
 

@@ -64,6 +64,8 @@ class ObjectSnapshots:
         self._pickles = {name: [values[ATTRIBUTES + name]] for name in order}
         """The pieces of each attribute's pickle, in the order of the pickles."""
         self._index = values.get(INDEX)
+        self._is_restart = bool(values)
+        """Whether the last snapshot is one that was read from the store."""
         self._tables: dict[int, TableEntries] = {}
         """By the id of the table."""
         self._stored_tables: dict[int, TableEntries] = {}
@@ -133,7 +135,7 @@ class ObjectSnapshots:
                 return self._take_numbers(attributes, numbers, compared, authors)
         pickled, pickles, tables = self._pickle_attributes(attributes)
         compared = _compare_entries(tables)
-        if aliases := find_aliases(attributes, pickled, tables, self._codec):
+        if aliases := find_aliases(attributes, pickled, tables, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
             pickles[ALIASES] = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled).values[
                 -1
@@ -143,14 +145,14 @@ class ObjectSnapshots:
         self._note_attributes(pickles, list(attributes), changes)
         for key in self._tables.keys() - tables.keys():
             self._tables[key].remove(changes)
-        self._tables = tables
+        self._tables, self._is_restart = tables, False
         self._stored_tables.clear()
         self._constants = list(attributes.values()) if _CONSTANT.issuperset(map(type, attributes.values())) else None
         _save_entries(compared, authors, changes)
         for entries, _ in compared:
             entries.aliased.clear()
         for alias in aliases:
-            alias.entries.aliased[alias.key] = None
+            alias.entries.aliased[alias.key] = alias.shares_a_part
         return changes
 
     def _pickle_attributes(

@@ -211,8 +211,27 @@ class TestAttributeHoldsAPartOfAnEntry:
         job = Job(part=part)
         for current in (job, "a", copy.deepcopy(part)):
             Board().put(job, current=current)
-        Board().put(job, jobs={"a": job}, current=part)
-        assert Board().run(lambda self: self.current is self.jobs["a"].part)
+        assert Board().run(lambda self: type(self.current) is type(self.jobs["a"].part))
+
+    def test_the_call_fails_even_if_the_entry_pickles_a_copy_of_the_part(self) -> None:
+        class CopyingJob(Job):
+            def __getstate__(self) -> dict[str, Any]:
+                return copy.deepcopy(vars(self))
+
+        with pytest.raises(kv.TypeMismatch, match="shares a list"):
+            Board().put(job := CopyingJob(part=[]), current=job.part)
+
+    def test_a_part_that_a_restart_shares_is_saved_instead_of_failing_every_start(self) -> None:
+        class Indexed(Board):
+            def __setstate__(self, state: dict[str, Any]) -> None:
+                vars(self).update(state)
+                self.current = self.current or [job.part for job in self.jobs.values()]
+
+        Indexed().put(Job(part=[]))
+        for board in (Indexed() for _ in range(2)):
+            for number in range(2):
+                board.run(lambda self, number=number: self.current[0].append(number))
+        assert Indexed().run(lambda self: self.jobs["a"].part) == [0, 1, 0, 1]
 
     def test_constants_code_and_the_actor_may_be_shared(self) -> None:
         def share(self: Any) -> None:
