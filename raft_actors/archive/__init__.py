@@ -57,7 +57,7 @@ the simulations run exactly this code.
     starting.py     a start: chooses between local data and the archive, and acquires ownership
     reading.py      reads a restore point; verifies an archive
 
-    uploader.py     the leader's upload loop, which decides when a flush is complete
+    uploader.py     the leader's upload loop, which decides when a flush is complete (its parts are in uploading/)
     source.py       what the uploader reads from the leader
     tail.py         checks that the objects of the newest restore point still exist
     retention.py    which old objects may be deleted

@@ -16,138 +16,41 @@ The caller runs `Uploader.step` repeatedly. Each step runs at most one short tas
 An upload alone never completes a flush. It advances `_archived_index`. Only a later check that finds no successor
 copies that index to `status.flushed_index`, which a flush waits for. owners.py explains why this order is safe.
 
-Of the tasks that are due, the one that ran least recently goes first, and each task has its own backoff. So a snapshot
-delays a flush by only one part, and a task that keeps failing blocks no other task. At most one segment or one part is
-in memory.
+This file holds that rule and the order of the calls to the bucket. The state and the timing of each other duty are in
+uploading/. At most one segment or one part is in memory.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from enum import Enum
+from collections.abc import Callable
+from dataclasses import replace
 from math import inf
 from random import Random
 
 from raft_actors.archive.bucket import Bucket
-from raft_actors.archive.formats import (
-    ArchivedSegment,
-    Heartbeat,
-    Manifest,
-    Owner,
-    encode_heartbeat,
-    encode_manifest,
-    encode_part,
-    encode_segment,
-    encode_settings,
-)
-from raft_actors.archive.layout import (
-    Generation,
-    HeartbeatName,
-    Listing,
-    ManifestName,
-    Name,
-    PartName,
-    RecordName,
-    RevisionName,
-    SegmentName,
-    Upload,
-    random_id,
-)
+from raft_actors.archive.formats import ArchivedSegment, encode_segment, encode_settings
+from raft_actors.archive.layout import Name, RecordName, RevisionName, SegmentName
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
-from raft_actors.archive.owners import Waiting, check_owner, cluster_of, find_generation, read_owner, settings_revision
+from raft_actors.archive.owners import check_owner, find_generation, settings_revision
 from raft_actors.archive.points import Flaw
-from raft_actors.archive.retention import garbage, horizon_after, why_thinned
-from raft_actors.archive.source import OpenSnapshot, Source, joins
-from raft_actors.archive.starting import LeaderStarter
-from raft_actors.archive.survey import MISSING, Survey, survey
+from raft_actors.archive.retention import garbage, why_thinned
+from raft_actors.archive.source import Source, joins
+from raft_actors.archive.survey import MISSING, Survey
 from raft_actors.archive.tail import Tail
+from raft_actors.archive.uploading.heartbeats import Heartbeats
+from raft_actors.archive.uploading.inputs import Context, Demand, EndCheck
+from raft_actors.archive.uploading.integrity import Integrity
+from raft_actors.archive.uploading.ownership import LateOwnership, read_successor
+from raft_actors.archive.uploading.rounds import Rounds
+from raft_actors.archive.uploading.scheduler import Scheduler
+from raft_actors.archive.uploading.snapshots import SnapshotUploader
+from raft_actors.archive.uploading.status import UploadStatus
+from raft_actors.archive.uploading.surveys import Surveys
+from raft_actors.archive.uploading.timestamps import Timestamps
 from raft_actors.config import ArchiveOptions, ArchiveSettings
 from raft_actors.core.entries import Genesis
-from raft_actors.core.types import LogIndex, Term
-from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, ArchiveTooNew, BucketError, StorageError
-from raft_actors.retry import Backoff
-
-
-class EndCheck(Enum):
-    """How the uploader checks the archive before it records a clean shutdown."""
-
-    LISTED = "listed"
-    """A listing must show every object of the newest restore point."""
-    VERIFIED = "verified"
-    """Every object of that restore point must also be read, because the members' data is about to be deleted."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UploadStatus:
-    """The uploader's state after a step. Any thread may read it."""
-
-    owner: int | None = None
-    """The generation's number, once it is known."""
-    flushed_index: int = 0
-    """Every later restore contains the log up to this index. A flush may return once this reaches its read index."""
-    current_at_s: float
-    """Everything that was committed at this time (by `clock`) is flushed. The archive's lag is measured from here."""
-    error: Exception | None = None
-    """The error of a task that is still due. Otherwise the loss of an object, until a new snapshot repairs it."""
-    last_loss: str | None = None
-    """The last object that this leader found missing or damaged. It stays set after the archive is repaired."""
-    thinned: str | None = None
-    """A warning, from the first clean-up of this leader that removes states younger than `retain_s`."""
-    settings: ArchiveSettings | None = None
-    """The settings in force, once they are known. Every later owner inherits them."""
-    successor: Owner | None = None
-    """The owner with a higher number, once one is found. The group is then superseded, and the uploader stops."""
-    ended: bool = False
-    """Whether the heartbeat in the bucket records a clean shutdown."""
-    snapshot_pending: bool = False
-    snapshot_floor: int = 0
-    """The index that the next snapshot must cover. It is beyond the log's end if the last snapshot was unreadable."""
-    uploaded_bytes: int = 0
-
-
-@dataclass(slots=True)
-class _Task:
-    due_s: Callable[[], float]
-    run: Callable[[], Awaitable[None]]
-    backoff: Backoff
-    last_run: int = 0
-    error: Exception | None = None
-    ended_s: float = -inf
-    pause_s: float = 0.0
-
-
-class _SnapshotUpload:
-    """Encodes the objects of one snapshot, one at a time. A failed write is retried under the same name."""
-
-    def __init__(self, snapshot: OpenSnapshot, upload: Upload, genesis: Genesis, now_s: float) -> None:
-        self.snapshot, self.upload, self.progress_s = snapshot, upload, now_s
-        self._genesis, self._chunks, self._count = genesis, snapshot.chunks(), 0
-        self._next: tuple[Name, bytes] | None = None
-        self.follows_a_gap = False
-
-    def next_object(self, archived_index: int) -> tuple[Name, bytes]:
-        """Returns the name and content of the next object to write.
-
-        `archived_index` is the highest index that the archive is known to have reached.
-        """
-        if self._next is None:
-            if (chunk := next(self._chunks, None)) is not None:
-                part = PartName(self.upload, self._count + 1)
-                self._next = part, encode_part(part, chunk)
-            else:
-                name = ManifestName(self.upload, self._count, archived_index + 1 if self.follows_a_gap else 0)
-                self._next = name, encode_manifest(name, Manifest(genesis=self._genesis, meta=self.snapshot.meta))
-        return self._next
-
-    def note_gap(self) -> None:
-        """Discards the encoded manifest, so that the next one names the first index that the archive lacks."""
-        self._next, self.follows_a_gap = None, True
-
-    def advance(self, now_s: float) -> None:
-        self._next, self.progress_s = None, now_s
-        self._count += 1
+from raft_actors.core.types import Term
+from raft_actors.errors import ArchiveDamaged, ArchiveInUse
 
 
 class Uploader:
@@ -170,34 +73,48 @@ class Uploader:
 
         `clock` is monotonic, in seconds. `wall_clock_us` returns the microseconds since 1970.
         """
-        self._bucket, self._source, self._genesis, self._term = bucket, source, genesis, term
-        self._options, self._limits = options, limits
+        self._context = context = Context(
+            bucket=bucket,
+            source=source,
+            options=options,
+            genesis=genesis,
+            clock=clock,
+            wall_clock_us=wall_clock_us,
+            rng=rng,
+            limits=limits,
+        )
+        self._term = term
         self._settings = ArchiveSettings().started_with(options)  # each survey replaces them with the archive's
         self._change: ArchiveSettings | None = None
-        self._clock, self._wall_clock_us, self._rng = clock, wall_clock_us, rng
         self.status = UploadStatus(current_at_s=clock())
-        self._committed = source.committed()
-        self._flush_index = 0
-        self._ending: EndCheck | None = None
-        self._ending_since_s = inf
-        self._starter: LeaderStarter | None = None
-        self._backlog_index, self._backlog_s = 0, clock()  # the commit index when this round of uploads began
-        self._snapshot: _SnapshotUpload | None = None
-        self._forget_generation()
-        self._tasks = [
-            _Task(due_s, run, Backoff(limits.retry_s_min, limits.retry_s_max))
-            for due_s, run in (
-                (self._survey_due_s, self._survey),
-                (self._heartbeat_due_s, self._write_heartbeat),
-                (self._log_due_s, self._upload_log),
-                (self._check_due_s, self._check),
-                (self._snapshot_due_s, self._upload_snapshot),
-                (self._settings_due_s, self._write_settings),
-                (self._clean_due_s, self._clean),
-                (self._inspect_due_s, self._inspect),
-                (self._verify_due_s, self._verify),
-            )
-        ]
+        self._demand = Demand(committed=source.committed())
+        self._ownership = LateOwnership(context)
+        self._rounds = Rounds(context)
+        self._reset_generation_state()
+        tasks = (
+            (self._survey_due_s, self._survey),
+            (self._heartbeat_due_s, self._write_heartbeat),
+            (self._log_due_s, self._upload_log),
+            (self._check_due_s, self._check),
+            (self._snapshot_due_s, self._upload_snapshot),
+            (self._settings_due_s, self._write_settings),
+            (self._clean_due_s, self._clean),
+            (self._inspect_due_s, self._inspect),
+            (self._verify_due_s, self._verify),
+        )
+        self._scheduler = Scheduler(context, tasks)
+
+    def _reset_generation_state(self) -> None:
+        self._record: RecordName | None = None
+        self._archived_index = 0  # the archive holds this member's log up to this index
+        self._tail: Tail | None = None  # None: no segment can be uploaded until a snapshot is complete
+        self._checked_s = -inf
+        self._garbage: list[list[Name]] = []  # the batches that the clean-up has still to delete
+        self._surveys = Surveys(self._context)
+        self._heartbeats = Heartbeats(self._context)
+        self._integrity = Integrity(self._context)
+        self._timestamps = Timestamps(self._context)
+        self._snapshots = SnapshotUploader(self._context, self._timestamps, self._write, self._surveys.request)
 
     async def step(self, flush_index: int = 0, *, ending: EndCheck | None = None) -> float:
         """Runs at most one task, and returns the seconds until the next step. Failures appear in `status.error`.
@@ -206,17 +123,18 @@ class Uploader:
         If `ending` is given, the uploader records a clean shutdown once that index is flushed, and stops its
         heartbeats.
         """
-        self._flush_index, self._ending, self._committed = flush_index, ending, self._source.committed()
-        self._ending_since_s = inf if ending is None else min(self._ending_since_s, self._clock())
+        committed = self._context.source.committed()
+        since_s = inf if ending is None else min(self._demand.ending_since_s, self._context.clock())
+        self._demand = Demand(committed=committed, flush_index=flush_index, ending=ending, ending_since_s=since_s)
         if self.status.successor is not None:
-            return self._limits.heartbeat_every_s
-        if self._committed.term < self._term:  # an earlier leader may have committed more than this one knows (§5.4.2)
-            return self._limits.snapshot_poll_s
-        now_s = self._clock()
-        if due := [task for task in self._tasks if self._ready_s(task) <= now_s]:
-            await self._run(min(due, key=lambda task: task.last_run))
+            return self._context.limits.heartbeat_every_s
+        if committed.term < self._term:  # an earlier leader may have committed more than this one knows (§5.4.2)
+            return self._context.limits.snapshot_poll_s
+        now_s = self._context.clock()
+        await self._scheduler.run_one(now_s, is_urgent=self._is_urgent())
         self._publish(now_s)
-        return max(0.0, min(now_s + self._settings.upload_every_s, *map(self._ready_s, self._tasks)) - self._clock())
+        next_s = min(now_s + self._settings.upload_every_s, self._scheduler.next_run_s(is_urgent=self._is_urgent()))
+        return max(0.0, next_s - self._context.clock())
 
     def note_change(self, change: ArchiveSettings | None) -> None:
         """Takes the latest change of the settings that the member knows to be committed."""
@@ -224,238 +142,129 @@ class Uploader:
 
     def close(self) -> None:
         """Abandons the snapshot upload in progress, if any. A later clean-up deletes its parts."""
-        upload, self._snapshot = self._snapshot, None
-        if upload is not None:
-            upload.snapshot.close()
+        self._snapshots.close()
 
-    # -- scheduling -----------------------------------------------------------------------------------------------
-
-    def _ready_s(self, task: _Task) -> float:
-        is_urgent = self._flush_index > self.status.flushed_index or self._ending is not None
-        pause_s = min(task.pause_s, self._limits.flush_retry_s_max) if is_urgent else task.pause_s
-        return max(task.due_s(), task.ended_s + pause_s)
-
-    async def _run(self, task: _Task) -> None:
-        task.last_run = 1 + max(other.last_run for other in self._tasks)
-        try:
-            await task.run()
-        except (BucketError, ArchiveRejected, StorageError, OSError) as error:
-            task.error, task.pause_s = error.with_traceback(None), task.backoff.next_pause()
-        else:
-            task.error, task.pause_s = None, 0.0
-            task.backoff.reset()
-        task.ended_s = self._clock()
+    def _is_urgent(self) -> bool:
+        return self._demand.flush_index > self.status.flushed_index or self._demand.ending is not None
 
     def _publish(self, began_s: float) -> None:
-        now_s, status = self._clock(), self.status
-        failed = [task for task in self._tasks if task.error is not None and task.due_s() <= now_s]
-        current_at_s = status.current_at_s
-        if status.flushed_index >= self._committed.index:
-            current_at_s = began_s
-        elif status.flushed_index >= self._backlog_index > 0:
-            current_at_s = max(current_at_s, self._backlog_s)
         self.status = replace(
-            status,
-            current_at_s=current_at_s,
-            error=max(failed, key=lambda task: task.last_run).error if failed else self._loss,
-            ended=self._last_heartbeat is not None and self._last_heartbeat.ended and self._may_end(),
+            self.status,
+            current_at_s=self._rounds.current_at_s(self.status, self._demand.committed.index, began_s),
+            error=self._scheduler.latest_error() or self._integrity.loss,
+            ended=self._heartbeats.has_ended and self._may_end(),
             snapshot_pending=self._snapshot_due_s() < inf,
-            snapshot_floor=self._snapshot_floor or 0,
+            snapshot_floor=self._snapshots.floor or 0,
         )
 
     # -- survey ---------------------------------------------------------------------------------------------------
 
     def _forget_generation(self) -> None:
         self.close()
-        self._record: RecordName | None = None
-        self._is_surveyed = False
-        self._archived_index = 0  # the archive holds this member's log up to this index
-        self._tail: Tail | None = None  # None: no segment can be uploaded until a snapshot is complete
-        self._snapshot_floor: LogIndex | None = None  # the index that a due snapshot must cover
-        self._reached = Heartbeat(nonce="")  # the highest indexes that the archive is known to have reached
-        self._last_heartbeat: Heartbeat | None = None
-        self._found: Survey | None = None  # the last survey, if the next survey may reuse it
-        self._garbage: list[list[Name]] = []
-        self._deleted: set[Name] = set()  # objects deleted since the last survey
-        self._loss: ArchiveDamaged | None = None  # set until a new snapshot replaces the lost object
-        self._damaged: Flaw | None = None  # an object of the newest restore point that is listed but unusable
-        self._intact: set[Name] = set()  # objects that were read or written since the shutdown began
-        self._time_us = 0  # the latest time in the generation's objects
-        self._surveyed_s = self._listed_all_s = self._inspected_s = -inf
-        self._heartbeat_s = self._checked_s = self._polled_s = -inf
+        self._reset_generation_state()
         self.status = replace(self.status, owner=None, flushed_index=0, ended=False)
 
     def _survey_due_s(self) -> float:
-        return self._surveyed_s + self._limits.survey_every_s
+        return self._surveys.due_s()
 
     async def _survey(self) -> None:
         record = self._record or await self._find_generation()
         if record is None:
             return
-        now_us = self._wall_clock_us()  # read first: the retention may be raised after the listing
-        began_s, known = self._clock(), self._found
-        if known is None or began_s >= self._listed_all_s + self._limits.full_survey_every_s:
-            known = None
-        elif self._deleted:
-            left = {name: item for name, item in known.listing.objects.items() if name not in self._deleted}
-            known = replace(known, listing=Listing((), left))
-        found = await survey(self._bucket, of=record.generation, known=known)
+        now_us = self._context.wall_clock_us()  # read first: the retention may be raised after the listing
+        found = await self._surveys.run(record)
         if found.own.record is None:
             self._forget_generation()  # the next survey writes a new record
             self._note_loss(found.flaws[0])
-            assert self._loss is not None, "a missing record was not noted as a loss"
-            raise self._loss
+            assert self._integrity.loss is not None, "a missing record was not noted as a loss"
+            raise self._integrity.loss
         self._settings, self._garbage = found.settings, []  # the garbage was chosen under the previous settings
-        self._reached = replace(self._reached, start_id=found.own.record.start_id, settings=self._settings)
-        self._found, self._deleted = found, set()
-        self._listed_all_s = began_s if known is None else self._listed_all_s
         self._record, self.status = record, replace(self.status, owner=record.generation.number)
-        self._reach(found.required_index, 0 if found.heartbeat is None else found.heartbeat.snapshot_index)
-        self._time_us = max(self._time_us, found.own.latest_time_us)
+        self._heartbeats.note_survey(found, found.own.record.start_id)
+        self._timestamps.note_existing(found.own.latest_time_us)
         await self._continue_from(found, record)
-        self._garbage = [] if self._loss or self._is_changing() else garbage(found, now_us, self._limits)
-        if self.status.thinned is None:
-            self.status = replace(self.status, thinned=why_thinned(found, self._garbage, now_us, self._limits))
-        self._reached = replace(self._reached, horizon=max(self._reached.horizon, horizon_after(found, self._garbage)))
-        self._surveyed_s, self._is_surveyed = self._clock(), True
+        self._plan_clean_up(found, now_us)
+        self._surveys.complete()
 
     async def _find_generation(self) -> RecordName | None:
         """Returns the record of this start's generation, and begins a generation if the archive has none for it.
 
         Returns None if a higher owner was found.
         """
-        record = await find_generation(self._bucket, self._genesis.cluster_id, self._options)
+        record = await find_generation(self._context.bucket, self._context.genesis.cluster_id, self._context.options)
         if record is not None:
             # Check before the survey, because the survey would fail on a successor that writes a newer format.
-            if (successor := await check_owner(self._bucket, record)) is None:
+            if (successor := await check_owner(self._context.bucket, record)) is None:
                 return record
             await self._give_way_to(successor)
         if self.status.successor is None:
             try:
-                return await self._acquire_ownership()
+                return await self._ownership.acquire()
             except ArchiveInUse as owned:
                 await self._give_way_to(owned.details["owner"])
         return None
-
-    async def _acquire_ownership(self) -> RecordName:
-        """Acquires ownership for a group that is already running, and returns the record of the new generation.
-
-        Raises `ArchiveInUse` if another owner is running or has continued the archive, `ArchiveRejected` while that is
-        undecided, and `BucketError`.
-        """
-        cluster_id = self._genesis.cluster_id
-        starter = self._starter = self._starter or LeaderStarter(
-            self._bucket,
-            self._options,
-            cluster_id,
-            clock=self._clock,
-            wall_clock_us=self._wall_clock_us,
-            rng=self._rng,
-            limits=self._limits,
-        )
-        try:
-            plan = await starter.poll()
-        except ArchiveRejected:
-            self._starter = None
-            raise
-        if isinstance(plan, Waiting):
-            raise ArchiveRejected(
-                f"the archive at {self._bucket.uri} belongs to {plan.owner}, which may still be running: wait up to a "
-                "minute, and uploads will begin if that store has stopped"
-            )
-        self._starter = None
-        await plan.begin_generation(cluster_id)
-        assert plan.ownership is not None, "a generation without ownership"
-        return RecordName(plan.ownership.owner.generation, cluster_id)
 
     async def _continue_from(self, found: Survey, record: RecordName) -> None:
         """Continues uploading where the survey shows the archive to end.
 
         If this member's log does not connect to that end, `_tail` stays None, which makes a snapshot due.
         """
-        point = found.newest
+        context, point = self._context, found.newest
         try:
-            is_joined = await joins(self._bucket, found, self._source, self._genesis.cluster_id, self._archived_index)
+            is_joined = await joins(
+                context.bucket, found, context.source, context.genesis.cluster_id, self._archived_index
+            )
         except ArchiveDamaged:
-            self._tail, self._is_surveyed = None, False
+            self._tail, self._surveys.is_current = None, False
             raise
-        if point is None or self._damaged is None or self._damaged.name not in map(str, point.objects()):
-            self._damaged = None
         self._tail = None
-        self._note_loss(self._damaged or next(iter(found.losses), None))
-        if point is None or self._loss is not None:
+        self._note_loss(self._integrity.confirmed_flaw(found))
+        if point is None or self._integrity.loss is not None:
             self._archived_index, self.status = 0, replace(self.status, flushed_index=0)
-            if self._snapshot is None or self._snapshot.upload.index < found.required_index:
-                self.close()
-                self._snapshot_floor = None
+            self._snapshots.restart_unless_covering(found.required_index)
         elif is_joined:
             self._tail = Tail(found, record, point)
             self._archived(point.last.index)
 
     def _note_loss(self, flaw: Flaw | None) -> None:
-        self._loss = None
-        if flaw is not None:
-            what = f"in the archive at {self._bucket.uri}, {flaw}"
-            self._loss = ArchiveDamaged(
-                f"{what}; a new snapshot is being uploaded to repair the archive: check what else writes there",
-                name=flaw.name,
-                point=None,
-            )
+        if (what := self._integrity.set_loss(flaw)) is not None:
             self.status = replace(self.status, last_loss=what)
 
     def _archived(self, index: int, snapshot_index: int = 0) -> None:
         self._archived_index = max(self._archived_index, index)
-        self._reach(index, snapshot_index)
-
-    def _reach(self, index: int, snapshot_index: int = 0) -> None:
-        reached = self._reached
-        self._reached = replace(
-            reached, index=max(reached.index, index), snapshot_index=max(reached.snapshot_index, snapshot_index)
-        )
+        self._heartbeats.note_reached(index, snapshot_index)
 
     # -- heartbeat ------------------------------------------------------------------------------------------------
 
-    def _next_heartbeat(self) -> Heartbeat:
-        return replace(self._reached, ended=self._may_end())
-
     def _heartbeat_due_s(self) -> float:
-        heartbeat, last = self._next_heartbeat(), self._last_heartbeat
-        if self._record is None:
-            return inf
-        if last is None or heartbeat.ended != last.ended or (heartbeat.ended and heartbeat != last):
-            return -inf
-        if heartbeat != last:
-            return self._heartbeat_s + self._limits.heartbeat_pause_s
-        return inf if heartbeat.ended else self._heartbeat_s + self._limits.heartbeat_every_s
+        return inf if self._record is None else self._heartbeats.due_s(ended=self._may_end())
 
     async def _write_heartbeat(self) -> None:
         assert self._record is not None, "a heartbeat of no generation"
-        name, heartbeat = HeartbeatName(self._record.generation), self._next_heartbeat()
-        await self._bucket.put(str(name), encode_heartbeat(name, replace(heartbeat, nonce=random_id(self._rng))))
-        self._last_heartbeat, self._heartbeat_s = heartbeat, self._clock()
+        await self._heartbeats.write(self._record, ended=self._may_end())
 
     # -- log ------------------------------------------------------------------------------------------------------
 
     def _log_due_s(self) -> float:
-        if self._tail is None or self._tail.index >= self._committed.index:
+        if self._tail is None or self._tail.index >= self._demand.committed.index:
             return inf
-        snapshot_index = 0 if self._snapshot is None else self._snapshot.upload.index
-        is_wanted = self._tail.index < max(self._flush_index, self._backlog_index, snapshot_index)
-        return -inf if is_wanted else self._backlog_s + self._settings.upload_every_s
+        needed_index = max(self._demand.flush_index, self._snapshots.index)
+        return self._rounds.due_s(self._tail.index, needed_index, self._settings.upload_every_s)
 
     async def _upload_log(self) -> None:
         tail, record = self._tail, self._record
         assert tail is not None, "a segment after a gap"
         assert record is not None, "a segment of no generation"
-        if tail.index >= self._backlog_index:
-            self._backlog_index, self._backlog_s = self._committed.index, self._clock()
-        log = self._source.read_log(tail.index, self._limits.segment_bytes_max)
+        self._rounds.begin_unless_running(tail.index, self._demand.committed.index)
+        log = self._context.source.read_log(tail.index, self._context.limits.segment_bytes_max)
         if log is None:
             self._tail = None
             return
         segment = ArchivedSegment(*log)
         last = segment.entries[-1].id
-        name = SegmentName(record.generation, segment.entries[0].index, last.index, last.term, time_us=self._stamp_us())
+        name = SegmentName(
+            record.generation, segment.entries[0].index, last.index, last.term, time_us=self._timestamps.next_us()
+        )
         data = encode_segment(name, segment)
         await self._write(name, data)
         tail.append(name, len(data))
@@ -463,15 +272,9 @@ class Uploader:
         await self._check()
 
     async def _write(self, name: Name, data: bytes) -> None:
-        await self._bucket.create(str(name), data)  # an existing object of this name has the same content
+        await self._context.bucket.create(str(name), data)  # an existing object of this name has the same content
         self.status = replace(self.status, uploaded_bytes=self.status.uploaded_bytes + len(data))
-        if self._ending is not None:
-            self._intact.add(name)
-
-    def _stamp_us(self) -> int:
-        """Returns the timestamp for an object of committed entries. Timestamps rise even if the clock goes back."""
-        self._time_us = max(self._wall_clock_us(), self._time_us + 1)
-        return self._time_us
+        self._integrity.note_written(name, self._demand)
 
     # -- check ----------------------------------------------------------------------------------------------------
 
@@ -479,7 +282,7 @@ class Uploader:
         if self._record is None:
             return inf
         has_news = self._archived_index > self.status.flushed_index or self._settings != self.status.settings
-        return -inf if has_news else self._checked_s + self._limits.heartbeat_every_s
+        return -inf if has_news else self._checked_s + self._context.limits.heartbeat_every_s
 
     async def _check(self) -> None:
         """Checks for a successor (step A2 in owners.py), and marks the archived entries as flushed if there is none.
@@ -489,29 +292,21 @@ class Uploader:
         """
         assert self._record is not None, "a check of no generation"
         try:
-            successor = await check_owner(self._bucket, self._record)
+            successor = await check_owner(self._context.bucket, self._record)
         except ArchiveDamaged:
             lost = Flaw(str(self._record), MISSING)
             self._forget_generation()
             self._note_loss(lost)
             raise
-        self._checked_s = self._clock()
+        self._checked_s = self._context.clock()
         if successor is not None:
             await self._give_way_to(successor)
         else:
             self.status = replace(self.status, flushed_index=self._archived_index, settings=self._settings)
 
     async def _give_way_to(self, number: int) -> None:
-        """Handles an ownership marker with a higher number: the group is superseded, unless the marker is its own.
-
-        The keeper or another leader of this same start may have acquired ownership again. The uploader then switches to
-        that generation, unless the keeper has restored the archive again, which creates another cluster.
-        """
-        successor = Owner(generation=Generation(number, ""))
-        with suppress(ArchiveTooNew):
-            successor = await read_owner(self._bucket, number)
-        is_own_start = successor.start_id == self._options.start_id
-        if is_own_start and await cluster_of(self._bucket, successor.generation) in (None, self._genesis.cluster_id):
+        """Handles an ownership marker with a higher number: stops, or switches to the group's own new generation."""
+        if (successor := await read_successor(self._context, number)) is None:
             self._forget_generation()
         else:
             self.close()
@@ -520,70 +315,15 @@ class Uploader:
     # -- snapshot -------------------------------------------------------------------------------------------------
 
     def _snapshot_due_s(self) -> float:
-        tail, limits = self._tail, self._limits
-        if not self._is_surveyed or not self._committed.index:
+        if not self._surveys.is_current or not self._demand.committed.index:
             return inf
-        if self._snapshot is not None:
-            return -inf
-        share = 1 if self._ending is None else limits.ending_log_share
-        is_due = (
-            tail is None
-            or tail.segment_count >= limits.snapshot_segments
-            or tail.log_bytes > max(tail.snapshot_bytes * share, limits.snapshot_log_bytes)
-            or self._wall_clock_us() - tail.snapshot_us >= limits.snapshot_age_s_max * 1e6
-        )
-        return self._polled_s + limits.snapshot_poll_s if is_due else inf
+        return self._snapshots.due_s(self._tail, self._demand)
 
     async def _upload_snapshot(self) -> None:
-        upload = self._snapshot or self._open_snapshot()
-        if upload is None:
-            return
-        try:
-            name, data = upload.next_object(self._reached.index)
-        except BaseException:
-            self.close()
-            # Require a newer snapshot: each retry with this file would leave unused parts.
-            self._snapshot_floor = LogIndex(upload.upload.index + 1)
-            raise
-        if isinstance(name, ManifestName) and not upload.follows_a_gap and 0 < self._reached.index < name.upload.index:
-            # The manifest must say where the archived log ends. Another leader may have uploaded more, so survey first.
-            upload.note_gap()
-            self._is_surveyed, self._surveyed_s = False, -inf
-            return
-        try:
-            await self._write(name, data)
-        except BucketError:
-            if self._clock() - upload.progress_s > self._limits.snapshot_stall_s:
-                self.close()
-            raise
-        upload.advance(self._clock())
-        if isinstance(name, ManifestName):
-            self.close()
-            self._archived(name.upload.index, name.upload.index)
-            self._is_surveyed, self._surveyed_s = False, -inf  # a survey finds the new tail, and plans the clean-up
-
-    def _open_snapshot(self) -> _SnapshotUpload | None:
-        """Opens a snapshot that covers everything committed when the snapshot became due, or returns None for now.
-
-        An older snapshot is not enough: a generation's first snapshot must hold everything that earlier generations
-        have flushed.
-        """
         assert self._record is not None, "a snapshot of no generation"
-        if self._snapshot_floor is None:
-            self._snapshot_floor = self._committed.index
-        if self._snapshot_floor > self._committed.index:
-            raise StorageError(
-                f"the leader cannot read its snapshot file to upload it to {self._bucket.uri}: check the leader's "
-                "disk; a new snapshot is taken and uploaded after the next write"
-            )
-        self._polled_s = self._clock()
-        if (snapshot := self._source.open_snapshot(self._snapshot_floor)) is not None:
-            last = snapshot.meta.last
-            upload = Upload(
-                self._record.generation, last.index, last.term, random_id(self._rng), time_us=self._stamp_us()
-            )
-            self._snapshot, self._snapshot_floor = _SnapshotUpload(snapshot, upload, self._genesis, self._clock()), None
-        return self._snapshot
+        index = await self._snapshots.upload_next(self._record, self._demand, self._heartbeats.reached_index)
+        if index is not None:
+            self._archived(index, index)
 
     # -- settings -------------------------------------------------------------------------------------------------
 
@@ -591,75 +331,78 @@ class Uploader:
         return self._settings.updated_by(self._change) != self._settings
 
     def _settings_due_s(self) -> float:
-        return -inf if self._is_surveyed and self._is_changing() else inf
+        return -inf if self._surveys.is_current and self._is_changing() else inf
 
     async def _write_settings(self) -> None:
         """Like an upload, a change is reported only after a later check has found no successor."""
         assert self._record is not None, "settings of no generation"
         settings = self._settings.updated_by(self._change)
         name = RevisionName(self._record.generation, settings.revision)
-        await self._bucket.put(str(name), encode_settings(name, settings))  # all leaders write the same content
-        self._is_surveyed, self._surveyed_s = False, -inf
+        await self._context.bucket.put(str(name), encode_settings(name, settings))  # all leaders write the same content
+        self._surveys.request()
 
     # -- clean ----------------------------------------------------------------------------------------------------
 
+    def _plan_clean_up(self, found: Survey, now_us: int) -> None:
+        limits = self._context.limits
+        self._garbage = [] if self._integrity.loss or self._is_changing() else garbage(found, now_us, limits)
+        if self.status.thinned is None:
+            self.status = replace(self.status, thinned=why_thinned(found, self._garbage, now_us, limits))
+        self._heartbeats.note_clean_up(found, self._garbage)
+
     def _clean_due_s(self) -> float:
-        is_announced = self._last_heartbeat is not None and self._last_heartbeat.horizon == self._reached.horizon
-        return -inf if self._garbage and is_announced else inf
+        return -inf if self._garbage and self._heartbeats.is_horizon_announced else inf
 
     async def _clean(self) -> None:
         assert self._record is not None, "a clean-up of no generation"
         # A deposed leader does not find a later change in its log.
-        revision = await settings_revision(self._bucket, self._record.generation)
+        revision = await settings_revision(self._context.bucket, self._record.generation)
         if self._is_changing() or revision > self._settings.revision:
             self._garbage = []
         await self._check()  # the check must come after the survey that chose these objects (retention.py)
         if self.status.successor is None and self._garbage:
-            await self._bucket.delete([str(name) for name in self._garbage[0]])
-            self._deleted.update(self._garbage.pop(0))
+            await self._context.bucket.delete([str(name) for name in self._garbage[0]])
+            self._surveys.note_deleted(self._garbage.pop(0))
 
     # -- inspect and verify ---------------------------------------------------------------------------------------
 
     def _inspect_due_s(self) -> float:
-        if self._tail is None or not self._is_surveyed:
+        if self._tail is None or not self._surveys.is_current:
             return inf
-        if self._is_flushed_for_the_end() and self._inspected_s < self._ending_since_s:
+        if self._is_flushed_for_shutdown() and not self._integrity.is_inspected_for_shutdown(self._demand):
             return -inf
-        return inf if self.status.ended else self._inspected_s + self._limits.inspect_every_s
+        return inf if self.status.ended else self._integrity.inspect_due_s()
 
     async def _inspect(self) -> None:
         assert self._tail is not None, "an inspection of no point"
-        began_s = self._clock()
-        if (flaw := await self._tail.find_changed(self._bucket)) is not None:
-            self._doubt(flaw)
-        self._inspected_s = began_s
+        if not await self._integrity.inspect(self._tail):
+            self._block_flushes()
 
     def _verify_due_s(self) -> float:
-        return -inf if self._is_flushed_for_the_end() and self._is_surveyed and self._has_unread() else inf
+        return -inf if self._is_flushed_for_shutdown() and self._surveys.is_current and self._has_unverified() else inf
 
     async def _verify(self) -> None:
         assert self._tail is not None, "a verification of no point"
-        if isinstance(read := await self._tail.read_batch(self._bucket, self._intact, self._limits), Flaw):
-            self._doubt(read)
-        else:
-            self._intact.update(read)
+        if not await self._integrity.verify_batch(self._tail):
+            self._block_flushes()
 
-    def _doubt(self, flaw: Flaw) -> None:
+    def _block_flushes(self) -> None:
         """Blocks flushes until a new survey has examined the missing or damaged object.
 
         The flaw may be harmless: a later leader's clean-up may have deleted an object that is no longer needed.
         """
-        self._damaged = None if flaw.why == MISSING else flaw
-        self._tail, self._found, self._is_surveyed, self._surveyed_s = None, None, False, -inf
+        self._tail = None
+        self._surveys.request_full()
         self._archived_index, self.status = 0, replace(self.status, flushed_index=0)
 
-    def _is_flushed_for_the_end(self) -> bool:
-        return self._ending is not None and self.status.flushed_index >= self._flush_index
+    def _is_flushed_for_shutdown(self) -> bool:
+        return self._demand.ending is not None and self.status.flushed_index >= self._demand.flush_index
 
-    def _has_unread(self) -> bool:
-        tail = self._tail
-        return self._ending is EndCheck.VERIFIED and tail is not None and not self._intact.issuperset(tail.sizes_bytes)
+    def _has_unverified(self) -> bool:
+        return self._integrity.has_unverified(self._tail, self._demand)
 
     def _may_end(self) -> bool:
-        is_whole = self._tail is not None and self._inspected_s >= self._ending_since_s and not self._has_unread()
-        return self._is_flushed_for_the_end() and (is_whole or not self._committed.index)
+        """Whether the heartbeat may record a clean shutdown."""
+        is_inspected = self._tail is not None and self._integrity.is_inspected_for_shutdown(self._demand)
+        is_whole = is_inspected and not self._has_unverified()
+        return self._is_flushed_for_shutdown() and (is_whole or not self._demand.committed.index)

@@ -15,7 +15,8 @@ from typing import Final, Protocol, TypeVar
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
-from raft_actors.archive.uploader import EndCheck, Uploader
+from raft_actors.archive.uploader import Uploader
+from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Entry
 from raft_actors.core.types import EntryId, LogIndex, Term

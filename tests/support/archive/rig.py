@@ -17,7 +17,8 @@ from raft_actors.archive.points import Point
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import LocalData, Starter, StartPlan
 from raft_actors.archive.survey import Survey, survey
-from raft_actors.archive.uploader import EndCheck, Uploader
+from raft_actors.archive.uploader import Uploader
+from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Command, Configuration, Entry, Genesis, Member, SnapshotMeta
 from raft_actors.core.types import GENESIS_ID, DirectoryId, EntryId, LogIndex, MemberId, Term

@@ -16,7 +16,7 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.deleting import delete_archive
 from raft_actors.archive.owners import FLOOR_GAP_US, Waiting
 from raft_actors.archive.starting import Action, LocalData, StartPlan
-from raft_actors.archive.uploader import EndCheck
+from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.errors import ArchiveDamaged, ArchiveInUse, ArchiveRejected, ArchiveTooNew, ArchiveTooOld, BucketError
 from tests.support.archive.memory_bucket import failing

@@ -10,7 +10,7 @@ import pytest
 
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import verify
-from raft_actors.archive.uploader import EndCheck
+from raft_actors.archive.uploading.inputs import EndCheck
 from tests.support.archive.memory_bucket import failing
 from tests.support.archive.rig import Leader, Path
 

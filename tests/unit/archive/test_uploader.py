@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from raft_actors.archive.bucket import complete
-from raft_actors.archive.uploader import EndCheck
+from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.core.types import Term
 from raft_actors.errors import ArchiveDamaged, BucketError
 from tests.support import error_cases

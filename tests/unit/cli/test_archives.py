@@ -19,7 +19,7 @@ from raft_actors.archive.layout import Generation
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.starting import decide
 from raft_actors.archive.survey import survey
-from raft_actors.archive.uploader import EndCheck
+from raft_actors.archive.uploading.inputs import EndCheck
 from raft_actors.kv import archives
 from raft_actors.kv.cli.main import cli
 from tests.support.archive import rig

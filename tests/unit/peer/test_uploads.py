@@ -20,7 +20,7 @@ from raft_actors.archive.layout import Generation
 from raft_actors.archive.owners import create_owner_marker
 from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.survey import Survey, survey
-from raft_actors.archive.uploader import _SnapshotUpload
+from raft_actors.archive.uploading.snapshots import _SnapshotUpload
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.errors import BucketError, FlushFailed, PeerFailed, Superseded

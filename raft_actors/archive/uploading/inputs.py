@@ -1,0 +1,49 @@
+"""What the upload loop is given: a `Context` once, and a `Demand` for each step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import Enum
+from math import inf
+from random import Random
+
+from raft_actors.archive.bucket import Bucket
+from raft_actors.archive.limits import ArchiveLimits
+from raft_actors.archive.source import Source
+from raft_actors.config import ArchiveOptions
+from raft_actors.core.entries import Genesis
+from raft_actors.core.types import EntryId
+
+
+class EndCheck(Enum):
+    """How the uploader checks the archive before it records a clean shutdown."""
+
+    LISTED = "listed"
+    """A listing must show every object of the newest restore point."""
+    VERIFIED = "verified"
+    """Every object of that restore point must also be read, because the members' data is about to be deleted."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    bucket: Bucket
+    source: Source
+    options: ArchiveOptions
+    genesis: Genesis
+    clock: Callable[[], float]
+    wall_clock_us: Callable[[], int]
+    rng: Random
+    limits: ArchiveLimits
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Demand:
+    """What there is to upload, and who is waiting for it."""
+
+    committed: EntryId
+    flush_index: int = 0
+    """The highest index that a flush is waiting for."""
+    ending: EndCheck | None = None
+    """Set while a shutdown waits to be recorded as clean."""
+    ending_since_s: float = inf
