@@ -314,21 +314,21 @@ class PeerEngine:
         """Recompute this member's free space, tell the core, log a change of pressure, and drop what the disk can
         spare."""
         state, capacity, snapshots = self.state, self.capacity, self.snapshots
-        before, snapshots.size_bytes = capacity.pressure, self.feed.state_bytes
+        before, snapshots.space.size_bytes = capacity.pressure, self.feed.state_bytes
         capacity.update(
             log_bytes=self.log_bytes,
             unwritten=state.log.size_of_last(state.log.last.index - state.durable_index),
             since_snapshot=snapshots.bytes_since_snapshot(self.log_bytes),
-            grown=snapshots.grown(self.log_bytes),
+            grown=snapshots.space.grown(snapshots.bytes_since_snapshot(self.log_bytes)),
             declined=state.declined_bytes,
             snapshot_error=snapshots.error,
         )
-        snapshots.disk = capacity.disk
+        snapshots.space.disk = capacity.disk
         if capacity.pressure is not before:
             self._ports.note("pressure", {"pressure": capacity.pressure.name.lower(), "warning": capacity.warning})
         if capacity.free_space != state.free_space:
             self.handle(events.FreeSpaceMeasured(now_ms=self._clock.now_ms(), free_space=capacity.free_space))
-        if snapshots.take_need_to_drop_older():
+        if snapshots.space.take_need_to_drop_older(state.snapshot):
             self._drop_older()
 
     def _drop_older(self) -> None:

@@ -1,7 +1,7 @@
 """Decides when a snapshot is taken, fetched or abandoned, one at a time (Ruaft's snapshot daemon).
 
-See also: what a durable snapshot means (core/snapshotting.py), the file (snapshot_files.py), moving the bytes
-          (effect_runner.py).
+The parts: snapshot_job.py moves the slices of one snapshot. log_size.py and snapshot_space.py say when the log's size
+or a full disk calls for a snapshot. core/snapshotting.py decides what a durable snapshot means for Raft.
 
 Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
 offers it (Raft §7). Both cases proceed alike: request the slices in order, write each, give the complete file its name,
@@ -29,80 +29,27 @@ The argument.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, Protocol, TypeAlias
 
 from raft_actors.config import RaftConfig
 from raft_actors.core.effects import FetchSnapshot
 from raft_actors.core.entries import SnapshotMeta
-from raft_actors.core.snapshotting import releasable_bytes, snapshot_of
+from raft_actors.core.snapshotting import releasable_bytes
 from raft_actors.core.state import State
-from raft_actors.core.types import LogIndex, MemberId, WriteSeq
-from raft_actors.peer.capacity import DiskBudget, Pressure
-from raft_actors.peer.snapshot_files import (
-    AbandonSnapshot,
-    FileOrder,
-    FileOrderResult,
-    FileStep,
-    NameSnapshot,
-    StoreSlice,
-)
-from raft_actors.protocol.application_messages import AskSlice, Provenance
-from raft_actors.protocol.slices import Slice, SliceRequest, SliceTransferMode
+from raft_actors.core.types import LogIndex, MemberId
+from raft_actors.peer.log_size import LogSize
+from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
+from raft_actors.peer.snapshot_job import Job, JobPorts
+from raft_actors.peer.snapshot_space import SpacePolicy
+from raft_actors.protocol.application_messages import Provenance
+from raft_actors.protocol.slices import Slice
 from raft_actors.retry import RetryTimer
 
 RETRY_MS: Final = (1_000, 60_000)
 """First and longest wait after a snapshot that failed."""
-
-
-@dataclass(slots=True, kw_only=True)
-class Job:
-    """The state of the snapshot in progress."""
-
-    number: int
-    source: MemberId | None
-    """The member that provides the snapshot; None for our own application."""
-    began_ms: int
-    progress_ms: int
-    meta: SnapshotMeta | None = None
-    after: WriteSeq = WriteSeq(0)
-    log_bytes: int = 0
-    """Size of the log when the job began."""
-    size_bytes: int | None = None
-    """The size that our application reported when the job began."""
-    received: int = 0
-    """Bytes received so far."""
-    in_hand: int = 0
-    """Slices that were received and are not in the file."""
-    asked_ms: int | None = None
-    """When the slice in flight was requested; None if no slice is in flight."""
-    lost_ms: int | None = None
-    """When the last slice was lost, if no request was made since."""
-    way: SliceTransferMode = field(default_factory=SliceTransferMode)
-    complete: bool = False
-    naming: bool = False
-    over: bool = False
-    """Whether the job was abandoned; it remains until its file is reported ended."""
-
-
-STALL_TIMEOUT_MS: Final = 10_000
-"""How long a snapshot may make no progress."""
-ASK_AGAIN_MS: Final = 200
-"""Delay before a lost slice is requested again."""
-SLICES_AHEAD_MAX: Final = 2
-"""Most slices received but not yet written: one is written while the next is in transit."""
-SMALL_STATE_BYTES: Final = 64 * 1024
-"""A state up to this size takes no longer to write than an empty state."""
-IDLE_MS: Final = 250
-"""A log without a write for this long is idle."""
-SHRUNK_PAUSE_MS: Final = 250
-"""A snapshot for a smaller state waits this long after the last one, plus twice as long as that one took."""
 RELEASE_SHARE: Final = 8
 """Covered entries stay in memory while they are less than this share of `snapshot_log_bytes`."""
-REPLAY_BYTES_MIN: Final = 1024 * 1024
-"""A log up to this size is applied in a tenth of a second."""
-REPLAY_COST: Final = 16
-"""Applying a byte of small commands takes about as long as writing this many bytes of state."""
 OFFERS_APART: Final = 4
 """Number of heartbeat intervals after which an offer expires unless it is repeated."""
 
@@ -124,17 +71,8 @@ class NotSaved:
 SaveAnswer: TypeAlias = Saved | NotSaved
 
 
-class SnapshotPorts(Protocol):
+class SnapshotPorts(JobPorts, Protocol):
     """The part of the engine's world that snapshots need."""
-
-    def ask_application(self, asked: AskSlice) -> None:
-        """Request a slice of the application's state; `slice_arrived`, `slice_lost` or `slice_rejected` may follow."""
-
-    def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
-        """Request a slice of a peer's snapshot file; the callbacks are those of `ask_application`."""
-
-    def file(self, order: FileOrder) -> None:
-        """Queue an order for the snapshot daemon; `filed` follows once."""
 
     def save_ended(self, number: int, answer: SaveAnswer) -> None:
         """Deliver the answer to the caller that requested a snapshot."""
@@ -144,7 +82,7 @@ class SnapshotPorts(Protocol):
 
 
 class SnapshotManager:
-    """Decides what to ask for next, and what the snapshot daemon writes. `state` is read, never written to."""
+    """Begins and ends jobs, and answers requests for a snapshot. `state` is read, never written to."""
 
     def __init__(
         self,
@@ -162,19 +100,8 @@ class SnapshotManager:
         self._ports = ports
         self.stored = state.snapshot
         """The newest snapshot that has a file; the core may not have adopted it."""
-        held = state.log.last.index - self._stored_index
-        self._covered_bytes = 0
-        """Approximate number of log bytes that the newest snapshot covers."""
-        if self.stored is not None:
-            self._covered_bytes = max(0, log_bytes - state.log.size_of_last(held))
-        self._state_bytes = 0
-        """Size of the newest snapshot that this process wrote; 0 before the first."""
-        self._written: tuple[WriteSeq, int] | None = None
-        """The newest write to the log, and when `poll` first saw it."""
-        self._compactions = 0
-        """Compactions that the disk has not finished; until then the log's size says nothing."""
-        self._files_base = state.log.base.index
-        """The entry after which the log's files begin; the log in memory may begin later."""
+        self._log_size = LogSize(state, config, log_bytes)
+        self.space = SpacePolicy(has_snapshot=self.stored is not None)
         self._job: Job | None = None
         self._jobs = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
@@ -184,18 +111,9 @@ class SnapshotManager:
         self._lacking_ms: int | None = None
         """When a leader last offered a snapshot above all that we have."""
         self._wanted: dict[int, LogIndex] = {}
+        """For each request that is waiting: the index that the snapshot must reach."""
         self.error: str | None = None
         """Why the last job failed; None after a success."""
-        self.disk: DiskBudget | None = None
-        self.size_bytes: int | None = None
-        """The size that the application reports for its state, if any. The engine keeps this and `disk` current."""
-        self._stored_size_bytes: int | None = 0 if self.stored is None else None
-        """That size at the newest snapshot; None unless this process took it."""
-        self._paused_until_ms = 0
-        self._failed_with: tuple[int, int] | None = None
-        """The free space for a snapshot and the state's size when the last job failed."""
-        self._kept_alone = LogIndex(0)
-        """The newest snapshot for which the older ones were dropped to free space."""
 
     @property
     def _stored_index(self) -> LogIndex:
@@ -204,11 +122,7 @@ class SnapshotManager:
     def progress(self) -> str | None:
         """Describe the job in progress for status output; None without a job."""
         job = self._job
-        if job is None or job.over:
-            return None
-        what = "taking one" if job.source is None else f"fetching one from member {job.source}"
-        at = "" if job.meta is None else f" at {job.meta.last.index}"
-        return f"{what}{at}, {job.received / 2**20:.1f} MiB"
+        return None if job is None or job.is_abandoned else job.describe()
 
     # -- starting a job -----------------------------------------------------------------------------------------------
 
@@ -222,20 +136,11 @@ class SnapshotManager:
         self._lacking_ms = now_ms
         if offer.source != self._fetching_from:
             self._fetching_from, self._fetching = offer.source, RetryTimer(*RETRY_MS)  # a new source has no backoff
-        if self._job is not None and self._is_in_the_way(self._job, offer.source, now_ms):
-            self._give_up(self._job, "", now_ms)  # else the job could delay a needed member for STALL_TIMEOUT_MS
+        if self._job is not None and self._job.must_yield_to(offer.source, now_ms):
+            self._job.abandon()  # else the job could delay a needed member for STALL_TIMEOUT_MS
         if self._job is None and now_ms >= self._fetching.until_ms:
-            job = self._begin(offer.source, now_ms)
-            job.meta, job.after = offer.snapshot, offer.after
-            self._ask(job, now_ms)
+            self._begin(offer, now_ms)
         return None
-
-    def _is_in_the_way(self, job: Job, leader: MemberId, now_ms: int) -> bool:
-        """Whether the job must yield to an offer: it snapshots our lagging application, or its old source is silent."""
-        if job.over or job.complete or job.source == leader:
-            return False
-        silent_ms = now_ms - job.progress_ms
-        return job.source is None or (job.in_hand == 0 and silent_ms >= 2 * self._config.rpc_deadline_ms)
 
     def want(self, number: int, index: LogIndex) -> None:
         """Request a snapshot up to at least `index`, however small the log. Calls `save_ended`, now or later."""
@@ -247,23 +152,25 @@ class SnapshotManager:
 
     def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
-        if self._written is None or self._written[0] != self._state.write_seq:
-            self._written = self._state.write_seq, now_ms
-        self._retry_if_roomier()
+        self._log_size.note_writes(now_ms)
+        if self.space.take_reason_to_retry():
+            self._taking.shorten(0)
+            self._fetching.shorten(0)
         job = self._job
         if job is not None:
-            self._supervise(job, now_ms)
+            if (why := job.supervise(now_ms)) is not None:
+                self._give_up(job, why, now_ms)
         elif applied_index is None:
             if self._wanted:
                 self._not_saved("this member's application is away, or states are being compared; ask again")
         elif not self._is_lacking(now_ms) and self._is_due(applied_index, log_bytes, now_ms):
-            if self._would_waste_reserve():
+            if self.space.would_waste_reserve():
                 self.error = "the disk is too full for a snapshot: delete data, or free space on that disk"
                 self._not_saved(self.error)
                 return
-            job = self._begin(None, now_ms)
-            job.log_bytes, job.size_bytes = log_bytes, self.size_bytes
-            self._ask(job, now_ms)
+            self._log_size.taking_snapshot(log_bytes)
+            self.space.taking_snapshot()
+            self._begin(None, now_ms)
 
     def _is_lacking(self, now_ms: int) -> bool:
         """Whether a leader is offering a snapshot that we lack. Each offer would abort a local snapshot."""
@@ -274,188 +181,49 @@ class SnapshotManager:
         if now_ms < self._taking.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
             return False
         is_wanted = any(index <= applied_index for index in self._wanted.values())
-        has_grown = self.bytes_since_snapshot(log_bytes) >= self._target_bytes() // 2
-        frees_space = self._frees_space(log_bytes, now_ms)
-        return is_wanted or has_grown or frees_space or self._is_idle_and_too_large(log_bytes, now_ms)
+        frees_space = self.space.needs_snapshot(self.bytes_since_snapshot(log_bytes), now_ms)
+        return is_wanted or frees_space or self._log_size.needs_snapshot(log_bytes, now_ms)
 
-    # -- free space ---------------------------------------------------------------------------------------------------
-
-    def grown(self, log_bytes: int) -> int:
-        """Estimates by how many bytes the next snapshot exceeds the newest."""
-        return max(self.bytes_since_snapshot(log_bytes), -(self._shrunk() or 0))
-
-    def _shrunk(self) -> int | None:
-        """Returns by how many bytes the state's reported size fell since the newest snapshot; None if unknown."""
-        if self.size_bytes is None or self._stored_size_bytes is None:
-            return None
-        return self._stored_size_bytes - self.size_bytes
-
-    def _frees_space(self, log_bytes: int, now_ms: int) -> bool:
-        """Whether the disk needs a snapshot now. A state of unknown size may have shrunk with any entry."""
-        disk, shrunk = self.disk, self._shrunk()
-        if disk is None:
-            return False
-        if self.grown(log_bytes) >= disk.growth_between_snapshots:
-            return True
-        if disk.pressure is Pressure.OK or now_ms < self._paused_until_ms:
-            return False
-        if disk.pressure is Pressure.LOW:
-            return self.size_bytes is not None and (shrunk is None or shrunk >= disk.step)
-        return shrunk is None or shrunk > 0
-
-    def _would_waste_reserve(self) -> bool:
-        """Whether the next snapshot would come out of the reserve, and probably not fit. The program that has filled
-        the disk could take the space of the abandoned file. A snapshot is no larger than the memory of its state."""
-        disk = self.disk
-        if disk is None or self.size_bytes is None or disk.free > disk.reserve + disk.step:
-            return False
-        return min(self.size_bytes, disk.next_snapshot) > disk.for_snapshot
-
-    def _retry_if_roomier(self) -> None:
-        """End the backoff after a failure once the disk has more free space, or the state is much smaller."""
-        if self._failed_with is not None and self.disk is not None:
-            free_bytes, size_bytes = self._failed_with
-            is_smaller = self.size_bytes is not None and self.size_bytes < size_bytes * 7 // 8
-            if is_smaller or self.disk.for_snapshot >= free_bytes + self.disk.step:
-                self._failed_with = None
-                self._taking.shorten(0)
-                self._fetching.shorten(0)
-
-    def take_need_to_drop_older(self) -> bool:
-        """Whether the disk needs the space of the older snapshot and its log; true once for each snapshot."""
-        snapshot = self._state.snapshot
-        if self.disk is None or not self.disk.should_drop_older or snapshot is None:
-            return False
-        is_new, self._kept_alone = snapshot.last.index > self._kept_alone, snapshot.last.index
-        return is_new
-
-    # -- the log's size -----------------------------------------------------------------------------------------------
-
-    def needs_compaction(self, log_bytes: int, now_ms: int) -> bool:
-        """Whether the log is idle and too large, and only a compaction up to the newest snapshot can shrink it."""
-        log, snapshot = self._state.log, self._state.snapshot
-        if snapshot is None or not self._files_base < snapshot.last.index == log.last.index:
-            return False
-        # The target depends on the state's size, which a process learns from its first snapshot.
-        return self._state_bytes > 0 and self._is_idle_and_too_large(log_bytes, now_ms)
-
-    def should_release(self, needed_after: LogIndex) -> bool:
-        """Whether memory holds much of the log that neither this member nor another needs (ADR 36)."""
-        is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
-        return is_much and needed_after >= self._stored_index
-
-    def is_replay_long(self, log_bytes: int) -> bool:
-        """Whether a snapshot now takes less time than the next start would need for the log that it covers."""
-        state_bytes = max(self._state_bytes, self.size_bytes or 0)
-        return self.bytes_since_snapshot(log_bytes) >= max(REPLAY_BYTES_MIN, state_bytes // REPLAY_COST)
-
-    def _is_idle_and_too_large(self, log_bytes: int, now_ms: int) -> bool:
-        is_idle = self._written is not None and now_ms - self._written[1] >= IDLE_MS
-        return is_idle and not self._compactions and log_bytes > self._target_bytes()
-
-    def bytes_since_snapshot(self, log_bytes: int) -> int:
-        """Returns roughly how many of `log_bytes` come after the newest snapshot."""
-        return log_bytes - self._covered_bytes
-
-    def _target_bytes(self) -> int:
-        """Returns the log's target size. Snapshots are half of it apart: the log begins at the one before the newest.
-
-        The target is `snapshot_log_bytes`, or the state's size if that is larger and not small: a snapshot writes the
-        whole state, so snapshots then write about twice as much as the log. It is capped so that the log never fills.
-        """
-        large = self._state_bytes if self._state_bytes > SMALL_STATE_BYTES else 0
-        return min(max(self._config.snapshot_log_bytes, large), self._config.log_bytes_max // 2)
-
-    def _begin(self, source: MemberId | None, now_ms: int) -> Job:
+    def _begin(self, offer: FetchSnapshot | None, now_ms: int) -> None:
         self._jobs += 1
-        self._job = Job(number=self._jobs, source=source, began_ms=now_ms, progress_ms=now_ms)
-        self._ports.note("snapshot_begun", {"source": source})
-        return self._job
+        self._job = job = Job(
+            self._jobs,
+            offer,
+            now_ms,
+            state=self._state,
+            config=self._config,
+            ports=self._ports,
+            provenance=self._provenance,
+        )
+        self._ports.note("snapshot_begun", {"source": job.source})
+        job.ask(now_ms)
 
     # -- slices -------------------------------------------------------------------------------------------------------
 
     def slice_arrived(self, number: int, slice_: Slice, data: memoryview, now_ms: int) -> None:
         """Accept the requested slice; late and duplicate slices are ignored."""
         job = self._job
-        if job is None or job.number != number or job.over or job.complete or slice_.offset != job.received:
-            return
-        if job.meta is None and slice_.last.index > self._stored_index:
-            job.meta, job.after = snapshot_of(self._state, slice_.last), self._state.write_seq
-        if job.meta is None or slice_.last != job.meta.last or slice_.last.index <= self._stored_index:
-            self._give_up(job, f"the state after {slice_.last} is of no use here", now_ms)
-            return
-        if len(data) != slice_.size or (slice_.size == 0 and not slice_.ends):
-            self._give_up(job, "a slice does not match its header", now_ms)
-            return
-        job.received, job.complete = slice_.end_offset, slice_.ends
-        job.asked_ms, job.progress_ms = None, now_ms
-        job.way.arrived()
-        job.in_hand += 1
-        self._ports.file(StoreSlice(job=number, meta=job.meta, slice_=slice_, data=data))
-        self._ask(job, now_ms)
+        if job is not None and job.number == number and (why := job.accept(slice_, data, self._stored_index, now_ms)):
+            self._give_up(job, why, now_ms)
 
     def slice_lost(self, number: int, now_ms: int) -> None:
         """Record a slice lost in transit: the Ray worker that owns the object died, the object was evicted, or the call
         failed."""
         job = self._job
-        if job is not None and job.number == number and job.asked_ms is not None:
-            job.asked_ms, job.lost_ms = None, now_ms
-            job.way.lost()
+        if job is not None and job.number == number:
+            job.slice_lost(now_ms)
 
     def slice_rejected(self, number: int, why: str, now_ms: int) -> None:
         """Abandon the job: the application cannot provide its state, or the peer's file is gone."""
         job = self._job
-        if job is not None and job.number == number and not job.complete:
+        if job is not None and job.number == number and not job.is_complete:
             self._give_up(job, why, now_ms)
 
     def application_changed(self, now_ms: int) -> None:
         """Abandon an incomplete local snapshot, because the application is gone or was replaced."""
         job = self._job
-        if job is not None and job.source is None and not job.complete:
+        if job is not None and job.source is None and not job.is_complete:
             self._give_up(job, "the application went away", now_ms)
-
-    def _ask(self, job: Job, now_ms: int) -> None:
-        """Request the next slice, if there is buffer space for it."""
-        if job.over or job.complete or job.asked_ms is not None or job.in_hand >= SLICES_AHEAD_MAX:
-            return
-        job.asked_ms, job.lost_ms = now_ms, None
-        by_reference, bytes_max = job.way.by_reference, job.way.bytes_max(self._config.snapshot_slice_bytes_max)
-        if job.source is None:
-            self._ports.ask_application(
-                AskSlice(
-                    job=job.number,
-                    offset=job.received,
-                    bytes_max=bytes_max,
-                    by_reference=by_reference,
-                    provenance=self._provenance(),
-                )
-            )
-        else:
-            assert job.meta is not None, "an offer says what it is"
-            request = SliceRequest(
-                cluster_id=self._state.cluster_id,
-                asker=self._state.directory_id,
-                term=job.meta.last.term,
-                index=job.meta.last.index,
-                offset=job.received,
-                bytes_max=bytes_max,
-                by_reference=by_reference,
-            )
-            self._ports.ask_peer(job.source, job.number, request)
-
-    def _supervise(self, job: Job, now_ms: int) -> None:
-        if job.over or job.complete or job.in_hand >= SLICES_AHEAD_MAX:
-            return  # waiting for the disk, which has no timeout
-        if job.source is not None and job.meta is not None and job.meta.last.index <= self._state.commit_index:
-            self._give_up(job, "", now_ms)  # log replication caught up first
-        elif now_ms - job.progress_ms >= STALL_TIMEOUT_MS:
-            self._give_up(job, f"nothing came for {STALL_TIMEOUT_MS // 1000} s", now_ms)
-        elif job.lost_ms is not None and now_ms - job.lost_ms >= ASK_AGAIN_MS:
-            self._ask(job, now_ms)
-        elif job.asked_ms is not None and now_ms - job.asked_ms >= 2 * self._config.rpc_deadline_ms:
-            job.asked_ms = None  # a late answer is still accepted
-            job.way.lost()
-            self._ask(job, now_ms)
 
     # -- the file -----------------------------------------------------------------------------------------------------
 
@@ -466,12 +234,9 @@ class SnapshotManager:
             return None
         match filed.step:
             case FileStep.WRITTEN:
-                job.in_hand -= 1
-                job.progress_ms = now_ms
-                self._ask(job, now_ms)
-                self.durable()
+                job.slice_written(now_ms)
             case FileStep.ENDED:
-                if not job.over:
+                if not job.is_abandoned:
                     self._failed(job, filed.why or "its file is gone", now_ms)
                 self._job = None
             case FileStep.NAMED:
@@ -481,32 +246,15 @@ class SnapshotManager:
 
     def durable(self) -> None:
         """Give the file its name if it is ready. Called when a log write or a slice reaches the disk."""
-        job = self._job
-        if job is None or not job.complete or job.over or job.naming or job.in_hand:
-            return
-        if self._state.durable_seq >= job.after:
-            job.naming = True
-            self._ports.file(NameSnapshot(job=job.number))
-
-    def compacting(self, to: LogIndex) -> None:
-        """A compaction up to this entry was ordered; `compacted` follows."""
-        self._files_base = max(self._files_base, to)
-        self._compactions += 1
-
-    def compacted(self, removed_bytes: int) -> None:
-        """The log's files became smaller by this much."""
-        self._compactions -= 1
-        self._covered_bytes = max(0, self._covered_bytes - removed_bytes)
         if self._job is not None:
-            self._job.log_bytes = max(0, self._job.log_bytes - removed_bytes)
+            self._job.name_if_ready()
 
     def _finish(self, job: Job, log_bytes: int, now_ms: int) -> SnapshotMeta:
         assert job.meta is not None, "a snapshot without a position in the log has got a name"
         self.stored, self._lacking_ms, self.error = job.meta, None, None
         self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
-        self._state_bytes, self._stored_size_bytes, self._failed_with = job.received, job.size_bytes, None
-        self._paused_until_ms = now_ms + SHRUNK_PAUSE_MS + 2 * (now_ms - job.began_ms)
-        self._covered_bytes = log_bytes if job.source is not None else job.log_bytes
+        self._log_size.snapshot_stored(job.received, log_bytes, was_fetched=job.source is not None)
+        self.space.snapshot_stored(job.began_ms, now_ms, was_fetched=job.source is not None)
         index = job.meta.last.index
         self._ports.note(
             "snapshot",
@@ -524,16 +272,15 @@ class SnapshotManager:
 
     def _give_up(self, job: Job, why: str, now_ms: int) -> None:
         """Abandon the job. An empty `why` means that this is not a failure."""
-        if job.over:
+        if job.is_abandoned:
             return
-        job.over = True
-        self._ports.file(AbandonSnapshot(job=job.number))
+        job.abandon()
         if why:
             self._failed(job, why, now_ms)
 
     def _failed(self, job: Job, why: str, now_ms: int) -> None:
         self.error = why
-        self._failed_with = None if self.disk is None else (self.disk.for_snapshot, self.size_bytes or 0)
+        self.space.snapshot_failed()
         (self._taking if job.source is None else self._fetching).grow(now_ms)
         self._ports.note("snapshot_failed", {"why": why, "source": job.source})
         if job.source is None:
@@ -543,3 +290,27 @@ class SnapshotManager:
         wanted, self._wanted = self._wanted, {}
         for number in wanted:
             self._ports.save_ended(number, NotSaved(why=why))
+
+    # -- the log's size -----------------------------------------------------------------------------------------------
+
+    def compacting(self, to: LogIndex) -> None:
+        """A compaction up to this entry was ordered; `compacted` follows."""
+        self._log_size.compacting(to)
+
+    def compacted(self, removed_bytes: int) -> None:
+        """The log's files became smaller by this much."""
+        self._log_size.compacted(removed_bytes)
+
+    def needs_compaction(self, log_bytes: int, now_ms: int) -> bool:
+        return self._log_size.needs_compaction(log_bytes, now_ms)
+
+    def bytes_since_snapshot(self, log_bytes: int) -> int:
+        return self._log_size.bytes_since_snapshot(log_bytes)
+
+    def should_release(self, needed_after: LogIndex) -> bool:
+        """Whether memory holds much of the log that neither this member nor another needs (ADR 36)."""
+        is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
+        return is_much and needed_after >= self._stored_index
+
+    def is_replay_long(self, log_bytes: int) -> bool:
+        return self._log_size.is_replay_long(log_bytes, self.space.size_bytes)

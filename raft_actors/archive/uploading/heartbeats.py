@@ -33,7 +33,7 @@ class Heartbeats:
 
     @property
     def is_horizon_announced(self) -> bool:
-        """Whether the bucket's heartbeat covers the planned clean-up, so that no reader takes it for a loss."""
+        """Whether the written heartbeat says which times the planned clean-up makes unrestorable."""
         return self._written is not None and self._written.horizon == self._next.horizon
 
     def note_survey(self, found: Survey, start_id: str) -> None:

@@ -21,8 +21,9 @@ from raft_actors.peer.effect_runner import _fetched
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.environment import Fetched, SliceLost
 from raft_actors.peer.feed import ApplyCall
+from raft_actors.peer.log_size import IDLE_MS, REPLAY_BYTES_MIN, REPLAY_COST
 from raft_actors.peer.snapshot_files import FileOrderResult, FileStep
-from raft_actors.peer.snapshots import IDLE_MS, REPLAY_BYTES_MIN, REPLAY_COST, NotSaved, Saved
+from raft_actors.peer.snapshots import NotSaved, Saved
 from raft_actors.peer.state_hash import HashReport
 from raft_actors.protocol.application_messages import (
     Attach,
@@ -348,7 +349,7 @@ class TestTakingASnapshot:
         bench = Bench()
         bench.attach(9)
         bench.commit(10)
-        bench.engine.log_bytes, bench.engine.snapshots.size_bytes = log_bytes, state_bytes
+        bench.engine.log_bytes, bench.engine.snapshots.space.size_bytes = log_bytes, state_bytes
         bench.engine.save_snapshot(1, only_for_long_replay=True)
         assert [type(answer) for _, answer in bench.ports.ended] == ([] if is_taken else [NotSaved])
 

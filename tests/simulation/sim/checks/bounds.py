@@ -16,7 +16,7 @@ from raft_actors.core.replication import URGENT_BYTES_MAX, unsettled_bytes
 from raft_actors.core.types import WriteClass
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
 from raft_actors.peer.feed import CALLS_MAX
-from raft_actors.peer.snapshots import SLICES_AHEAD_MAX
+from raft_actors.peer.snapshot_job import SLICES_AHEAD_MAX
 from raft_actors.peer.window import CallKind
 from tests.simulation.sim.checks.violation import Violation
 
@@ -37,7 +37,7 @@ def check_peer(engine: PeerEngine, name: str, waiting_requests: int) -> None:
     _require(name, "requests held for a write", len(held) - replies, PENDING_CALLS_MAX * len(CallKind) * members)
     job = engine.snapshots._job
     if job is not None:
-        _require(name, "slices that are not in a file", job.in_hand, SLICES_AHEAD_MAX)
+        _require(name, "slices that are not in a file", job.unwritten, SLICES_AHEAD_MAX)
     leading = state.leading
     if leading is not None:
         _require(name, "reads", len(leading.reads), state.settings.reads_waiting_max)
