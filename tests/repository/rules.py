@@ -28,7 +28,7 @@ IMPURE = (
 
 KEEPERS_DECISIONS = tuple(
     f"raft_actors/cluster/keeper/{name}.py"
-    for name in ("actions", "admission", "machine", "observations", "plan", "state")
+    for name in ("actions", "admission", "machine", "observations", "plan", "stages/*", "state")
 )
 """The keeper's state machine."""
 
