@@ -42,10 +42,10 @@ from raft_actors.archive.uploading.inputs import Context, Demand, EndCheck
 from raft_actors.archive.uploading.integrity import Integrity
 from raft_actors.archive.uploading.ownership import LateOwnership, read_successor
 from raft_actors.archive.uploading.rounds import Rounds
-from raft_actors.archive.uploading.scheduler import Scheduler
+from raft_actors.archive.uploading.scheduler import UploadScheduler
 from raft_actors.archive.uploading.snapshots import SnapshotUploader
 from raft_actors.archive.uploading.status import UploadStatus
-from raft_actors.archive.uploading.surveys import Surveys
+from raft_actors.archive.uploading.surveys import Surveyor
 from raft_actors.archive.uploading.timestamps import Timestamps
 from raft_actors.config import ArchiveOptions, ArchiveSettings
 from raft_actors.core.entries import Genesis
@@ -102,7 +102,7 @@ class Uploader:
             (self._inspect_due_s, self._inspect),
             (self._verify_due_s, self._verify),
         )
-        self._scheduler = Scheduler(context, tasks)
+        self._scheduler = UploadScheduler(context, tasks)
 
     def _reset_generation_state(self) -> None:
         self._record: RecordName | None = None
@@ -110,7 +110,7 @@ class Uploader:
         self._tail: Tail | None = None  # None: no segment can be uploaded until a snapshot is complete
         self._checked_s = -inf
         self._garbage: list[list[Name]] = []  # the batches that the clean-up has still to delete
-        self._surveys = Surveys(self._context)
+        self._surveys = Surveyor(self._context)
         self._heartbeats = Heartbeats(self._context)
         self._integrity = Integrity(self._context)
         self._timestamps = Timestamps(self._context)

@@ -31,7 +31,7 @@ class LogSize:
             held = state.log.last.index - state.snapshot.last.index
             self._covered_bytes = max(0, log_bytes - state.log.size_of_last(held))
         self._covering_bytes = 0
-        """The same for the snapshot that is being taken."""
+        """Approximate number of log bytes that the snapshot in progress will cover."""
         self._state_bytes = 0
         """Size of the newest snapshot that this process wrote; 0 before the first."""
         self._written: tuple[WriteSeq, int] | None = None

@@ -26,7 +26,7 @@ class _Task:
     pause_s: float = 0.0
 
 
-class Scheduler:
+class UploadScheduler:
     """While a flush or a shutdown is waiting (`is_urgent`), failed tasks are retried sooner."""
 
     def __init__(

@@ -14,7 +14,7 @@ from raft_actors.archive.survey import Survey, survey
 from raft_actors.archive.uploading.inputs import Context
 
 
-class Surveys:
+class Surveyor:
     def __init__(self, context: Context) -> None:
         self._context = context
         self.is_current = False

@@ -18,7 +18,7 @@ REPEAT_S: Final = 60.0
 """Seconds for which a step is retried after the bucket first fails to answer."""
 
 
-class Attempt:
+class RestoreAttempt:
     """Lets the restorer's creator watch and abandon a step that blocks in another thread."""
 
     def __init__(self) -> None:

@@ -14,7 +14,7 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.starting import StartPlan, read_other_archive
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import NEWEST, GroupOptions
-from raft_actors.cluster.restore.attempt import Attempt
+from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.probing import name_of
 from raft_actors.errors import BucketForbidden
 
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class OtherArchive:
-    def __init__(self, options: GroupOptions, attempt: Attempt) -> None:
+    def __init__(self, options: GroupOptions, attempt: RestoreAttempt) -> None:
         self._options, self._attempt = options, attempt
 
     @cached_property

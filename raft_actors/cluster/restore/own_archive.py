@@ -25,7 +25,7 @@ from raft_actors.archive.starting import Action, LocalData, Origin, RecoveryStar
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import NEWEST, GroupOptions
-from raft_actors.cluster.restore.attempt import Attempt
+from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.probing import CALL_S, probe_from
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import BucketError, BucketUnreachable
@@ -38,7 +38,7 @@ SESSION: Final = "Ray session"
 
 class OwnArchive:
     def __init__(
-        self, options: GroupOptions, archive: ArchiveOptions, attempt: Attempt, wall_clock_us: Callable[[], int]
+        self, options: GroupOptions, archive: ArchiveOptions, attempt: RestoreAttempt, wall_clock_us: Callable[[], int]
     ) -> None:
         self._options, self._archive, self._attempt, self._wall_clock_us = options, archive, attempt, wall_clock_us
         self._call_s = TIMEOUT_S

@@ -30,7 +30,7 @@ from raft_actors.client.discovery import RunningOptions
 from raft_actors.cluster.nodes import RayNode, this_node
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.phases import STARTING_KEEPER
-from raft_actors.cluster.restore.attempt import Attempt
+from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.decision import Decision, summarize, with_point
 from raft_actors.cluster.restore.directory import RestoredDirectory
 from raft_actors.cluster.restore.other_archive import OtherArchive
@@ -70,7 +70,7 @@ class Restorer:
 
     def __init__(self, options: GroupOptions) -> None:
         self._options = options
-        self._attempt = attempt = Attempt()
+        self._attempt = attempt = RestoreAttempt()
         archive = options.archive and replace(options.archive, about=about_this_cluster())
         self._own = None if archive is None else OwnArchive(options, archive, attempt, _now_us)
         self._other = OtherArchive(options, attempt)

@@ -17,7 +17,7 @@ from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
 from raft_actors.cluster.compatibility import judge_archive
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.restore.attempt import POLL_S, Attempt
+from raft_actors.cluster.restore.attempt import POLL_S, RestoreAttempt
 from raft_actors.core.types import MemberId
 from raft_actors.errors import DirectoryLocked, RaftActorsError, RecoveryRejected
 from raft_actors.storage.backups import header_of
@@ -45,7 +45,7 @@ def archive_source(options: GroupOptions, reader: PointReader) -> RestoreSource:
 class BackupChunks:
     """Passes a backup's chunks from the thread that receives them to the thread that writes the directory."""
 
-    def __init__(self, attempt: Attempt) -> None:
+    def __init__(self, attempt: RestoreAttempt) -> None:
         self._abandoned = attempt.abandoned
         self._chunks: queue.Queue[bytes | None] = queue.Queue(CHUNKS_AHEAD_MAX)
 

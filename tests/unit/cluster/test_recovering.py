@@ -153,15 +153,15 @@ class TestTheSteps:
     def test_wait_for_lost_members_but_not_for_another_cluster(
         self, site: Site, monkeypatch: pytest.MonkeyPatch, session: str, error: Any
     ) -> None:
-        site.session, wait = session, attempt.Attempt.with_retries
+        site.session, wait = session, attempt.RestoreAttempt.with_retries
 
-        def while_the_owner_runs(self: attempt.Attempt, step: Any) -> Any:
+        def while_the_owner_runs(self: attempt.RestoreAttempt, step: Any) -> Any:
             site.old.run(8)
             return wait(self, step)
 
         monkeypatch.setattr(attempt, "POLL_S", 0.0)
         monkeypatch.setattr(own_archive, "time", SimpleNamespace(monotonic=lambda: site.path.now_s))
-        monkeypatch.setattr(attempt.Attempt, "with_retries", while_the_owner_runs)
+        monkeypatch.setattr(attempt.RestoreAttempt, "with_retries", while_the_owner_runs)
         with pytest.raises(error):
             self.recover(site)
         assert site.old.flush(1)

@@ -24,7 +24,7 @@ from raft_actors.protocol.entries import encode_genesis
 
 
 @dataclass(frozen=True, slots=True)
-class Delivery(Notes):
+class GenesisDelivery(Notes):
     record: bytes
     """The encoded genesis."""
     recipients: Sequence[MemberId]
@@ -56,7 +56,7 @@ def take(step: Step, observation: seen.Observation) -> None:
         case Stage.RECORDING_GENERATION, seen.GenerationRecorded(False):
             step.begin_again(step.check.descriptions)
         case Stage.SENDING_GENESIS, seen.GenesisAnswered(rejection):
-            delivery = step.notes(Delivery)
+            delivery = step.notes(GenesisDelivery)
             member_id, *waiting = delivery.recipients
             step.wait_for(member_id, plan.RECEIVING if rejection is None else rejection)
             _send_to(step, waiting, delivery.record)
@@ -142,6 +142,8 @@ def _send_genesis(step: Step, record: bytes) -> None:
 
 def _send_to(step: Step, recipients: Sequence[MemberId], record: bytes) -> None:
     if recipients:
-        step.enter(Stage.SENDING_GENESIS, do.SendGenesis(recipients[0], record), notes=Delivery(record, recipients))
+        step.enter(
+            Stage.SENDING_GENESIS, do.SendGenesis(recipients[0], record), notes=GenesisDelivery(record, recipients)
+        )
     else:
         finishing.begin(step)
