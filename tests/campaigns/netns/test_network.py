@@ -47,7 +47,7 @@ def reaches(network: Network, src: int, dst: int) -> bool:
 
 
 @pytest.mark.slow
-def test_a_cut_drops_packets_in_one_direction_until_it_is_repaired(network: Network) -> None:
+def test_a_link_drops_packets_until_each_of_its_cuts_is_repaired(network: Network) -> None:
     assert reaches(network, 0, 1)
     assert reaches(network, 1, 0)
     assert network.cut(0, 1)

@@ -165,7 +165,8 @@ class TestHolderFailures:
 
 class TestShutdown:
     def test_shutdown_records_the_elapsed_log_time(self, group_name: str, data_dir: str) -> None:
-        """An idle store logs the time only every 2 s, so only the shutdown can have shortened this lease."""
+        """Leases expire by *log time*, the clock that leaders stamp on log entries. An idle store writes such an entry
+        only every 2 s, so only an entry written at shutdown can have shortened this lease."""
 
         def remaining_ms(client: kv.Client) -> int:
             (lease,) = client.contenders()
@@ -221,12 +222,12 @@ class TestManyCallers:
                 done.append(item.value)
                 store.counter("done").add()
                 item = queue.claim(ack=item, timeout_s=5)
-            return rank, rank.number, done
+            return rank, rank.number, done  # `number` is the same for all parties that passed the barrier together
 
         store.queue("shared").put_nowait_batch(range(30))
         found = ray.get([work.remote(store) for _ in range(3)], timeout=2 * SLOW_S)
         assert sorted(rank for rank, _, _ in found) == [0, 1, 2]
-        assert len({group for _, group, _ in found}) == 1
-        assert sorted(number for _, _, numbers in found for number in numbers) == list(range(30))
+        assert len({number for _, number, _ in found}) == 1
+        assert sorted(item for _, _, done in found for item in done) == list(range(30))
         assert store.get("done") == 30
         assert store.queue("shared").empty()

@@ -195,7 +195,7 @@ class TestPeerMethods:
             assert status["log_bytes"] > 0
             assert status["pid"] == description["pid"] != os.getpid()
 
-    def test_kill_stops_the_peer_cleanly_and_can_be_called_twice(self, group: raft_actors.Group) -> None:
+    def test_kill_can_be_called_twice_and_the_peer_restarts(self, group: raft_actors.Group) -> None:
         peer = group.peers[0]
         pid = group.status()[0].pid
         assert ray.get([peer.kill.remote(), peer.kill.remote()], timeout=20) == [None, None]

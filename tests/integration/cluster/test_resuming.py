@@ -83,7 +83,6 @@ def test_a_store_resumes_after_its_volume_was_made_group_writable(
 
 
 def test_must_exist_fails_without_data_and_leaves_nothing_behind(group_name: str, data_dir: str) -> None:
-    """A concurrent start without `must_exist` must still create the store."""
     with error_cases.NOTHING_TO_RESUME.raises() as rejection:
         kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, must_exist=True)
     assert rejection.value.searched == [f"{ray.util.get_node_ip_address()}:{data_dir}/{group_name}"]
@@ -98,6 +97,7 @@ def test_must_exist_fails_without_data_and_leaves_nothing_behind(group_name: str
         except NotFound:
             return None
 
+    # A start that fails this way must not keep a concurrent start without `must_exist` from creating the store.
     with ThreadPoolExecutor(4) as starters:
         began = list(starters.map(start, [True, False, True, False]))
     assert "created" in (began[1], began[3])

@@ -102,8 +102,11 @@ def test_every_kind_of_wait_frees_the_cpus_and_can_be_cancelled(store: kv.Client
 
 
 def test_a_mailbox_and_a_future_wake_the_task_without_waiting_for_a_poll(store: kv.Client) -> None:
+    """A *mailbox* is a queue from which a waiting call takes its messages. If a wake-up were missed, the task would
+    sleep until its *anchor* returns: a call that a server answers after `HOLD_S` (client/task_cpu.py)."""
+
     def wait(client: kv.Client) -> object:
-        # an old anchor's end would wake the task too
+        # Start with a new anchor: one from an earlier test could return early and hide a missed wake-up.
         task_cpu._state.anchor, task_cpu._state._next_anchor_s = None, 0.0
         waiter, future = calls.ThreadWaiter(client._calls), Future[int]()
         mailbox, began_s = waiter.mailbox(), time.monotonic()
@@ -118,10 +121,14 @@ def test_a_mailbox_and_a_future_wake_the_task_without_waiting_for_a_poll(store: 
 
 
 def test_an_alarm_ends_the_wait_with_its_own_exception(store: kv.Client) -> None:
+    """An exception raised by a signal handler inside `ray.wait` is lost at the next miss in Python's type cache
+    (findings/ray-wait-loses-an-alarm.sh). The timer forces such a miss, so the task must have left `ray.wait` in
+    time."""
+
     def wait(client: kv.Client) -> object:
         before = signal.signal(signal.SIGALRM, lambda *_: 1 / 0)
         signal.setitimer(signal.ITIMER_REAL, 0.5)
-        threading.Timer(2.5, sys._clear_type_cache).start()  # an exception that Ray still held would be lost then
+        threading.Timer(2.5, sys._clear_type_cache).start()
         try:
             return client.wait_for("never", timeout_s=LONG_S)
         finally:

@@ -1,6 +1,7 @@
 """Tests that comparing state hashes detects and stops a member whose state machine has diverged.
 
-The group is driven step by step (rig.py). This is schedule 8 of docs/internals/hazards.md.
+The group is driven step by step (rig.py). This is schedule 8 of docs/internals/hazards.md. Members report their hashes
+to the leader, and a hash is *agreed* once a majority has reported it.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ def test_a_leader_that_differs_fails() -> None:
     group.run_until(lambda: group.leader() in (2, 3))
 
 
-def test_without_a_majority_for_one_hash_requests_are_rejected_and_no_member_fails() -> None:
+def test_requests_are_rejected_and_no_member_fails_until_a_majority_has_one_hash() -> None:
     group = group_of(wrong=2)
     group.elect(1)
     group.crash(3)
@@ -90,7 +91,8 @@ def test_a_member_that_missed_the_agreed_hash_learns_it_on_its_next_report() -> 
 
 
 def test_a_new_leader_learns_what_an_old_one_had_agreed() -> None:
-    """Only member 2 knows the agreed hash, so it has nothing to report. Members 1 and 3 differ."""
+    """Leader 2 finds that member 1 agrees with it, but its announcement is lost. The next leader, member 1, sees a tie
+    between its own hash and member 3's, unless member 2 reports the already agreed hash again."""
     group = group_of(wrong=3)
     group.elect(2)
     up_to_the_checkpoint(group, 2)

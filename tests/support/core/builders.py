@@ -140,6 +140,7 @@ class Peer:
         return self.do(RequestFailed(now_ms=self.now_ms, rpc_id=request.rpc_id, to=request.envelope.to))
 
     def hello(self, sender: int, start: int) -> list[Effect]:
+        """Plays the message with which the sender announces its start number `start`; 2 is its first restart."""
         return self.do(
             HelloReceived(
                 now_ms=self.now_ms, cluster_id=CLUSTER_ID, sender=sender, incarnation=incarnation(sender, start)
@@ -350,7 +351,7 @@ def leader(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSettings =
     return elected(restored(size, log=log, settings=settings))
 
 
-def leader_of_all(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSettings = SETTINGS) -> Peer:
+def steady_state_leader(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSettings = SETTINGS) -> Peer:
     """A leader whose followers hold its whole log, all of it committed, with no request in flight."""
     peer = leader(size, log=log, settings=settings)
     peer.sync()
@@ -366,7 +367,7 @@ def leader_of_all(size: int = 3, *, log: Sequence[Entry] = (), settings: CoreSet
 
 def compacted_leader(*, base: int = 4, covered: int = 8) -> Peer:
     """A leader of three whose log of ten entries is compacted up to `base`; all of it is committed."""
-    peer = leader_of_all(log=log_of(*[1] * 10))
+    peer = steady_state_leader(log=log_of(*[1] * 10))
     peer.stored(snapshot(1, base))
     peer.stored(snapshot(1, covered))
     assert peer.state.log.base == EntryId(1, base)

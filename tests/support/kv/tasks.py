@@ -51,10 +51,12 @@ class App:
     """One queue of tasks, with a producer and any number of consumers. Each of them has a client of its own."""
 
     def __init__(
-        self, store: kv.Client, queue_name: str = "q", own: dict[str, Any] | None = None, **config: Any
+        self, store: kv.Client, queue_name: str = "q", adapter_options: dict[str, Any] | None = None, **config: Any
     ) -> None:
         self.store = store
-        self.config = QueueConfig(queue_name=queue_name, adapter_config=AdapterConfig(**own or {}), **config)
+        self.config = QueueConfig(
+            queue_name=queue_name, adapter_config=AdapterConfig(**adapter_options or {}), **config
+        )
         self.tasks = Tasks(self.config)
         self.queue = store.queue(f"serve/{queue_name}")
         self._consumers: dict[Consumer, Tasks] = {}
@@ -76,7 +78,7 @@ class App:
         until(lambda: self.status(task_id)[0] != "PENDING")
         return self.status(task_id)
 
-    def letters(self, queue_name: str) -> list[list[str]]:
+    def arguments_in(self, queue_name: str) -> list[list[str]]:
         """The arguments of the tasks in that queue."""
         return [kv.decode(item.value)[0] for item in self.store.queue(f"serve/{queue_name}").state().items]
 

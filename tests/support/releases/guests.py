@@ -33,7 +33,7 @@ def leave(store: kv.Client) -> None:
     ledger.pay("second", "a", 2)
     study = create_study(study_name="study", storage=JournalStorage(JournalBackend(store)))
     study.optimize(lambda trial: trial.suggest_int("x", 3, 3), n_trials=2)
-    with closing(App(store, own={"store": NAME}, unprocessable_task_queue_name="failed")) as app:
+    with closing(App(store, adapter_options={"store": NAME}, unprocessable_task_queue_name="failed")) as app:
         app.start(halve=lambda number: number // 2)
         app.ended(app.enqueue("halve", 8, task_id="done"))
         app.ended(app.enqueue("unknown", task_id="failed"))
@@ -46,7 +46,11 @@ def check(store: kv.Client) -> None:
     assert kv.read_durable(store, "Ledger") == {"balances": {"a": 8}, "transfers": 3}
     study = load_study(study_name="study", storage=JournalStorage(JournalBackend(store)))
     assert [trial.value for trial in study.trials] == [3, 3]
-    app = App(store, own={"store": NAME})
-    assert (app.status("done"), app.status("pending"), app.letters("q")) == (("SUCCESS", 4), ("PENDING", None), [[6]])
+    app = App(store, adapter_options={"store": NAME})
+    assert (app.status("done"), app.status("pending"), app.arguments_in("q")) == (
+        ("SUCCESS", 4),
+        ("PENDING", None),
+        [[6]],
+    )
     assert isinstance(app.status("failed")[1], TaskUnprocessable)
-    assert app.letters("failed")[0][:2] == ["unknown", "failed"]
+    assert app.arguments_in("failed")[0][:2] == ["unknown", "failed"]

@@ -1,6 +1,7 @@
 """`lanes` assigns each of a client's calls to a row (a lane) of a timeline, so that calls in one lane never overlap.
 
-`put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that returned version 1.
+`put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that returned version 1. Without a version or a result, the put's
+outcome is unknown.
 """
 
 from __future__ import annotations

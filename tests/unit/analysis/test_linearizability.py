@@ -1,7 +1,7 @@
 """The linearizability checker (`judge`) on hand-written histories: verdicts, search effort, budgets, counterexamples.
 
 `TWINS` holds pairs of a legal and an illegal history that differ in one call. `put(0, 5, "a", 1)` is a put of "a" from
-time 0 to 5 that returned version 1.
+time 0 to 5 that returned version 1. Without a version or a result, the put's outcome is unknown.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """`write_porcupine` exports a history as JSON lines for Porcupine, an independent linearizability checker.
 
 Only the output is tested; Porcupine is not run. `put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that returned
-version 1.
+version 1. Without a version or a result, the put's outcome is unknown.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ GOLDEN: Final = {
         '{"ClientId": 0, "Client": "c", "Input": {"op": "put", "key": "k", "value": "a", "if_version": 0}, "Call": 0, '
         '"Output": {"status": "version_mismatch", "current": 3}, "Return": 9}',
     ),
-    "put, rejected, nobody wrote down why": (
+    "put, rejected, current version not recorded": (
         put(0, 9, UNSEEN, result=Mismatch(current=None)),
         '{"ClientId": 0, "Client": "c", "Input": {"op": "put", "key": "k", "value": null}, "Call": 0, '
         '"Output": {"status": "version_mismatch", "current": null}, "Return": 9}',
@@ -57,7 +57,7 @@ GOLDEN: Final = {
         '{"ClientId": 0, "Client": "c", "Input": {"op": "append", "key": "k", "value": {"type": "bytes", '
         '"text": "0078"}}, "Call": 0, "Output": {"status": "ok", "version": 2}, "Return": 9}',
     ),
-    "append, of a run": (
+    "append of a value recorded only as its fingerprint": (
         append(0, 9, Fingerprint.of("str", b"abc"), 2),
         '{"ClientId": 0, "Client": "c", "Input": {"op": "append", "key": "k", "value": {"type": "fingerprint", '
         '"kind": "str", "bytes": 3, "number": "00000000000000000000000000616263"}}, "Call": 0, '
@@ -103,7 +103,7 @@ GOLDEN: Final = {
         '{"ClientId": 0, "Client": "c", "Input": {"op": "delete", "key": "k", "if_version": 2}, "Call": 0, '
         '"Output": {"status": "ok", "found": true}, "Return": 9}',
     ),
-    "delete, nobody wrote down what it found": (
+    "delete, not recorded whether the key existed": (
         delete(0, 9, result=Deleted(found=None)),
         '{"ClientId": 0, "Client": "c", "Input": {"op": "delete", "key": "k"}, "Call": 0, '
         '"Output": {"status": "ok", "found": null}, "Return": 9}',
@@ -127,6 +127,7 @@ class TestLines:
         assert [line["Call"] for line in lines(put(2, 3, "b", 2), put(0, 1, "a", 1))] == [0, 2]
 
     def test_unknown_calls_return_after_all_others(self) -> None:
+        """The puts of "a" and "b" may take effect at any later time, so they return at 91, after the last event."""
         ends = [
             line["Return"] for line in lines(put(0, 5, "a"), put(1, None, "b"), put(2, 80, "c", 3), put(90, 90, "d", 4))
         ]

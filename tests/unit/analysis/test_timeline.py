@@ -1,7 +1,7 @@
 """The timeline picture of a history that is not linearizable: one bar per call, and a sentence that explains why.
 
 The tests check layout, texts and files, but no pixels. `put(0, 5, "a", 1)` is a put of "a" from time 0 to 5 that
-returned version 1.
+returned version 1. Without a version or a result, the put's outcome is unknown.
 """
 
 from __future__ import annotations

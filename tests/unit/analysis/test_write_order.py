@@ -87,7 +87,7 @@ UNDECIDED: Final = {
     "a delete of unknown outcome that may have been seen": (A1, delete(2, 3), get(4, 5)),
     "an append of unknown outcome that was seen": (A1, append(2, 3, "b"), get(4, 5, "ab", 2)),
     "a put of unknown outcome under an append": (A1, put(2, 3, "b"), append(4, 5, "c", 3), get(6, 7, "bc", 3)),
-    "an append behind what nobody wrote down": (put(0, 1, UNSEEN, 1), append(2, 3, "b", 2), get(4, 5, "ab", 2)),
+    "an append to a value that was not recorded": (put(0, 1, UNSEEN, 1), append(2, 3, "b", 2), get(4, 5, "ab", 2)),
     "a rejection that names no version": (A1, put(2, 3, "b", if_version=4, result=Mismatch(current=None))),
     "a rejection for a type": (A1, append(2, 3, 1, result=WrongType())),
     "which part of two put_many was seen": (

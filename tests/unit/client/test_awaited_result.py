@@ -1,6 +1,7 @@
 """`await GroupClient.perform(...)`: results, cancellation, and event loops that close while operations are pending.
 
 The client's sender thread and the event loops are real. `FakeServers` is a group in this process, without a network.
+While `servers.holding` is set, requests wait unanswered until the test releases them.
 """
 
 from __future__ import annotations

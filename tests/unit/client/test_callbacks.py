@@ -1,6 +1,7 @@
 """The done-callbacks of the client's futures run in their own thread, so that user code cannot block the sender.
 
-`FakeServers` is a group in this process, without a network.
+`FakeServers` is a group in this process, without a network. While `servers.holding` is set, requests wait unanswered
+until the test releases them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """The client's fast path: a lone blocking caller makes its first attempt itself, bypassing the sender thread.
 
 If that attempt fails, the sender takes over. Most tests run twice against a group in this process: "near" has real
-sockets, as for a server on the same node, and "far" has none.
+sockets, as for a server on the same node, and "far" has none. While `servers.holding` is set, requests wait unanswered
+until the test releases them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Clients in a forked child process. The child lacks the parent's threads, so a call must raise instead of hanging."""
+"""Clients in a forked child process, which lacks the parent's threads and must never hang waiting for them.
+
+A call that needs the parent's Ray connection or pending operations raises. A client of `FakeServers` needs no Ray, so
+it starts new threads in the child and works.
+"""
 
 from __future__ import annotations
 
@@ -110,9 +114,9 @@ def test_the_child_of_a_connected_parent_rejects_all_calls(call: Callable[[], ob
 @pytest.mark.usefixtures("connected")
 def test_a_recording_client_can_be_unpickled_in_the_child() -> None:
     """`multiprocessing.Pool` never answers when its child cannot read an argument."""
-    rows = RemoteRecorder("prod", None, RunClock.start())
-    data = pickle.dumps(kv.Client("prod", record=rows))
-    rows.close()
+    recorder = RemoteRecorder("prod", None, RunClock.start())
+    data = pickle.dumps(kv.Client("prod", record=recorder))
+    recorder.close()
     assert in_a_child(lambda: pickle.loads(data)) == repr(CLIENT)
 
 
@@ -132,7 +136,7 @@ def test_waiting_for_a_parents_pending_operation_raises_in_the_child() -> None:
     caller.close()
 
 
-def test_coroutines_work_in_both_parent_and_child() -> None:
+def test_without_ray_coroutines_work_in_both_parent_and_child() -> None:
     def ask(client: kv.Client) -> object:
         return asyncio.run(client.aio.get("a", "nothing"))
 
@@ -149,9 +153,9 @@ def test_coroutines_work_in_both_parent_and_child() -> None:
     parent.close()
 
 
-def test_a_child_that_ends_leaves_the_rows_to_the_parent() -> None:
-    """The parent may be sending them, and the child would wait for that forever."""
-    rows = RemoteRecorder("g", None, RunClock.start())
-    with rows._sending:
+def test_an_exiting_child_does_not_flush_the_parents_recorder() -> None:
+    """The parent may hold the lock for sending recorded operations, and the child would wait for that lock forever."""
+    recorder = RemoteRecorder("g", None, RunClock.start())
+    with recorder._sending:
         assert in_a_child(remote_recorder._flush_at_exit) == "None"
-    rows.close()
+    recorder.close()

@@ -19,13 +19,13 @@ from tests.support.core.builders import (
     entry,
     follower,
     leader,
-    leader_of_all,
     log_of,
     only,
     pre_candidate,
     reply,
     restored,
     some,
+    steady_state_leader,
 )
 
 LOG = log_of(1, 1)
@@ -105,7 +105,7 @@ class TestRequests:
 
     def test_a_leader_sends_entries_before_they_are_durable_on_its_own_disk(self) -> None:
         """Dissertation §10.2.1: entries leave before they are durable here; heartbeats never wait for them."""
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         done = peer.state.durable_seq
         sent = some(peer.propose() + peer.beat() + peer.read(), SendRequest)
         assert len(sent) == 6
@@ -132,7 +132,7 @@ class TestOwnPromises:
         assert peer.state.role is Role.LEADER
 
     def test_a_leader_with_a_stuck_disk_commits_by_its_followers_copies(self) -> None:
-        peer = leader_of_all(5)
+        peer = steady_state_leader(5)
         peer.propose()
         peer.accepted(1)
         peer.accepted(2)

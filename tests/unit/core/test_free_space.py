@@ -19,11 +19,11 @@ from tests.support.core.builders import (
     directory,
     entry,
     follower,
-    leader_of_all,
     log_of,
     reply,
     requests,
     some,
+    steady_state_leader,
     success,
 )
 
@@ -74,7 +74,7 @@ class TestAFollowerWithAFullDisk:
 
 class TestALeader:
     def test_declined_entries_are_resent_only_when_space_is_free(self) -> None:
-        peer = leader_of_all(log=log_of(1))
+        peer = steady_state_leader(log=log_of(1))
         held = peer.state.log.last.index
         peer.propose()
         request = peer.newest(1)
@@ -90,7 +90,7 @@ class TestALeader:
         assert [each.index for each in peer.newest_append(1).entries] == [held + 1]
 
     def test_a_write_class_is_rejected_only_if_no_majority_has_space(self) -> None:
-        peer = with_free_space(leader_of_all(), SHORT)
+        peer = with_free_space(steady_state_leader(), SHORT)
         assert rejection_causes(peer, WriteClass.ORDINARY) == []
         report(peer, 1, NONE)
         assert rejection_causes(peer, WriteClass.ORDINARY) == ["short", "full"]
@@ -99,13 +99,13 @@ class TestALeader:
         assert rejection_causes(peer, WriteClass.URGENT, 1_500) == []
 
     def test_a_silent_voter_does_not_count_as_having_space(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.wait(peer.state.settings.check_quorum_ms + 1)
         report(peer, 1, SHORT)
         assert rejection_causes(peer, WriteClass.ORDINARY) == ["short"]
 
     def test_entries_that_a_follower_still_lacks_count_against_its_space(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         for member in (1, 2):
             report(peer, member, SHORT)
         peer.propose(bytes(900))

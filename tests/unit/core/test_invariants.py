@@ -21,9 +21,9 @@ from tests.support.core.builders import (
     entry,
     follower,
     leader,
-    leader_of_all,
     log_of,
     snapshot,
+    steady_state_leader,
 )
 from tests.support.core.several import add, change, started
 
@@ -89,7 +89,7 @@ class TestAStep:
 
 def some_leader() -> Peer:
     """Leads term 2; entries 1 to 3 are committed and everywhere, entry 4 is proposed."""
-    peer = leader_of_all(log=log_of(1, 1))
+    peer = steady_state_leader(log=log_of(1, 1))
     peer.propose()
     return peer
 

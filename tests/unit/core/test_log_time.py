@@ -28,11 +28,11 @@ from tests.support.core.builders import (
     entry,
     follower,
     leader,
-    leader_of_all,
     offer,
     rejection,
     requests,
     snapshot,
+    steady_state_leader,
 )
 from tests.support.core.several import Several
 
@@ -116,13 +116,13 @@ class TestNewLeader:
 
 class TestLeader:
     def test_heartbeats_advance_and_carry_the_time(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         assert beats(peer, 10) == 10 * BEAT_MS
         assert peer.newest_append(1).log_time_ms == peer.state.log_time_ms
 
     def test_snapshot_offers_carry_the_time(self) -> None:
         peer = compacted_leader()
-        peer.hello(2, 2)
+        peer.hello(2, 2)  # member 2 announces that it has restarted
         peer.beat()
         request = peer.newest_append(2)
         peer.answer(append_reply(request, success=False, conflict=EntryId(1, 3)), 2, to=peer.newest(2), start=2)
@@ -130,7 +130,7 @@ class TestLeader:
         assert message.log_time_ms == peer.state.log_time_ms == BEAT_MS
 
     def test_a_delayed_event_does_not_turn_time_back(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         beats(peer, 1)
         known_ms = peer.state.log_time_ms
         peer.wait(-50).propose()
@@ -143,7 +143,7 @@ class TestPauses:
     def test_a_pause_of_all_members_adds_at_most_the_maximum_gap(self) -> None:
         """The leader either resumes first, or handles queued answers before it reads its clock."""
         for answers_first in (False, True):
-            peer = leader_of_all()
+            peer = steady_state_leader()
             peer.wait(BEAT_MS).beat()
             before_ms = peer.state.log_time_ms
             peer.wait(20_000)
@@ -159,7 +159,7 @@ class TestPauses:
 
     def test_silent_followers_add_at_most_the_maximum_gap(self) -> None:
         """The leader is awake: time passes for a while, then stands, and the wait is not made up for."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         beats(peer, 1)
         assert beats(peer, 9, answered=False) == GAP_MAX_MS
         assert isinstance(peer.newest(1).envelope.message, AppendEntries)
@@ -171,7 +171,7 @@ class TestAnEntryThatIsDue:
     """In an idle store, the leader appends a no-op when a lease or key is due to expire (schedule 23)."""
 
     def test_a_no_op_is_appended_when_log_time_reaches_the_due_time(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         due_ms = peer.state.log_time_ms + 2 * BEAT_MS
         for beat, last_index in ((1, 0), (2, 1)):
             effects = peer.wait(BEAT_MS).beat(entry_due_ms=due_ms)
@@ -184,7 +184,7 @@ class TestAnEntryThatIsDue:
 
     def test_no_entry_is_appended_while_no_majority_answers(self) -> None:
         """Schedule 26: time stands still for those who could not renew."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         due_ms = peer.state.log_time_ms + GAP_MAX_MS + 1
         for _ in range(2 * GAP_MAX_MS // BEAT_MS):
             peer.wait(BEAT_MS).beat(entry_due_ms=due_ms)
@@ -197,7 +197,7 @@ class TestAnEntryThatIsDue:
         assert peer.state.log.last.index == 0
 
     def test_periodic_no_ops_preserve_the_time_for_the_next_leader(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         stamps = []
         for _ in range(2 * KEPT_MS // BEAT_MS + 2):
             peer.wait(BEAT_MS).beat(entry_due_ms=100 * KEPT_MS)

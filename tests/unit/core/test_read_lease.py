@@ -1,7 +1,8 @@
 """Read leases in the Raft core (ADR 34). During a lease, the leader's server answers reads without asking a majority.
 
-So a new leader commits nothing until the old lease has run out, and followers learn of a commit only after the lease's
-holder has applied it. The tests feed events to one core, with a manual clock.
+That server, a separate process from the core's, is the lease's *holder*. To keep its reads current, a new leader
+commits nothing until the old lease has run out, and followers learn of a commit only after the holder has applied it.
+The tests feed events to one core, with a manual clock.
 """
 
 from __future__ import annotations
@@ -28,7 +29,6 @@ from tests.support.core.builders import (
     append,
     entry,
     follower,
-    leader_of_all,
     log_of,
     offer,
     only,
@@ -36,11 +36,12 @@ from tests.support.core.builders import (
     restored,
     snapshot,
     some,
+    steady_state_leader,
     success,
 )
 
 WAIT_MS = 601
-"""A whole lease on another clock: 500 ms, 20 %, and a millisecond for rounding."""
+"""How long a core waits for a lease to end: the lease's 500 ms * 1.2 for clock drift, plus 1 ms for rounding."""
 LEASE_ENTRY = replace(entry(1, 1, Noop()), read_lease_ms=READ_LEASE_MS)
 NO_ROOM_TO_GROW = FreeSpace(ordinary_bytes=0, exempt_bytes=10**6, urgent_bytes=10**6, is_disk=True, cause="full")
 
@@ -59,7 +60,7 @@ def replicated(peer: Peer) -> int:
 
 def holding() -> Peer:
     """A leader that has just granted a lease, by entry 1."""
-    peer = leader_of_all()
+    peer = steady_state_leader()
     peer.ask_read_lease()
     assert replicated(peer) == 1
     return peer
@@ -85,13 +86,14 @@ def assert_commits_after(peer: Peer, wait_ms: int) -> None:
 
 
 def announced(peer: Peer) -> int:
+    """Returns the commit index that the leader's next heartbeat tells the followers."""
     peer.beat()
     return peer.newest_append(1).leader_commit
 
 
 class TestGrant:
     def test_a_lease_is_granted_when_its_entry_is_committed(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         assert not some(peer.ask_read_lease(7) + peer.sync(), ReadConfirmed)
         assert last_entry(peer).read_lease_ms == READ_LEASE_MS
         assert only(peer.accepted(1), ReadConfirmed) == ReadConfirmed(read_id=7, read_index=1)
@@ -100,31 +102,31 @@ class TestGrant:
         assert follower().ask_read_lease(7) == [ReadRejected(read_id=7, leader=1)]
 
     def test_a_leader_that_steps_down_rejects_the_waiting_request(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.ask_read_lease(7)
         assert only(peer.ask(append(9)), ReadRejected).read_id == 7
 
     def test_one_request_waits_at_a_time(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.ask_read_lease(1)
         assert peer.ask_read_lease(2) == [ReadRejected(read_id=2, leader=0)]
         peer.do(ReadAbandoned(now_ms=peer.now_ms, read_id=1))
         assert not some(peer.ask_read_lease(3), ReadRejected)
 
     def test_a_leader_with_a_full_disk_grants_no_lease(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.do(FreeSpaceMeasured(now_ms=peer.now_ms, free_space=NO_ROOM_TO_GROW))
         assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]
 
     def test_a_leader_whose_majority_has_full_disks_grants_no_lease(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         for member in (1, 2):
             peer.answer(replace(success(peer.newest(member)), free_space=NO_ROOM_TO_GROW), member)
         assert peer.ask_read_lease() == [ReadRejected(read_id=1, leader=0)]
 
     def test_later_entries_carry_the_remaining_lease_time(self) -> None:
         peer, lease_times = holding(), []
-        for wait_ms in (1, 240, 360):
+        for wait_ms in (1, 240, 360):  # leaves 600, 360 and 0 ms of WAIT_MS; an entry carries that / 1.2
             peer.wait(wait_ms).propose()
             lease_times.append(last_entry(peer).read_lease_ms)
         assert lease_times == [READ_LEASE_MS, 300, 0]
@@ -155,7 +157,7 @@ class TestNextLeader:
         taken = replace(snapshot(1, 5), read_lease_ms=100)
         peer = restored(term=1, base=taken.last, taken=taken)
         peer.do(PeerStarted(now_ms=peer.now_ms))
-        assert_commits_after(elected_at_once(peer), 121)
+        assert_commits_after(elected_at_once(peer), 121)  # 100 * 1.2 + 1
 
     def test_the_wait_counts_from_the_arrival_of_a_snapshot(self) -> None:
         peer, taken = follower(leader=2), replace(snapshot(1, 5), read_lease_ms=READ_LEASE_MS)
@@ -166,7 +168,7 @@ class TestNextLeader:
     def test_a_new_leaders_entries_carry_its_remaining_wait(self) -> None:
         peer = follower(leader=2)
         peer.ask(append(1, GENESIS_ID, [LEASE_ENTRY]), 2)
-        assert last_entry(elected_at_once(peer.wait(241))).read_lease_ms == 300
+        assert last_entry(elected_at_once(peer.wait(241))).read_lease_ms == 300  # (WAIT_MS - 241) / 1.2
 
     def test_a_leaders_own_leases_do_not_prolong_its_wait(self) -> None:
         peer = follower(leader=2)
@@ -195,11 +197,11 @@ class TestHolderLearnsFirst:
         peer.wait(1).beat()
         assert announced(peer) == 2
 
-    def test_a_renewal_announces_nothing(self, peer: Peer) -> None:
+    def test_renewing_the_lease_does_not_announce_the_unapplied_entry(self, peer: Peer) -> None:
         peer.ask_read_lease()
         assert announced(peer) == 1
 
-    def test_a_later_term_of_the_same_peer_announces_nothing(self, peer: Peer) -> None:
+    def test_reelection_does_not_announce_the_unapplied_entry(self, peer: Peer) -> None:
         peer.do(StepDownRequested(now_ms=peer.now_ms, why="a test", hold_off_ms=0))
         assert announced(elected_at_once(peer)) == 1
 

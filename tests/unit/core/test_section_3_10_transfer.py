@@ -41,7 +41,6 @@ from tests.support.core.builders import (
     follower,
     last_of,
     leader,
-    leader_of_all,
     log_of,
     only,
     pre_candidate,
@@ -51,6 +50,7 @@ from tests.support.core.builders import (
     restored,
     snapshot_of,
     some,
+    steady_state_leader,
 )
 from tests.support.core.several import Several, change, ended, remove, transfer
 
@@ -71,13 +71,13 @@ class TestTheLeader:
     """Bug A15: a target that lacks something cannot win."""
 
     def test_an_up_to_date_target_gets_timeout_now_at_once(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         effects = transfer(peer, directory(2))
         assert timeout_nows(effects) == {2: TimeoutNow(term=2, last_entry=EntryId(2, 3))}
         assert only(effects, SendRequest).after == peer.state.hard_state_seq
 
     def test_a_lagging_target_catches_up_first(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         peer.propose()
         assert not timeout_nows(transfer(peer, directory(2)))
         assert not timeout_nows(peer.accepted(1))
@@ -92,20 +92,20 @@ class TestTheLeader:
         assert set(timeout_nows(peer.accepted(2))) == {2}
 
     def test_the_default_target_is_the_voter_with_the_longest_log(self) -> None:
-        peer = leader_of_all(5, log=LOG)
+        peer = steady_state_leader(5, log=LOG)
         peer.propose()
         peer.accepted(3)
         assert set(timeout_nows(transfer(peer))) == {3}
 
     def test_timeout_now_is_sent_once(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         assert not timeout_nows(peer.beat())
         assert not timeout_nows(peer.accepted(2))
 
     def test_proposals_are_rejected_during_a_transfer(self) -> None:
         """ "The prior leader stops accepting new client requests": else the target may never hold everything."""
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         peer.propose()
         transfer(peer, directory(2))
         before = peer.state.log.last
@@ -118,7 +118,7 @@ class TestTheLeader:
 
     def test_commits_and_reads_continue_during_a_transfer(self) -> None:
         """Bug E5: a read needs a round that a majority answers in this term: no successor can be missed."""
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         peer.propose()
         transfer(peer, directory(2))
         peer.sync()
@@ -128,14 +128,14 @@ class TestTheLeader:
         assert some(peer.accepted(1), ReadConfirmed)
 
     def test_a_reply_with_a_later_term_completes_the_transfer(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         effects = peer.answer(TimeoutNowReply(term=3, campaigns=True), 2, to=peer.newest(2))
         assert (ended(effects).done, ended(effects).why) == (True, TransferEnd.MOVED)
         assert only(effects, RoleChanged).role is Role.FOLLOWER
 
     def test_the_targets_vote_request_completes_the_transfer(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         effects = peer.ask(RequestVote(term=3, last_entry=EntryId(2, 3)), 2)
         assert ended(effects).done
@@ -143,7 +143,7 @@ class TestTheLeader:
 
     def test_a_rejection_or_no_answer_is_tried_again_with_the_next_heartbeat(self) -> None:
         """An immediate retry would loop forever if the target is unreachable."""
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         for end in (
             peer.fail,
@@ -154,10 +154,10 @@ class TestTheLeader:
             assert isinstance(peer.newest(2).envelope.message, TimeoutNow)
 
     def test_a_target_that_restarted_is_told_when_it_has_confirmed_its_log_again(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         peer.fail(peer.newest(2))
-        peer.hello(2, 2)
+        peer.hello(2, 2)  # member 2 announces that it has restarted
         assert not timeout_nows(peer.beat())
         peer.accepted(2, start=2)
         assert set(timeout_nows(peer.beat())) == {2}
@@ -168,9 +168,9 @@ class TestRejectedTransfers:
         ("make", "to", "why"),
         [
             (lambda: follower(log=LOG), directory(2), TransferEnd.NOT_LEADER),
-            (lambda: leader_of_all(log=LOG), directory(7), TransferEnd.NO_SUCH_VOTER),
-            (lambda: leader_of_all(log=LOG), directory(2, wiped=1), TransferEnd.NO_SUCH_VOTER),
-            (lambda: leader_of_all(log=LOG), directory(0), TransferEnd.NO_SUCH_VOTER),
+            (lambda: steady_state_leader(log=LOG), directory(7), TransferEnd.NO_SUCH_VOTER),
+            (lambda: steady_state_leader(log=LOG), directory(2, wiped=1), TransferEnd.NO_SUCH_VOTER),
+            (lambda: steady_state_leader(log=LOG), directory(0), TransferEnd.NO_SUCH_VOTER),
             (lambda: leader(1, log=LOG), None, TransferEnd.NO_SUCH_VOTER),
         ],
     )
@@ -184,7 +184,7 @@ class TestRejectedTransfers:
         assert ended(transfer(group[0], directory(2))).why is TransferEnd.NO_SUCH_VOTER
 
     def test_a_second_transfer_is_rejected_during_the_first(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         assert ended(transfer(peer, directory(1))).why is TransferEnd.ANOTHER_UNDER_WAY
         assert peer.state.leading.transfer.to == directory(2)
@@ -194,7 +194,7 @@ class TestGivingUp:
     """ "If the transfer does not complete after about an election timeout, the prior leader aborts and resumes." """
 
     def test_proposals_are_accepted_again_after_the_timeout(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         assert some(peer.wait(SETTINGS.election_timeout_ms_min - 1).beat(), SendRequest)
         assert some(peer.propose(), ProposalRejected)
@@ -203,19 +203,19 @@ class TestGivingUp:
         assert some(peer.propose(), ProposalStarted)
 
     def test_any_event_after_the_timeout_ends_the_transfer(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         peer.wait(SETTINGS.election_timeout_ms_min)
         assert ended(peer.accepted(1)).why is TransferEnd.GIVEN_UP
 
     def test_stepping_down_for_another_reason_fails_the_transfer(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         transfer(peer, directory(2))
         end = ended(peer.do(StepDownRequested(now_ms=peer.now_ms, why="test", hold_off_ms=0)))
         assert (end.done, end.why) == (False, TransferEnd.STEPPED_DOWN)
 
     def test_a_later_term_before_timeout_now_fails_the_transfer(self) -> None:
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         peer.propose()
         transfer(peer, directory(2))
         end = ended(peer.ask(append(9), 1))
@@ -316,7 +316,7 @@ class TestTheTarget:
 
     def test_a_member_declines_during_its_hold_off(self) -> None:
         """Schedule 13: it stepped down because it cannot serve."""
-        peer = leader_of_all(log=LOG)
+        peer = steady_state_leader(log=LOG)
         peer.do(StepDownRequested(now_ms=peer.now_ms, why="test", hold_off_ms=3_000))
         last = peer.state.log.last
         peer.ask(append(3, last))
@@ -338,7 +338,8 @@ class TestTheTarget:
     def test_a_second_leader_is_rejected(self) -> None:
         assert rejection(follower(log=LOG, leader=1).ask(timeout_now(), 2)) is DropReason.SECOND_LEADER
         assert (
-            rejection(leader_of_all(log=LOG).ask(timeout_now(term=2, end=EntryId(2, 3)), 2)) is DropReason.SECOND_LEADER
+            rejection(steady_state_leader(log=LOG).ask(timeout_now(term=2, end=EntryId(2, 3)), 2))
+            is DropReason.SECOND_LEADER
         )
 
 

@@ -372,7 +372,7 @@ class TestPromotion:
     def test_a_learner_that_just_restarted_is_rejected(self) -> None:
         """Its new process has confirmed nothing yet."""
         peer = ready_leader(3, (3,))
-        peer.hello(3, 2)
+        peer.hello(3, 2)  # member 3 announces that it has restarted
         assert rejected(change(peer, promote(3))).reason is ChangeRejection.LAGS
 
 

@@ -34,11 +34,11 @@ from tests.support.core.builders import (
     entry,
     follower,
     leader,
-    leader_of_all,
     log_of,
     only,
     requests,
     some,
+    steady_state_leader,
 )
 
 
@@ -51,7 +51,7 @@ class TestProposing:
     """ "The leader appends the command to its log as a new entry, then issues AppendEntries RPCs in parallel." """
 
     def test_an_entry_is_written_and_sent_in_parallel(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         effects = peer.propose(b"set x", proposal_id=5)
         (record,) = only(effects, Persist).records
         assert isinstance(record, Append)
@@ -69,7 +69,7 @@ class TestProposing:
     def test_uncommitted_bytes_are_bounded(self) -> None:
         """Bug G12: a leader without a quorum would collect forever."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
-        peer = leader_of_all(settings=room_for_two)
+        peer = steady_state_leader(settings=room_for_two)
         assert some(peer.propose(), ProposalStarted)
         assert some(peer.propose(), ProposalStarted)
         assert peer.propose() == [ProposalRejected(proposal_id=1, reason=ProposalRejection.OVERLOADED, leader=0)]
@@ -80,7 +80,7 @@ class TestProposing:
     def test_urgent_proposals_have_their_own_allowance(self) -> None:
         """A lease renewal must not be rejected because other writes have filled the limit (schedule 25)."""
         full = replace(SETTINGS, uncommitted_bytes_max=ENTRY_OVERHEAD_BYTES + 1)
-        peer = leader_of_all(settings=full)
+        peer = steady_state_leader(settings=full)
         assert some(peer.propose(), ProposalStarted)
         assert only(peer.propose(), ProposalRejected).reason is ProposalRejection.OVERLOADED
         assert some(peer.propose(is_urgent=True), ProposalStarted)
@@ -90,7 +90,7 @@ class TestProposing:
     def test_bytes_that_the_leaders_disk_lacks_are_bounded_too(self) -> None:
         """The followers can commit without the leader's disk, and its pending writes would pile up in memory."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
-        peer = leader_of_all(settings=room_for_two)
+        peer = steady_state_leader(settings=room_for_two)
         for _ in range(2):
             peer.propose()
         for member in (1, 2):
@@ -154,7 +154,7 @@ class TestPacing:
         assert [one.index for one in confirmed[1].entries] == [4]
 
     def test_replicating_runs_ahead_up_to_the_window(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         windows = [[one.index for one in requests(peer.propose(), AppendEntries)[1].entries] for _ in range(3)]
         assert windows == [[1], [2], [3]]
         assert not requests(peer.propose(), AppendEntries)
@@ -163,30 +163,30 @@ class TestPacing:
 
     def test_a_lost_append_is_probed_for_with_the_next_heartbeat(self) -> None:
         """An unreachable member costs one message per heartbeat, not a storm."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         assert peer.fail(peer.newest(1)) == []
         assert [one.index for one in requests(peer.beat(), AppendEntries)[1].entries] == [1]
 
     def test_a_lost_heartbeat_does_not_start_probing(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         peer.beat()
         peer.fail(peer.newest(1))  # the heartbeat
         assert not progress_of(peer, 1).probing
 
     def test_heartbeats_continue_while_appends_are_under_way(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         heartbeat = requests(peer.beat(), AppendEntries)[1]
         assert (heartbeat.entries, heartbeat.prev_entry) == ((), GENESIS_ID)
 
     def test_a_restarted_follower_is_probed_again(self) -> None:
         """What its predecessor acknowledged is durable there, but what was under way to it is gone."""
-        peer = leader_of_all(log=log_of(1, 1))
+        peer = steady_state_leader(log=log_of(1, 1))
         assert progress_of(peer, 1).match_index == 3
         peer.propose()
-        peer.hello(1, start=2)
+        peer.hello(1, start=2)  # member 1 announces that it has restarted
         assert (progress_of(peer, 1).match_index, progress_of(peer, 1).probing) == (0, True)
         assert not progress_of(peer, 1).appends
         peer.accepted(1, start=1)  # the predecessor's answer, late: not listened to
@@ -197,7 +197,7 @@ class TestPacing:
 
     def test_a_followers_restart_does_not_lower_the_commit_index(self) -> None:
         """The new process answers a heartbeat from before the restart, so its match index is below the commit index."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         peer.sync()
         peer.accepted(2)
@@ -224,7 +224,7 @@ class TestAnswers:
         assert progress_of(peer, 1).match_index == 3
 
     def test_a_late_success_does_not_lower_the_match_index(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         first = peer.newest(1)
         peer.propose()
@@ -235,7 +235,7 @@ class TestAnswers:
 
     def test_a_late_rejection_does_not_change_the_progress(self) -> None:
         """Bug B7: the messages overtook each other, the rejection of the second arrives last."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         peer.propose()
         second = peer.newest(1)
@@ -248,7 +248,7 @@ class TestAnswers:
         """Two appends under way, the second arrives first and is rejected; the answer to the first comes first. The
         rejection says nothing new about the log, but what the second carried is not there: nobody else would send it.
         """
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         first = peer.newest(1)
         peer.propose()

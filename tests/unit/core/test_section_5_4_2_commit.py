@@ -1,8 +1,8 @@
 """When the leader commits an entry (Raft §5.4.2), and why it never counts copies of an earlier term's entry.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
-leader's own disk. Labels such as "RF1" refer to docs/internals/hazards.md. Ruaft is the library that this project
-re-creates.
+leader's own disk. `steady_state_leader()` has replicated and committed its whole log. Labels such as "RF1" refer to
+docs/internals/hazards.md. Ruaft is the library that this project re-creates.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ from tests.support.core.builders import (
     elected,
     follower,
     leader,
-    leader_of_all,
     log_of,
     only,
     reply,
     requests,
     restored,
     some,
+    steady_state_leader,
 )
 
 
@@ -37,7 +37,7 @@ class TestCountingReplicas:
     @pytest.mark.parametrize("size", range(1, 8))
     def test_exactly_a_majority_commits_for_every_group_size(self, size: int) -> None:
         """Even sizes too: Ruaft commits with half (RF1)."""
-        peer = leader_of_all(size)
+        peer = steady_state_leader(size)
         peer.propose()
         peer.sync()
         for copies in range(1, size // 2 + 1):  # beside its own
@@ -53,19 +53,19 @@ class TestCountingReplicas:
 
     def test_the_leaders_own_copy_counts_only_when_it_is_durable(self) -> None:
         """Bug B9, dissertation §10.2.1: the leader and one other crash, and both copies must be there."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         assert not some(peer.accepted(1), CommitAdvanced)
         assert only(peer.sync(), CommitAdvanced) == CommitAdvanced(commit_index=1)
 
     def test_followers_can_commit_an_entry_before_the_leaders_copy_is_durable(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         peer.accepted(1)
         assert only(peer.accepted(2), CommitAdvanced) == CommitAdvanced(commit_index=1)
 
     def test_one_member_that_answers_twice_is_one_copy(self) -> None:
-        peer = leader_of_all(5)
+        peer = steady_state_leader(5)
         peer.propose()
         peer.sync()
         request = peer.newest(1)
@@ -74,16 +74,16 @@ class TestCountingReplicas:
         assert peer.state.commit_index == 0
 
     def test_followers_learn_of_a_commit_with_the_next_message(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.propose()
         peer.sync()
         peer.accepted(1)
         assert requests(peer.beat(), AppendEntries)[1].leader_commit == 1
 
-    def test_a_wiped_disk_at_a_members_address_is_no_copy(self) -> None:
-        """S3 lost its disk, and with it the vote that it gave S2 in a later term. If its answer counted,
-        S1 would commit and acknowledge what S2 is about to overwrite."""
-        peer = leader_of_all()
+    def test_an_acknowledgement_from_a_wiped_disk_does_not_count(self) -> None:
+        """Member 2 lost its disk, and with it any vote that it gave member 1 in a later term. If its answer counted,
+        this leader could commit an entry that member 1 is about to overwrite."""
+        peer = steady_state_leader()
         peer.propose()
         peer.sync()
         effects = peer.accepted(2, wiped=1)
@@ -91,9 +91,9 @@ class TestCountingReplicas:
         assert peer.state.commit_index == 0
 
     def test_a_restarted_member_loses_no_commit(self) -> None:
-        """Its progress starts from nothing, the commit index does not go back."""
-        peer = leader_of_all(log=log_of(1, 1))
-        peer.hello(1, start=2)
+        """The leader forgets how much of the log a restarted follower holds, but keeps its commit index."""
+        peer = steady_state_leader(log=log_of(1, 1))
+        peer.hello(1, start=2)  # member 1 announces that it has restarted
         peer.hello(2, start=2)
         peer.sync()
         assert peer.state.commit_index == 3
@@ -124,7 +124,8 @@ class TestFigure8:
 
     def test_an_old_entry_on_a_majority_can_still_be_overwritten(self) -> None:
         """(a) S1 leads term 2 and copies entry 2 to S2. (b) S5 leads term 3 with another entry 2. (c) S1 leads term 4
-        and copies its old entry 2 to S3: on a majority, and not committed. (d) S5 can still win and overwrite it."""
+        and copies its old entry 2 to S3: on a majority, and not committed. (d) S5 can still win and overwrite it.
+        The paper's S1 to S5 are members 0 to 4."""
         old, rival = log_of(1, 2), log_of(1, 3)
         s1 = elected(restored(5, log=old, term=3))  # (c): votes of S2 and S3
         s1.sync()

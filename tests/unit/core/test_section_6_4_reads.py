@@ -22,11 +22,11 @@ from tests.support.core.builders import (
     elected,
     follower,
     leader,
-    leader_of_all,
     log_of,
     only,
     requests,
     some,
+    steady_state_leader,
 )
 
 
@@ -39,14 +39,14 @@ class TestARound:
     """A read is answered when a majority has answered messages sent after it arrived."""
 
     def test_a_read_starts_a_round_at_once(self) -> None:
-        peer = leader_of_all(log=log_of(1, 1))
+        peer = steady_state_leader(log=log_of(1, 1))
         beats = requests(peer.read(), AppendEntries)
         assert set(beats) == {1, 2}
         assert {message.beat for message in beats.values()} == {peer.state.leading.beat}
 
     @pytest.mark.parametrize("size", range(1, 8))
     def test_exactly_a_majority_confirms_for_every_group_size(self, size: int) -> None:
-        peer = leader_of_all(size)
+        peer = steady_state_leader(size)
         found = confirmed(peer.read())
         for member in range(1, size // 2 + 1):
             assert found == []
@@ -54,7 +54,7 @@ class TestARound:
         assert found == [(1, 0)]
 
     def test_the_index_is_the_commit_index_at_arrival(self) -> None:
-        peer = leader_of_all(log=log_of(1, 1))
+        peer = steady_state_leader(log=log_of(1, 1))
         peer.read()
         peer.propose()
         peer.sync()
@@ -69,14 +69,14 @@ class TestARound:
         assert confirmed(peer.rejected(1, EntryId(1, 1))) == [(1, 2)]
 
     def test_appends_confirm_as_well_as_heartbeats(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         peer.propose()
         assert confirmed(peer.accepted(1)) == [(1, 0)]
 
     def test_an_answer_from_before_the_read_confirms_nothing(self) -> None:
         """Bug E3: held back by the network, or a duplicate, its number is that of an earlier round."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.beat()
         late = peer.newest(1)
         peer.read()
@@ -85,19 +85,19 @@ class TestARound:
         assert confirmed(peer.accepted(1)) == [(1, 0)]
 
     def test_one_member_that_answers_twice_is_no_majority(self) -> None:
-        peer = leader_of_all(5)
+        peer = steady_state_leader(5)
         peer.read()
         peer.accepted(1)
         assert confirmed(peer.accepted(1)) == []
         assert confirmed(peer.accepted(2)) == [(1, 0)]
 
     def test_the_answers_of_a_wiped_disk_confirm_nothing(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         assert confirmed(peer.accepted(1, wiped=1)) == []
 
     def test_a_later_round_replaces_a_lost_round(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         peer.beat()
         assert confirmed(peer.accepted(1)) == [(1, 0)]
@@ -107,7 +107,7 @@ class TestSharedRounds:
     """ "Reads that arrive during a round share the next." One round is under way at a time."""
 
     def test_reads_during_a_round_send_nothing_and_are_answered_together(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read(1)
         first = peer.newest(1)
         assert peer.read(2) == []
@@ -118,7 +118,7 @@ class TestSharedRounds:
         assert confirmed(peer.accepted(2)) == [(2, 0), (3, 0)]
 
     def test_a_late_read_is_not_confirmed_by_the_round_before_it(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read(1)
         first_to_1, first_to_2 = peer.newest(1), peer.newest(2)
         peer.read(2)
@@ -126,7 +126,7 @@ class TestSharedRounds:
         assert confirmed(peer.accepted(2, first_to_2)) == []
 
     def test_an_abandoned_read_is_forgotten_and_the_next_round_starts(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read(1)
         peer.read(2)
         effects = peer.do(ReadAbandoned(now_ms=peer.now_ms, read_id=1))
@@ -134,7 +134,7 @@ class TestSharedRounds:
         assert confirmed(peer.accepted(1)) == [(2, 0)]
 
     def test_the_number_of_waiting_reads_is_bounded(self) -> None:
-        peer = leader_of_all(settings=replace(SETTINGS, reads_waiting_max=2))
+        peer = steady_state_leader(settings=replace(SETTINGS, reads_waiting_max=2))
         peer.read(1)
         peer.read(2)
         assert peer.read(3) == [ReadRejected(read_id=3, leader=0)]
@@ -184,7 +184,7 @@ class TestNoAuthority:
         assert follower(leader=2).read() == [ReadRejected(read_id=1, leader=2)]
 
     def test_a_new_term_rejects_waiting_reads(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read(1)
         peer.read(2)
         effects = peer.ask(RequestVote(term=9, last_entry=EntryId(8, 8)))
@@ -194,18 +194,18 @@ class TestNoAuthority:
         ]
 
     def test_check_quorum_rejects_waiting_reads(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         effects = peer.wait(SETTINGS.check_quorum_ms + 1).beat()
         assert only(effects, ReadRejected)
 
     def test_an_isolated_leader_confirms_no_read(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         assert not any(confirmed(peer.wait(100).beat()) for _ in range(10))
 
     def test_an_answer_of_a_later_term_deposes_and_does_not_confirm(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         effects = peer.answer(append_reply(peer.newest_append(1), success=False, term=2), 1)
         assert confirmed(effects) == []
@@ -213,7 +213,7 @@ class TestNoAuthority:
 
     def test_an_answer_of_an_earlier_leadership_does_not_confirm_in_the_next(self) -> None:
         """Rounds are numbered from one in each term, so a number alone would not tell them apart."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         for _ in range(5):
             peer.beat()
         late = peer.newest(1)
@@ -226,7 +226,7 @@ class TestNoAuthority:
 
 def test_reads_are_answered_in_the_order_of_their_rounds() -> None:
     """Mixed: reads before and during rounds, answers late, lost and doubled; each is answered once, in order."""
-    peer: Peer = leader_of_all(5)
+    peer: Peer = steady_state_leader(5)
     answered: list[int] = []
     for read_id in range(1, 9):
         answered += [read for read, _ in confirmed(peer.read(read_id))]

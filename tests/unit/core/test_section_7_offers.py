@@ -20,7 +20,6 @@ from tests.support.core.builders import (
     compacted_leader,
     directory,
     elected,
-    leader_of_all,
     log_of,
     offer,
     offer_reply,
@@ -28,6 +27,7 @@ from tests.support.core.builders import (
     requests,
     restored,
     snapshot,
+    steady_state_leader,
 )
 
 TEN = log_of(*[1] * 10)
@@ -101,7 +101,7 @@ class TestTheLeader:
     @pytest.mark.parametrize("lost_first", [True, False], ids=["probed", "fed"])
     def test_a_member_whose_entries_are_compacted_meanwhile_gets_an_offer(self, lost_first):
         """Bug C13."""
-        peer = leader_of_all(log=TEN)
+        peer = steady_state_leader(log=TEN)
         peer.stored(snapshot(1, 10))
         for _ in range(5):
             peer.propose()
@@ -143,7 +143,7 @@ class TestTheLeader:
     @staticmethod
     def reject_from_old_log(peer: Peer) -> list[Effect]:
         """Restarts member 2 from an older disk, and lets it report that its log ends at index 3."""
-        peer.hello(2, 2)
+        peer.hello(2, 2)  # member 2 announces that it has restarted
         peer.beat()
         request = peer.newest(2)
         rejection = append_reply(request.envelope.message, success=False, conflict=EntryId(1, 3))

@@ -34,7 +34,6 @@ from tests.support.core.builders import (
     follower,
     last_of,
     leader,
-    leader_of_all,
     log_of,
     offer,
     only,
@@ -43,6 +42,7 @@ from tests.support.core.builders import (
     restored,
     snapshot,
     some,
+    steady_state_leader,
 )
 
 TEN = log_of(*[1] * 10)
@@ -53,21 +53,21 @@ class TestCompaction:
     (Raft §7). We keep those since the snapshot before (ADR 10)."""
 
     def test_the_first_snapshot_compacts_nothing(self):
-        peer = leader_of_all(log=TEN)
+        peer = steady_state_leader(log=TEN)
         effects = peer.stored(snapshot(1, 5))
         assert not some(effects, Compact)
         assert peer.state.log.base == GENESIS_ID
         assert peer.state.snapshot == snapshot(1, 5)
 
     def test_the_second_snapshot_compacts_up_to_the_first(self):
-        peer = leader_of_all(log=TEN)
+        peer = steady_state_leader(log=TEN)
         peer.stored(snapshot(1, 5))
         assert only(peer.stored(snapshot(1, 9)), Compact).to == 5
         assert peer.state.log.base == EntryId(1, 5)
         assert peer.state.log.entry_at(6) == TEN[5]
 
     def test_on_request_the_log_is_compacted_up_to_the_newest_snapshot(self):
-        peer, request = leader_of_all(log=TEN), CompactionRequested(now_ms=0)
+        peer, request = steady_state_leader(log=TEN), CompactionRequested(now_ms=0)
         assert not some(peer.do(request), Compact), "there is no snapshot"
         peer.stored(snapshot(1, 9))
         assert only(peer.do(request), Compact).to == 9
@@ -100,7 +100,7 @@ class TestCompaction:
         assert peer.state.snapshot == snapshot(1, 8)
 
     def test_terms_that_begin_before_the_base_are_still_known(self):
-        peer = leader_of_all(log=log_of(1, 1, 3, 3, 3, 4))
+        peer = steady_state_leader(log=log_of(1, 1, 3, 3, 3, 4))
         peer.stored(snapshot(3, 4))
         peer.stored(snapshot(4, 6))
         log = peer.state.log
@@ -374,7 +374,7 @@ class TestTheLogChangesDuringAFetch:
 
     def test_a_stored_snapshot_does_not_advance_a_leaders_commit_index(self):
         """The member began the fetch as a follower, and has been elected since."""
-        peer = leader_of_all(log=TEN)
+        peer = steady_state_leader(log=TEN)
         peer.propose()
         assert peer.stored(snapshot(2, peer.state.log.last.index)) == []
         assert peer.state.commit_index < peer.state.log.last.index

@@ -2,8 +2,9 @@
 
 Pre-vote (dissertation §9.6) keeps a disconnected member from raising the term. Stickiness (§4.2.3) makes voters reject
 pre-votes while they hear a leader. Check quorum (§6.2) makes an isolated leader step down. News of a leader's restart
-or death starts an election early. The tests feed events to one core, and check the effects. Labels such as "bug A12"
-refer to docs/internals/hazards.md. Ruaft is the library that this project re-creates.
+or death starts an election early. The tests feed events to one core, and check the effects. `peer.hello(n, start=2)`
+reports that member n has restarted. Labels such as "bug A12" refer to docs/internals/hazards.md. Ruaft is the library
+that this project re-creates.
 """
 
 from __future__ import annotations
@@ -40,7 +41,6 @@ from tests.support.core.builders import (
     elected,
     follower,
     leader,
-    leader_of_all,
     log_of,
     only,
     pre_candidate,
@@ -48,6 +48,7 @@ from tests.support.core.builders import (
     requests,
     restored,
     some,
+    steady_state_leader,
 )
 
 LOG = log_of(1, 1)
@@ -262,7 +263,7 @@ class TestCheckQuorum:
 
     def test_a_leader_without_a_majority_steps_down(self) -> None:
         """Bug A14: it can send, but hears nobody; stickiness alone would keep it forever (Ruaft's RF11)."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.wait(SETTINGS.check_quorum_ms).beat()
         assert peer.state.role is Role.LEADER
         effects = peer.wait(1).beat()
@@ -273,7 +274,7 @@ class TestCheckQuorum:
 
     @pytest.mark.parametrize(("size", "answering", "stays"), [(3, 1, True), (4, 1, False), (4, 2, True), (5, 2, True)])
     def test_the_leader_counts_itself_for_every_group_size(self, size: int, answering: int, stays: bool) -> None:
-        peer = leader_of_all(size)
+        peer = steady_state_leader(size)
         peer.wait(SETTINGS.check_quorum_ms)
         for member in range(1, answering + 1):
             peer.accepted(member)
@@ -309,7 +310,7 @@ class TestSteppingDownOnRequest:
 
     def test_the_leader_steps_down_and_does_not_campaign_during_the_hold_off(self) -> None:
         """Schedule 13: otherwise it wins again and again."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         assert only(self.request(peer), RoleChanged).why == "no application"
         assert not some(peer.wait(2_999).time_out(), SendRequest)
         assert some(peer.wait(1).time_out(), SendRequest)
@@ -355,7 +356,7 @@ class TestRuaftsDeadlock:
     def test_a_half_connected_leader_with_an_old_term_ends_too(self) -> None:
         """Bug A13: B's term is above its leader's, so B takes nothing from it. Its rejection carries the term,
         the leader steps down, and the next election includes B."""
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.answer(append_reply(append(1), success=False, term=6), 1)
         assert (peer.state.role, peer.state.current_term) == (Role.FOLLOWER, 6)
         elected(peer)

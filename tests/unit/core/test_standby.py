@@ -131,7 +131,7 @@ class TestTheActiveVoters:
 
     def test_a_member_that_is_being_probed_does_not_count_as_active(self) -> None:
         peer = steady()
-        peer.hello(1, start=2)
+        peer.hello(1, start=2)  # member 1 announces that it has restarted
         assert set(entries_sent(peer.propose())) == {1, 2}
 
     def test_a_member_with_a_full_disk_does_not_count_as_active(self) -> None:

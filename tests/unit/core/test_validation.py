@@ -41,13 +41,13 @@ from tests.support.core.builders import (
     follower,
     incarnation,
     leader,
-    leader_of_all,
     log_of,
     pre_candidate,
     rejection,
     restored,
     snapshot_of,
     some,
+    steady_state_leader,
 )
 from tests.support.core.several import add, change, promote, remove, transfer
 
@@ -75,7 +75,7 @@ class TestForeignMessages:
 
     def peer(self) -> Peer:
         peer = follower(log=LOG, term=2)
-        peer.hello(1, start=3)
+        peer.hello(1, start=3)  # member 1 announces that it has restarted
         return peer
 
     @pytest.mark.parametrize(("strange", "reason"), STRANGERS)
@@ -160,7 +160,7 @@ class TestMalformed:
         assert effects == [Dropped(sender=1, reason=DropReason.MALFORMED)]
 
     def test_a_second_leader_of_our_term_is_rejected(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         assert rejection(peer.ask(append(1))) is DropReason.SECOND_LEADER
         assert peer.state.role is Role.LEADER
 
@@ -202,7 +202,7 @@ class TestAnswersThatCannotBe:
         assert peer.newest_append(1).entries
 
     def test_a_reply_cannot_confirm_a_future_round(self) -> None:
-        peer = leader_of_all()
+        peer = steady_state_leader()
         peer.read()
         early = replace(append_reply(peer.newest_append(1), success=True), beat=10**9)
         peer.answer(early)
@@ -278,7 +278,7 @@ STATES = {
     "pre-candidate": lambda: pre_candidate(follower(log=LOG, term=2, commit=2)),
     "candidate": lambda: candidate(follower(log=LOG, term=2)),
     "leader": lambda: leader(log=log_of(1, 1)),
-    "leader of all": lambda: leader_of_all(log=log_of(1, 1)),
+    "leader of all": lambda: steady_state_leader(log=log_of(1, 1)),
     "alone": lambda: leader(1),
 }
 

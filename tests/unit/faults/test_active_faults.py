@@ -69,7 +69,7 @@ def test_a_second_fault_on_the_same_target_first_undoes_the_earlier_fault() -> N
     assert limit == [7]
 
 
-def test_different_faults_end_independently() -> None:
+def test_a_new_fault_replaces_only_its_namesake_and_end_all_undoes_the_rest() -> None:
     active, undone = ActiveFaults(), Queue[str]()
     active.begin("slow 1", fake_fault(undone, "first"), 60.0)
     active.begin("slow 1", fake_fault(undone, "second"), 60.0)

@@ -1,6 +1,7 @@
 """`store.aio`, the asyncio client: it matches the blocking client, and a cancellation says what was sent.
 
-The servers run in this process, without a network.
+The servers run in this process, without a network. While `servers.holding` is set, requests wait unanswered until the
+test releases them.
 """
 
 from __future__ import annotations

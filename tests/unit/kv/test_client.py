@@ -1,6 +1,7 @@
 """`kv.Client`: the basic calls, their `submit_*` futures, pickled values, pickling the client, and recording.
 
-The servers run in this process, without a network.
+The servers run in this process, without a network. While `servers.holding` is set, requests wait unanswered until the
+test releases them.
 """
 
 from __future__ import annotations

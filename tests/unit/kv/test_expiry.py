@@ -1,7 +1,7 @@
 """Keys with `ttl_s` expire by log time, and one log entry removes only a bounded number of them.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). The second half applies commands directly to
-a `KVMachine`.
+a `KVMachine`. *Log time* is the clock that leaders stamp on log entries.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """With full disks, writes that add data raise `DiskFull`, but deletes, locks and queue consumers keep working.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). They reject every write of the ordinary class
-here.
+here. `await done(x)` awaits `x` only with `store.aio`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A finished client operation leaves no reference cycle, so its value is freed without a garbage collection.
 
 Cycles would hold memory beyond `waiting_bytes_max`, and collections would take a sixth of a busy client's time. The
-tests use `gc.DEBUG_SAVEALL` to see what only the collector can free.
+tests use `gc.DEBUG_SAVEALL` to see what only the collector can free. While `servers.holding` is set, requests wait
+unanswered until the test releases them.
 """
 
 from __future__ import annotations

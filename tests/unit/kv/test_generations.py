@@ -2,7 +2,8 @@
 
 Each scan, transaction, watch, version or permit from before must either raise a clear error or start afresh. `store` is
 a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with blocking
-calls, and with `store.aio`.
+calls, and with `store.aio`. `await done(x)` awaits `x` only with `store.aio`. `outside(f)` runs `f` outside the current
+transaction.
 """
 
 from __future__ import annotations
@@ -123,6 +124,8 @@ class TestACallOfSeveralRequests:
 
 
 class TestAFlush:
+    """`flush` promises that all earlier writes are archived, so it must raise if a restore may have lost some."""
+
     @pytest.mark.parametrize("writes_again", [False, True])
     def test_flush_reports_lost_writes_once(self, api: Api, reset_store: GoBack, writes_again: bool) -> None:
         api.run(api.store.put, "a", "lost")
@@ -137,11 +140,13 @@ class TestAFlush:
     def test_flush_reports_a_recovery_by_the_same_process_but_not_a_deletion(
         self, store: kv.Client, servers: WatchedServers, reset_store: GoBack, is_recovery: bool
     ) -> None:
+        """Recovering and deleting a store both call `end_clients`. A recovery may lose writes that the user wants to
+        keep, so the next flush must raise, even if another client has seen the new generation first."""
         store.put("a", "lost")
         end_clients(store.group, keep_unflushed=is_recovery)
         reset_store()
-        with kv.Client(store.group, make_client=lambda: GroupClient(store.group, servers)) as of_the_recovery:
-            of_the_recovery.get("a")
+        with kv.Client(store.group, make_client=lambda: GroupClient(store.group, servers)) as other_client:
+            other_client.get("a")
         with pytest.raises(kv.GenerationChanged) if is_recovery else nullcontext():
             store.flush()
         store.flush()

@@ -1,7 +1,7 @@
 """`timeout_s=None` means no limit, and an omitted timeout means that of the client or of the lock or barrier.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Setting `servers.holding` simulates an
-outage.
+outage. `await done(x)` awaits `x` only with `store.aio`.
 """
 
 from __future__ import annotations

@@ -46,10 +46,10 @@ from tests.support.core.builders import (
     directory,
     entry,
     incarnation,
-    leader_of_all,
     offer,
     restored,
     snapshot,
+    steady_state_leader,
 )
 from tests.unit.peer import snapshot_bench
 from tests.unit.peer.snapshot_bench import CONFIG, DUE, TEN
@@ -305,7 +305,7 @@ class TestTakingASnapshot:
 
     def test_no_snapshot_while_state_hashes_disagree(self) -> None:
         """Schedule 8: nobody knows yet whose state is the right one."""
-        bench = Bench(leader_of_all(log=TEN))
+        bench = Bench(steady_state_leader(log=TEN))
         bench.attach(9)
         for member in (0, 1):
             checkpoint = Checkpoint(index=LogIndex(9), state_hash=bytes([member] * 16))
@@ -391,7 +391,7 @@ class TestTakingASnapshot:
 
     def test_a_full_log_takes_writes_again_once_a_snapshot_covers_it(self) -> None:
         """The first snapshot does not shrink the log yet, which is kept from the previous snapshot on."""
-        bench = Bench(leader_of_all(log=TEN))
+        bench = Bench(steady_state_leader(log=TEN))
         bench.attach(9)
         bench.engine.log_bytes = CONFIG.log_bytes_max
         bench.engine.propose(1, b"x")
@@ -409,7 +409,7 @@ class TestTakingASnapshot:
         assert isinstance(bench.ports.proposed[2], Started)
 
     def test_capacity_is_not_recomputed_for_each_entry_until_it_may_be_short(self) -> None:
-        bench = Bench(leader_of_all(log=TEN))
+        bench = Bench(steady_state_leader(log=TEN))
         engine = bench.engine
         engine.tick()
         with mock.patch.object(engine.capacity, "update", wraps=engine.capacity.update) as update:

@@ -147,6 +147,8 @@ class TestEntry:
 
 
 class TestFragments:
+    """A *fragment* is one byte string in an encoded list, such as one command of a batch."""
+
     @given(st.lists(st.binary(max_size=50), max_size=50), st.binary(max_size=5))
     def test_fragments_round_trip(self, fragments: list[bytes], before: bytes) -> None:
         assert split_fragments(before + join_fragments(fragments), len(before)) == fragments
@@ -190,7 +192,7 @@ class TestFragments:
             tracemalloc.stop()
         assert peak_bytes < 30 * count, "an object takes 50 bytes and more"
 
-    def test_a_false_length_allocates_no_memory(self) -> None:
+    def test_a_list_that_declares_more_items_than_it_holds_is_malformed(self) -> None:
         with pytest.raises(Malformed):
             split_fragments(b"\xdd\x7f\xff\xff\xff" * 300)
 
@@ -229,7 +231,7 @@ class TestCalls:
         assert decode_query(encode_query(query)) == query
 
     @pytest.mark.parametrize("data", [b"", b"\x01", b"\x01" * 100, b"\x02", "text"])
-    def test_another_version_is_rejected(self, data: bytes) -> None:
+    def test_a_call_that_does_not_begin_with_the_current_version_byte_is_malformed(self, data: bytes) -> None:
         for decode in (decode_submit, decode_query):
             with pytest.raises(Malformed):
                 decode(data)

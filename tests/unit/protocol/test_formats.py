@@ -1,6 +1,7 @@
 """The encoding of an application's messages and settings: round trips, and `Malformed` for invalid input.
 
-The last tests cover `create_machine`, which builds a state machine from those settings.
+The *application* is the actor that runs a member's state machine; it exchanges messages with its Raft peer and with
+clients. The last tests cover `create_machine`, which builds a state machine from those settings.
 """
 
 from __future__ import annotations
@@ -126,6 +127,9 @@ class TestAnApplyCall:
             with pytest.raises(Malformed):
                 application_messages.decode_apply(wrong)
 
+
+class TestSettings:
+    def test_golden_bytes(self) -> None:
         settings_bytes = encode_settings(ApplicationSettings(sessions=SessionLimits(), machine=b"m"))
         assert settings_bytes.hex() == "039294cd8000ce00800000ce000186a0ce0036ee80c4016d"
 

@@ -69,7 +69,7 @@ def test_a_slow_task_delays_no_result_and_no_free_slot(app: App, slow: Gate) -> 
 
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_slow_task_delays_no_retry(apps: Apps, app: App, slow: Gate, kv_clock: ManualClock, is_full: bool) -> None:
-    hasty, factors = apps(own={"backoff_s": (0.05, 0.05)}), iter([0, 1])
+    hasty, factors = apps(adapter_options={"backoff_s": (0.05, 0.05)}), iter([0, 1])
     task = app.enqueue("invert", 2)
     if is_full:
         app.store.set_quota(1)
@@ -112,7 +112,7 @@ def test_items_that_are_no_tasks_do_not_wait_for_a_slow_one(app: App, slow: Gate
     task = app.enqueue("id", -1)
     app.start(4, slow=slow, id=abs)
     assert app.ended(task) == ("SUCCESS", 1)
-    until(lambda: len(app.letters("bad")) == 2)
+    until(lambda: len(app.arguments_in("bad")) == 2)
     assert app.store.get("serve/records/q/slow")["runs"] == 0, "handing the claim back has cost no run"
 
 
@@ -203,11 +203,11 @@ def test_a_revoked_task_that_has_expired_gets_no_record_and_no_dead_letter(
     app.start(2, wait=gate)
     until(lambda: [report["running"] for report in app.metrics()["consumers"].values()] == [1] and bool(gate.entered))
     gate.open()
-    assert (app.ended(other)[0], app.store.count("serve/records/"), app.letters("bad")) == ("SUCCESS", 1, [])
+    assert (app.ended(other)[0], app.store.count("serve/records/"), app.arguments_in("bad")) == ("SUCCESS", 1, [])
 
 
 def test_items_with_a_key_and_no_record_become_dead_letters(app: App, kv_clock: ManualClock) -> None:
     for key in "abc":
         app.queue.put(key, key=key)
     app.start(3)
-    until(lambda: kv_clock.advance(0.1) or len(app.letters("bad")) == 3)
+    until(lambda: kv_clock.advance(0.1) or len(app.arguments_in("bad")) == 3)

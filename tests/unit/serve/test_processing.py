@@ -1,7 +1,8 @@
 """How a consumer processes a Ray Serve task: results, retries, cancellation, time limits, a full store, crashes.
 
 `app` is a task queue on the in-memory `kv_store`, and `app.start(name=handler)` starts a consumer. A `Gate` is a
-handler that blocks until the test opens it.
+handler that blocks until the test opens it. A *dead letter* reports a task that was given up: in the queue "failed" if
+the task failed, and in "bad" if it could not be run at all.
 """
 
 from __future__ import annotations
@@ -72,20 +73,20 @@ ASYNC_FORMS = {
 
 
 @pytest.fixture(params=ASYNC_FORMS)
-def form(request: pytest.FixtureRequest) -> Any:
-    """Makes a handler of a coroutine function."""
+def async_handler(request: pytest.FixtureRequest) -> Any:
+    """Wraps a coroutine function as a handler. The test runs once for each of `ASYNC_FORMS`."""
     return ASYNC_FORMS[request.param]
 
 
 @pytest.fixture(params=["plain", "async", "decorated"])
-def kind(request: pytest.FixtureRequest) -> Any:
-    """Makes a handler of a plain function."""
+def any_handler(request: pytest.FixtureRequest) -> Any:
+    """Wraps a plain function as a handler. The test runs with a plain, an async and a decorated async handler."""
     return lambda handler: handler if request.param == "plain" else ASYNC_FORMS[request.param](as_coroutine(handler))
 
 
 class TestResults:
-    def test_a_handler_gets_the_arguments_and_gives_the_result(self, app: App, kind: Any) -> None:
-        app.start(pair=kind(lambda a, b: {a, b}))
+    def test_a_handler_gets_the_arguments_and_gives_the_result(self, app: App, any_handler: Any) -> None:
+        app.start(pair=any_handler(lambda a, b: {a, b}))
         assert app.ended(app.enqueue("pair", 1, kwargs={"b": 2})) == ("SUCCESS", {1, 2})
         assert app.queue.state().unfinished == 0
 
@@ -103,7 +104,7 @@ class TestResults:
     ) -> None:
         app.start(make=lambda: result)
         status, failure = app.ended(app.enqueue("make"))
-        assert (status, error.matches(failure), len(app.letters("failed"))) == ("FAILURE", True, 1)
+        assert (status, error.matches(failure), len(app.arguments_in("failed"))) == ("FAILURE", True, 1)
 
     def test_a_task_costs_its_consumer_one_read(self, app: App, monkeypatch: pytest.MonkeyPatch) -> None:
         def counted(group: MemoryGroup, member_id: MemberId, data: bytes) -> bytes:
@@ -129,7 +130,7 @@ class TestResults:
         assert (type(result), str(result)) == (TwoArguments, "404 gone")
 
     @pytest.mark.parametrize(
-        ("failure", "own", "text"),
+        ("failure", "options", "text"),
         [
             (ValueError(OnlyItsWriterReads()), {}, "ValueError: <tests.support"),
             (ValueError(threading.Lock()), {}, "ValueError: <unlocked"),
@@ -139,10 +140,10 @@ class TestResults:
         ids=["unreadable", "no pickle", "too large", "forbidden"],
     )
     def test_an_exception_that_cannot_be_stored_keeps_its_text(
-        self, apps: Apps, failure: Exception, own: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch
+        self, apps: Apps, failure: Exception, options: dict[str, Any], text: str, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr(LOG, "disabled", True)  # xdist cannot send a report whose log has a lone surrogate
-        app = apps(max_retries=0, own=own)
+        app = apps(max_retries=0, adapter_options=options)
         app.start(fail=raising(failure))
         status, result = app.ended(app.enqueue("fail", bytes(2**19)))
         assert (status, type(result), app.store.queue("serve/failed").qsize()) == ("FAILURE", serve.TaskFailed, 1)
@@ -151,7 +152,7 @@ class TestResults:
 
 class TestAFullStore:
     def test_a_large_result_waits_for_free_space(self, apps: Apps, caplog: pytest.LogCaptureFixture) -> None:
-        app, calls = apps(own={"store_full_timeout_s": 3600}), []
+        app, calls = apps(adapter_options={"store_full_timeout_s": 3600}), []
         task = app.enqueue("make")
         app.store.set_quota(1)
         app.start(make=lambda: calls.append(1) or bytes(5000))
@@ -161,7 +162,7 @@ class TestAFullStore:
         assert (app.ended(task), calls) == (("SUCCESS", bytes(5000)), [1])
 
     def test_small_results_and_retries_need_no_free_space(self, apps: Apps) -> None:
-        app, outcomes = apps(own={"backoff_s": (0, 0), "store_full_timeout_s": 3600}), iter([0, 0, 1])
+        app, outcomes = apps(adapter_options={"backoff_s": (0, 0), "store_full_timeout_s": 3600}), iter([0, 0, 1])
         task = app.enqueue("invert")
         app.store.set_quota(1)
         app.start(invert=lambda: 1 / next(outcomes))
@@ -169,7 +170,7 @@ class TestAFullStore:
 
     def test_a_full_store_is_drained_whatever_its_tasks_end_in(self, apps: Apps) -> None:
         """The names are as short as can be, so each item frees the least."""
-        app, calls = apps(max_retries=0, own={"store_full_timeout_s": 0.01}), []
+        app, calls = apps(max_retries=0, adapter_options={"store_full_timeout_s": 0.01}), []
         for name in "abcd":
             app.enqueue(name, task_id=name)
         app.cancel("d")
@@ -184,18 +185,20 @@ class TestAFullStore:
         assert "no handler named 'c'" in str(ends[2][1])
 
     def test_a_full_queue_of_dead_letters_holds_up_no_task(self, apps: Apps) -> None:
-        app = apps(max_retries=0, own={"store_full_timeout_s": 0})
+        app = apps(max_retries=0, adapter_options={"store_full_timeout_s": 0})
         app.store.queue("serve/failed", maxsize=1).put([["earlier"], {}])
         app.start(fail=raising(KeyError()))
-        assert (app.ended(app.enqueue("fail"))[0], app.letters("failed")) == ("FAILURE", [["earlier"]])
+        assert (app.ended(app.enqueue("fail"))[0], app.arguments_in("failed")) == ("FAILURE", [["earlier"]])
 
     @pytest.mark.parametrize("kv_store_options", [{"config": kv.Config(limits=kv.Limits(value_bytes_max=2000))}])
     def test_a_failure_ends_its_task_in_a_store_of_small_values(self, apps: Apps) -> None:
-        app = apps(max_retries=0, own={"store_full_timeout_s": 3600})
+        app = apps(max_retries=0, adapter_options={"store_full_timeout_s": 3600})
         app.start(fail=raising(ValueError("x" * 5000)))
         assert str(app.ended(app.enqueue("fail"))[1]).startswith("ValueError: xxx")
 
     def test_a_consumer_waits_once_for_each_shortage(self) -> None:
+        """A full store rejects a result at each of these times. 60 s without a rejection end a *shortage*, so one
+        begins at 0 and another at 300. The consumer may wait during the first 100 s of each."""
         shortage = Shortage(timeout_s=100)
         times_s = [0, 50, 99, 100, 101, 150, 300, 350, 400]
         assert [now_s for now_s in times_s if not shortage.may_wait(now_s)] == [100, 101, 150, 400]
@@ -203,10 +206,10 @@ class TestAFullStore:
 
 class TestRetries:
     def test_the_pause_doubles_and_then_the_task_is_a_dead_letter(
-        self, apps: Apps, kv_clock: ManualClock, kind: Any
+        self, apps: Apps, kv_clock: ManualClock, any_handler: Any
     ) -> None:
-        app, calls = apps(own={"backoff_s": (2, 5)}), []
-        app.start(invert=kind(lambda n, unit: calls.append(n) or 1 / n))
+        app, calls = apps(adapter_options={"backoff_s": (2, 5)}), []
+        app.start(invert=any_handler(lambda n, unit: calls.append(n) or 1 / n))
         task = app.enqueue("invert", 0, kwargs={"unit": "m"})
         for pause_s in (2, 4, 5):
             until(lambda: app.queue.state().delayed == 1)
@@ -214,7 +217,7 @@ class TestRetries:
             kv_clock.advance(pause_s)
         status, failure = app.ended(task)
         assert (status, type(failure), calls, app.queue.state().items) == ("FAILURE", ZeroDivisionError, [0] * 4, [])
-        [[*letter, trace]] = app.letters("failed")
+        [[*letter, trace]] = app.arguments_in("failed")
         assert letter == [task, "ZeroDivisionError: division by zero", "[0]", "{'unit': 'm'}"]
         assert trace.startswith("Traceback")
 
@@ -226,9 +229,11 @@ class TestRetries:
         until(lambda: got == [task])
 
     @pytest.mark.parametrize("failure", [SystemExit(1), asyncio.CancelledError(), StopIteration()], ids=repr)
-    def test_no_exception_of_a_handler_ends_its_consumer(self, apps: Apps, kind: Any, failure: BaseException) -> None:
+    def test_no_exception_of_a_handler_ends_its_consumer(
+        self, apps: Apps, any_handler: Any, failure: BaseException
+    ) -> None:
         app = apps(max_retries=0, failed_task_queue_name=None)
-        app.start(fail=kind(raising(failure)), id=abs)
+        app.start(fail=any_handler(raising(failure)), id=abs)
         assert app.ended(app.enqueue("fail"))[0] == "FAILURE"
         assert app.ended(app.enqueue("id", 1)) == ("SUCCESS", 1)
 
@@ -237,20 +242,20 @@ class TestUnprocessable:
     def test_a_task_without_a_handler_fails(self, app: App) -> None:
         app.start(id=abs)
         status, failure = app.ended(task := app.enqueue("other", 1, kwargs={"a": 2}))
-        assert (status, type(failure), app.letters("failed")) == ("FAILURE", serve.TaskUnprocessable, [])
-        [[name, task_id, args, message, kwargs]] = app.letters("bad")
+        assert (status, type(failure), app.arguments_in("failed")) == ("FAILURE", serve.TaskUnprocessable, [])
+        [[name, task_id, args, message, kwargs]] = app.arguments_in("bad")
         assert (name, task_id, args, kwargs) == ("other", task, "[1]", "{'a': 2}")
         assert "no handler named 'other'" in message
 
     def test_a_task_with_unreadable_arguments_fails(self, app: App) -> None:
         app.start(id=abs)
         assert type(app.ended(app.enqueue("id", OnlyItsWriterReads()))[1]) is serve.TaskUnprocessable
-        assert len(app.letters("bad")) == 1
+        assert len(app.arguments_in("bad")) == 1
 
     def test_an_item_that_is_not_a_task_becomes_a_dead_letter(self, app: App) -> None:
         app.queue.put("stray")
         app.start(id=abs)
-        until(lambda: [letter[2] for letter in app.letters("bad")] == ["['stray']"])
+        until(lambda: [letter[2] for letter in app.arguments_in("bad")] == ["['stray']"])
 
     def test_a_task_of_a_later_format_stays_in_its_queue(self, app: App) -> None:
         app.store.put(f"serve/records/q/{app.enqueue('id', 1)}", {"format": 2})
@@ -260,7 +265,9 @@ class TestUnprocessable:
 
 
 class TestCancellation:
-    def test_a_running_coroutine_is_cancelled(self, app: App, form: Any, caplog: pytest.LogCaptureFixture) -> None:
+    def test_a_running_coroutine_is_cancelled(
+        self, app: App, async_handler: Any, caplog: pytest.LogCaptureFixture
+    ) -> None:
         events: list[str] = []
 
         async def wait() -> None:
@@ -270,7 +277,7 @@ class TestCancellation:
             finally:
                 events.append("cancelled")
 
-        app.start(wait=form(wait))
+        app.start(wait=async_handler(wait))
         task = app.enqueue("wait")
         until(lambda: events == ["begun"])
         assert app.cancel(task)
@@ -298,10 +305,11 @@ class TestCancellation:
         assert app.cancel(task)
         gate.open()
         app.close()
-        assert (app.status(task), app.letters("failed"), app.letters("q")) == (("REVOKED", None), [], [])
+        assert (app.status(task), app.arguments_in("failed"), app.arguments_in("q")) == (("REVOKED", None), [], [])
 
     def test_the_outcome_of_a_cancelled_legacy_task_is_dropped(self, app: App) -> None:
-        """Its item stays with its claim, so only the record says that it is revoked."""
+        """A *legacy* record has an older key, which names no queue. So `cancel` cannot remove the queue item, and only
+        the record says that the task is revoked."""
         gate, key = Gate(), f"serve/records/q/{app.enqueue('wait', 1, task_id='a')}"
         app.store.commit(then={"serve/tasks/a": app.store.get(key)})
         app.store.delete(key)
@@ -314,14 +322,14 @@ class TestCancellation:
 
 
 class TestTimeLimits:
-    def test_a_coroutine_is_cancelled_in_each_run(self, apps: Apps, form: Any) -> None:
+    def test_a_coroutine_is_cancelled_in_each_run(self, apps: Apps, async_handler: Any) -> None:
         async def hang() -> None:
             await asyncio.Event().wait()
 
-        app = apps(max_retries=1, own={"time_limit": 0.01, "backoff_s": (0, 0)})
-        consumer = app.start(hang=form(hang), id=abs)
+        app = apps(max_retries=1, adapter_options={"time_limit": 0.01, "backoff_s": (0, 0)})
+        consumer = app.start(hang=async_handler(hang), id=abs)
         status, failure = app.ended(task := app.enqueue("hang"))
-        assert (status, error_cases.TIME_LIMIT_EXCEEDED.matches(failure), len(app.letters("failed"))) == (
+        assert (status, error_cases.TIME_LIMIT_EXCEEDED.matches(failure), len(app.arguments_in("failed"))) == (
             "FAILURE",
             True,
             1,
@@ -331,7 +339,7 @@ class TestTimeLimits:
         consumer.require_healthy()
 
     def test_the_limit_of_a_task_replaces_the_adapters(self, apps: Apps) -> None:
-        app = apps(max_retries=0, own={"time_limit": 0.001})
+        app = apps(max_retries=0, adapter_options={"time_limit": 0.001})
         app.start(sleep=asyncio.sleep)
         assert app.ended(app.enqueue("sleep", 0.05, time_limit=LONG_S)) == ("SUCCESS", None)
 
@@ -476,7 +484,7 @@ class TestConsumerCrashes:
         assert has_killed.wait(LONG_S)
         kv_clock.advance(EXPIRY_S)
 
-        app.start(3, killer=bool, neighbour=bool)
+        app.start(3, killer=lambda: False, neighbour=lambda: False)  # the killer would succeed if it ran again
         ends = [app.ended(task) for task in tasks]
         status, failure = ends.pop(killer_at)
         assert (status, error_cases.TASK_INTERRUPTED.matches(failure), ends) == (
@@ -484,12 +492,13 @@ class TestConsumerCrashes:
             True,
             [("SUCCESS", False)] * 2,
         )
-        assert [letter[0] for letter in app.letters("failed")] == [tasks[killer_at]]
+        assert [letter[0] for letter in app.arguments_in("failed")] == [tasks[killer_at]]
 
     @pytest.mark.parametrize("is_id_reused", [False, True])
     def test_a_task_that_is_revoked_while_a_suspect_runs_alone_never_begins(
         self, apps: Apps, kv_clock: ManualClock, is_id_reused: bool
     ) -> None:
+        """A *suspect* is a task whose consumer crashed. Its last try runs alone, to show whether it was the cause."""
         app, gate = apps(max_retries=1), Gate()
         app.enqueue("wait", "suspect")
         testing.crash(app.queue.claim())
@@ -518,4 +527,4 @@ class TestConsumerCrashes:
             kv_clock.advance(EXPIRY_S)
         app.start(exit=sys.exit)
         assert error_cases.TASK_INTERRUPTED.matches(app.ended(task)[1])
-        assert app.letters("failed")[0][2] == text
+        assert app.arguments_in("failed")[0][2] == text

@@ -110,11 +110,11 @@ def test_a_known_id_is_rejected_until_its_result_has_expired(app: App, kv_clock:
         app.start(id=abs)
         app.ended("a")
         app.close()
-    before = app.status("a")[0], app.letters("q")
+    before = app.status("a")[0], app.arguments_in("q")
     with error_cases.DUPLICATE_TASK.raises() as caught:
         app.enqueue("id", 2, task_id="a")
     duplicate = pickle.loads(pickle.dumps(caught.value))
-    assert (duplicate.task_id, duplicate.status, (app.status("a")[0], app.letters("q"))) == ("a", status, before)
+    assert (duplicate.task_id, duplicate.status, (app.status("a")[0], app.arguments_in("q"))) == ("a", status, before)
     app.cancel("a")
     kv_clock.advance(DAY_S + 1)
     app.start(id=abs)
@@ -145,7 +145,7 @@ class TestLegacyRecords:
         app.queue.put([[2], {}], key="a")
 
     def test_a_legacy_task_is_retried_and_ends_in_a_full_store(self, apps: Callable[..., App]) -> None:
-        app, factors = apps(own={"backoff_s": (0, 0)}), iter([0, 1])
+        app, factors = apps(adapter_options={"backoff_s": (0, 0)}), iter([0, 1])
         app.store.set_quota(1)
         app.start(invert=lambda number: 1 / (number * next(factors)))
         assert (app.ended("a"), list(app.store.scan())) == (("SUCCESS", 0.5), ["serve/tasks/a"])
@@ -162,7 +162,7 @@ class TestLegacyRecords:
         kv_clock.advance(2 * DAY_S)
         app.start(invert=abs)
         app.queue.join(timeout_s=LONG_S)
-        assert (app.status("a"), app.letters("bad")) == (("REVOKED", None), [])
+        assert (app.status("a"), app.arguments_in("bad")) == (("REVOKED", None), [])
 
 
 def lose_the_answers(patch: pytest.MonkeyPatch) -> None:
@@ -257,7 +257,7 @@ def test_a_revoked_task_never_runs_however_long_it_waits(app: App, kv_clock: Man
     assert app.store.scan() == {}
     app.start(note=calls.append)
     app.ended(app.enqueue("note", 2))
-    assert (calls, app.letters("bad")) == ([2], [])
+    assert (calls, app.arguments_in("bad")) == ([2], [])
 
 
 @pytest.mark.parametrize("state", ["waiting", "delayed", "paused for a retry", "claimed"])

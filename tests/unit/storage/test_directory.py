@@ -39,6 +39,8 @@ from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
 from tests.support.storage.logs import GENESIS, GROUP, MEMBER, append, command, vote
 
+FILE_SYSTEM_TYPES = {"tmpfs": 0x01021994, "ramfs": 0x858458F6, "nfs": 0x6969, "cifs": 0xFF534D42, "fuse": 0x65735546}
+
 
 def open_at(path: Path | str, *, group: str = GROUP, member_id: int = MEMBER, files=None, allow=False) -> FileStorage:
     return FileStorage.open(
@@ -125,7 +127,7 @@ class TestLocation:
         open_at(tmp_path / "volume" / "group" / "0").close()
         assert stat.S_IMODE((tmp_path / "volume" / "group").stat().st_mode) == 0o700
 
-    def test_another_users_folder_in_such_a_volume_is_rejected_unless_allowed(self, tmp_path):
+    def test_another_users_folder_in_a_world_writable_volume_is_rejected_unless_allowed(self, tmp_path):
         (tmp_path / "volume" / "group").mkdir(parents=True)
         theirs = PretendingFiles(of_others=tmp_path / "volume" / "group")
         (tmp_path / "volume").chmod(0o777)
@@ -138,7 +140,7 @@ class TestLocation:
         (tmp_path / "volume").chmod(0o1777)
         open_at(tmp_path / "volume" / "group" / "1", files=theirs).close()
 
-    @pytest.mark.parametrize("kind", [0x01021994, 0x858458F6, 0x6969, 0xFF534D42, 0x65735546])
+    @pytest.mark.parametrize("kind", FILE_SYSTEM_TYPES.values(), ids=FILE_SYSTEM_TYPES)
     def test_volatile_or_shared_file_systems_are_rejected_unless_allowed(self, tmp_path, kind):
         files = PretendingFiles(filesystem=kind)
         assert "allow_unsafe_data_dir" in str(
@@ -150,7 +152,7 @@ class TestLocation:
     def test_a_real_tmpfs_is_recognised(self):
         descriptor = os.open("/dev/shm", os.O_RDONLY)
         try:
-            assert Files().filesystem_type(descriptor) == 0x01021994
+            assert Files().filesystem_type(descriptor) == FILE_SYSTEM_TYPES["tmpfs"]
         finally:
             os.close(descriptor)
 
@@ -389,7 +391,7 @@ class TestMarkerFiles:
         clear_stopped(path)
 
     @pytest.mark.parametrize(
-        ("now", "counts"),
+        ("at_next_start", "is_kept"),
         [
             (("s3://b", "7"), True),
             (("s3://b", None), True),
@@ -397,14 +399,17 @@ class TestMarkerFiles:
             (("s3://c", None), False),
             (None, False),
         ],
-        ids=["same generation", "path not read", "owner again", "another path", "no path"],
+        ids=["same generation", "generation unknown", "owner again", "another path", "no path"],
     )
-    def test_the_superseded_file_holds_until_a_start_outdates_it(self, tmp_path, now, counts):
+    def test_the_superseded_file_holds_until_a_start_outdates_it(self, tmp_path, at_next_start, is_kept):
+        """The file records that another cluster took over the archive s3://b from generation 7. Each start passes its
+        own (archive path, generation), and removes the file if either has changed."""
         write_superseded(str(tmp_path), ("s3://b", "7"), "owner 8")
-        for generation in (now, ("s3://b", "7")):
-            assert settle_superseded(str(tmp_path), generation) == ("owner 8" if counts else None)
+        for generation in (at_next_start, ("s3://b", "7")):  # the second call shows whether the file is gone
+            assert settle_superseded(str(tmp_path), generation) == ("owner 8" if is_kept else None)
 
     def test_the_restorable_mark_holds_the_latest_id(self, tmp_path):
+        """The mark names the start whose generation can be restored from the archive."""
         assert read_restorable_mark(str(tmp_path)) is read_restorable_mark(str(tmp_path / "none")) is None
         for pending_id in ("first", "next"):
             write_restorable_mark(str(tmp_path), pending_id)

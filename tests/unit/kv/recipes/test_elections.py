@@ -2,7 +2,7 @@
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). `enter` adds a contender that does nothing
 further, like a process that has died. `clocks.pass_time` advances time; with `awake=False` the client is paused and
-renews nothing.
+renews nothing. While `servers.holding` is set, requests wait unanswered until the test releases them.
 """
 
 from __future__ import annotations

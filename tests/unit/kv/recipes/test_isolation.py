@@ -2,7 +2,7 @@
 
 All reads of a transaction see the state at one *read point*. `outside(...)` plays a concurrent writer. `store` is a
 real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with blocking
-calls, and with `store.aio`.
+calls, and with `store.aio`. `await done(x)` awaits `x` only with `store.aio`.
 """
 
 from __future__ import annotations

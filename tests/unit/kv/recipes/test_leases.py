@@ -1,8 +1,9 @@
 """`store.lease()` from the holder's side: renewal, expiry, release, and use in coroutines.
 
 The servers run in this process. `clocks.pass_time` advances time; with `awake=False` the client is paused and renews
-nothing. During an outage the store's log time stands still. Labels such as "schedule 21" refer to
-docs/internals/hazards.md.
+nothing. During an outage the store's log time stands still. While `servers.holding` is set, requests wait unanswered
+until the test releases them. *Log time* is the clock that leaders stamp on log entries. Labels such as "schedule 21"
+refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """`store.lock` and `store.semaphore`: order of waiters, timeouts, expiry, fences, and use in coroutines.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). A *contender* holds the lock or waits for it.
-`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. Labels such as "schedule
-24" refer to docs/internals/hazards.md.
+`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. While `servers.holding` is
+set, requests wait unanswered until the test releases them. *Log time* is the clock that leaders stamp on log entries.
+Labels such as "schedule 24" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations

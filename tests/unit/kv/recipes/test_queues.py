@@ -1,8 +1,9 @@
 """`store.queue`: claiming and acknowledging items, and the methods that it shares with `ray.util.queue.Queue`.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). `state()[:3]` is (waiting, claimed, dead).
-`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. Labels such as "schedule
-25" refer to docs/internals/hazards.md.
+`clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. While `servers.holding` is
+set, requests wait unanswered until the test releases them. Labels such as "schedule 25" refer to
+docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -214,8 +215,9 @@ class TestClaims:
         assert (item.alive, item.value, item.tries) == (True, "a", 1)
 
     @pytest.mark.parametrize("how", ["block", "ack", "claim"])
-    def test_an_ack_after_an_outage_still_counts(self, store: kv.Client, clocks: Clocks, how: str) -> None:
-        """Log time stood still, so nobody else has got the item; and its claim is not renewed yet."""
+    def test_an_ack_after_an_outage_takes_effect(self, store: kv.Client, clocks: Clocks, how: str) -> None:
+        """60 s pass on the client's clock without a renewal. The store's clock stops during an outage, so the claim is
+        still valid there."""
         jobs = store.queue("jobs")
         jobs.put("a")
         item = jobs.claim()
@@ -273,7 +275,7 @@ class TestMethodsOfRaysQueue:
             items.get(timeout=0.05)
         items.put(1)
         items.put_nowait(2)
-        monkeypatch.setattr(items, "state", None)  # it shows all items
+        monkeypatch.setattr(items, "state", None)  # counting must not call `state()`, which fetches the items
         assert (items.full(), items.empty(), items.qsize(), items.size(), len(items)) == (True, False, 2, 2, 2)
         with pytest.raises(queue.Full):
             items.put_nowait(3)

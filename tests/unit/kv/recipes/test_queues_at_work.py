@@ -1,7 +1,8 @@
 """Queues for real workloads: timeouts, order of waiters, settings, backoff, dead letters and batches.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `queues` fixture run twice:
-with the blocking queue, and with the `aio` queue.
+with the blocking queue, and with the `aio` queue. While `servers.holding` is set, requests wait unanswered until the
+test releases them.
 """
 
 from __future__ import annotations

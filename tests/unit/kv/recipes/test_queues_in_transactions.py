@@ -1,7 +1,8 @@
 """`t.enqueue`, `t.ack` and `t.dequeue` in a transaction commit atomically with its other writes.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with
-blocking calls, and with `store.aio`.
+blocking calls, and with `store.aio`. `await done(x)` awaits `x` only with `store.aio`. `outside(f)` runs `f` outside
+the current transaction.
 """
 
 from __future__ import annotations

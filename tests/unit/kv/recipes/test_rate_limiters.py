@@ -1,7 +1,7 @@
 """`store.rate_limiter`: bursts, the order of waiters, cancelled callers and changed settings.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). The tests advance log time through
-`servers.stamp_ms`.
+`servers.stamp_ms`. *Log time* is the clock that leaders stamp on log entries.
 """
 
 from __future__ import annotations

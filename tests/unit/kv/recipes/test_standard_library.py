@@ -1,7 +1,8 @@
 """The store's locks, barriers and queues accept the arguments and raise the errors of `threading` and `asyncio`.
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with
-blocking calls, and with `store.aio`.
+blocking calls, and with `store.aio`. While `servers.holding` is set, requests wait unanswered until the test releases
+them.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 At a deadline the store decides whether the caller got in, and not the caller's clock. `store` is a real client of
 in-memory servers (tests/unit/kv/conftest.py). Tests with the `api` fixture run twice: with blocking calls, and with
-`store.aio`.
+`store.aio`. While `servers.holding` is set, requests wait unanswered until the test releases them.
 """
 
 from __future__ import annotations

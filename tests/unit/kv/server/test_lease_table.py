@@ -1,7 +1,7 @@
 """Leases in the state machine: they expire by log time, and their keys are deleted with them.
 
-`Store` applies commands directly to one `KVMachine`, without Raft or a client. Labels such as "schedule 27" refer to
-docs/internals/hazards.md.
+`Store` applies commands directly to one `KVMachine`, without Raft or a client. *Log time* is the clock that leaders
+stamp on log entries. Labels such as "schedule 27" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
