@@ -18,7 +18,7 @@ from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, kind_of
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
@@ -180,7 +180,7 @@ def _reduce_shared(obj: Any) -> Any:
     is_definition = cls is FunctionType or issubclass(cls, type)
     if is_definition and classes.is_importable(obj):
         return NotImplemented
-    if is_definition or has_finalizer(cls) or kind_of(obj) in (Kind.REFERENCE, Kind.HANDLE):
+    if is_definition or has_finalizer(cls) or kind_of(obj) in (TypeKind.REFERENCE, TypeKind.HANDLE):
         shared.append(obj)
         return _shared, (len(shared) - 1,)
     copied_classes.add(cls)

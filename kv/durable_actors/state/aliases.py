@@ -22,7 +22,7 @@ from typing import Any
 
 from raft_actors import cpython
 from raft_actors.kv.durable_actors.state.entries import TableEntries
-from raft_actors.kv.durable_actors.state.kinds import FROZEN, Kind, is_constant, is_read_only, kind_of
+from raft_actors.kv.durable_actors.state.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.views import same_memory
@@ -82,7 +82,7 @@ def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
         UsedEntry(entries, key, value)
         for entries in tables.values()
         for key, value in entries.compared_values()
-        if (kind := kind_of(value)) not in NO_STATE and (kind is Kind.RECORD or not is_constant(value))
+        if (kind := kind_of(value)) not in NO_STATE and (kind is TypeKind.RECORD or not is_constant(value))
     ]
 
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 from raft_actors import cpython
 from raft_actors.kv.durable_actors.layout import TABLES, Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.parts import saved_parts
 from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.durable_actors.state.primitives import Author
@@ -237,7 +237,7 @@ class TableEntries:
             return False
         # A part may refer back to its entry. An object that is not saved, such as the entry's task, is no part.
         parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
-        objects = [part for part in parts.values() if kind_of(part) in (Kind.MUTABLE, Kind.RECORD)]
+        objects = [part for part in parts.values() if kind_of(part) in (TypeKind.MUTABLE, TypeKind.RECORD)]
         parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
         own = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
         return cpython.outside_references(entries, key) != own
@@ -247,7 +247,7 @@ class TableEntries:
             return False
         # A pandas frame has one weak reference to itself, and our reducer has one to each lock and semaphore.
         kind = kind_of(value)
-        own = kind is Kind.DATA_FRAME or (kind is Kind.PRIMITIVE and self._codec.primitives.follows(value))
+        own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
         return sum(cpython.outside_references(references, key) for key in references) != int(own)
 
     def remove(self, changes: Changes) -> None:

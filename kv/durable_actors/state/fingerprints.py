@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, kind_of
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 
 OBJECTS_MAX: Final = 50_000
 FLAT_LENGTH_MIN: Final = 1000
@@ -70,7 +70,7 @@ def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
 
 def _parts(value: Any) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
-    if kind_of(value) in (Kind.REFERENCE, Kind.HANDLE):  # a restarted caller passes new ones
+    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE):  # a restarted caller passes new ones
         return []
     try:
         return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]

@@ -17,7 +17,7 @@ from functools import cached_property
 from typing import Any, Final
 
 
-class Kind(Enum):
+class TypeKind(Enum):
     """How durable actors treat the values of a class."""
 
     SCALAR = auto()
@@ -59,61 +59,61 @@ class Kind(Enum):
 
 
 SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
-"""The classes of `Kind.SCALAR`, for loops in which a call of `kind_of` would be too slow."""
+"""The classes of `TypeKind.SCALAR`, for loops in which a call of `kind_of` would be too slow."""
 
 _ROWS: Final = (
     # A name with + includes the subclasses. Other subclasses are mutable, because they may add attributes.
-    (Kind.CONSTANT, "builtins", "complex range"),
-    (Kind.CONSTANT, "types", "EllipsisType NotImplementedType GenericAlias UnionType"),
-    (Kind.CONSTANT, "enum", "Enum+"),
-    (Kind.CONSTANT, "uuid", "UUID"),
-    (Kind.CONSTANT, "datetime", "date datetime time timedelta timezone"),
-    (Kind.CONSTANT, "zoneinfo", "ZoneInfo"),
-    (Kind.CONSTANT, "pytz", "BaseTzInfo+"),
-    (Kind.CONSTANT, "dateutil.tz", "tzfile tzlocal tzoffset tzutc"),
-    (Kind.CONSTANT, "pathlib", "PosixPath PurePosixPath PureWindowsPath"),
-    (Kind.CONSTANT, "decimal", "Decimal"),
-    (Kind.CONSTANT, "fractions", "Fraction"),
-    (Kind.CONSTANT, "re", "Pattern"),
-    (Kind.CONSTANT, "ipaddress", "IPv4Address IPv6Address IPv4Network IPv6Network IPv4Interface IPv6Interface"),
-    (Kind.CONSTANT, "numpy", "bool_ int8 int16 int32 int64 uint8 uint16 uint32 uint64 float16 float32 float64"),
-    (Kind.CONSTANT, "numpy", "complex64 complex128 str_ bytes_ datetime64 timedelta64 dtype+ ufunc"),
-    (Kind.CONSTANT, "pandas", "Timestamp Timedelta Period Interval"),
-    (Kind.CONSTANT, "pyarrow", "DataType+ Field Schema"),
-    (Kind.CONSTANT, "torch", "device dtype Size"),
-    (Kind.CONSTANT, "ray", "ActorID JobID NodeID PlacementGroupID TaskID WorkerID"),
-    (Kind.CONSTANT, "ray.util.placement_group", "PlacementGroup"),
-    (Kind.CODE, "builtins", "type+"),
-    (Kind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
-    (Kind.REFERENCE, "ray", "ObjectRef+"),
-    (Kind.HANDLE, "ray.actor", "ActorHandle+"),
-    (Kind.CONSTANT, "raft_actors.kv.durable_actors.stored_names", "AbsentActor"),
-    (Kind.TUPLE, "builtins", "tuple frozenset"),
-    (Kind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
-    (Kind.CONTAINER, "builtins", "list dict set"),
-    (Kind.TABLE, "raft_actors.kv.durable_actors.table", "Table"),
-    (Kind.PRIMITIVE, "_thread", "LockType RLock"),
-    (Kind.PRIMITIVE, "threading", "Condition+ Semaphore+"),
-    (Kind.PRIMITIVE, "asyncio", "Lock+ Condition+ Event+ Semaphore+ Queue+"),
-    (Kind.ARRAY, "numpy", "ndarray"),
-    (Kind.DICT_VIEW, "_collections_abc", "dict_keys dict_values dict_items"),
-    (Kind.DATA_FRAME, "pandas", "DataFrame+ Series+"),
-    (Kind.TEXT_FILE, "io", "TextIOWrapper"),
-    (Kind.PROCESS, "types", "FrameType"),
-    (Kind.PROCESS, "contextvars", "Context"),
-    (Kind.PROCESS, "logging", "Logger+"),
-    (Kind.PROCESS, "asyncio", "AbstractEventLoop+"),
+    (TypeKind.CONSTANT, "builtins", "complex range"),
+    (TypeKind.CONSTANT, "types", "EllipsisType NotImplementedType GenericAlias UnionType"),
+    (TypeKind.CONSTANT, "enum", "Enum+"),
+    (TypeKind.CONSTANT, "uuid", "UUID"),
+    (TypeKind.CONSTANT, "datetime", "date datetime time timedelta timezone"),
+    (TypeKind.CONSTANT, "zoneinfo", "ZoneInfo"),
+    (TypeKind.CONSTANT, "pytz", "BaseTzInfo+"),
+    (TypeKind.CONSTANT, "dateutil.tz", "tzfile tzlocal tzoffset tzutc"),
+    (TypeKind.CONSTANT, "pathlib", "PosixPath PurePosixPath PureWindowsPath"),
+    (TypeKind.CONSTANT, "decimal", "Decimal"),
+    (TypeKind.CONSTANT, "fractions", "Fraction"),
+    (TypeKind.CONSTANT, "re", "Pattern"),
+    (TypeKind.CONSTANT, "ipaddress", "IPv4Address IPv6Address IPv4Network IPv6Network IPv4Interface IPv6Interface"),
+    (TypeKind.CONSTANT, "numpy", "bool_ int8 int16 int32 int64 uint8 uint16 uint32 uint64 float16 float32 float64"),
+    (TypeKind.CONSTANT, "numpy", "complex64 complex128 str_ bytes_ datetime64 timedelta64 dtype+ ufunc"),
+    (TypeKind.CONSTANT, "pandas", "Timestamp Timedelta Period Interval"),
+    (TypeKind.CONSTANT, "pyarrow", "DataType+ Field Schema"),
+    (TypeKind.CONSTANT, "torch", "device dtype Size"),
+    (TypeKind.CONSTANT, "ray", "ActorID JobID NodeID PlacementGroupID TaskID WorkerID"),
+    (TypeKind.CONSTANT, "ray.util.placement_group", "PlacementGroup"),
+    (TypeKind.CODE, "builtins", "type+"),
+    (TypeKind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
+    (TypeKind.REFERENCE, "ray", "ObjectRef+"),
+    (TypeKind.HANDLE, "ray.actor", "ActorHandle+"),
+    (TypeKind.CONSTANT, "raft_actors.kv.durable_actors.stored_names", "AbsentActor"),
+    (TypeKind.TUPLE, "builtins", "tuple frozenset"),
+    (TypeKind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
+    (TypeKind.CONTAINER, "builtins", "list dict set"),
+    (TypeKind.TABLE, "raft_actors.kv.durable_actors.table", "Table"),
+    (TypeKind.PRIMITIVE, "_thread", "LockType RLock"),
+    (TypeKind.PRIMITIVE, "threading", "Condition+ Semaphore+"),
+    (TypeKind.PRIMITIVE, "asyncio", "Lock+ Condition+ Event+ Semaphore+ Queue+"),
+    (TypeKind.ARRAY, "numpy", "ndarray"),
+    (TypeKind.DICT_VIEW, "_collections_abc", "dict_keys dict_values dict_items"),
+    (TypeKind.DATA_FRAME, "pandas", "DataFrame+ Series+"),
+    (TypeKind.TEXT_FILE, "io", "TextIOWrapper"),
+    (TypeKind.PROCESS, "types", "FrameType"),
+    (TypeKind.PROCESS, "contextvars", "Context"),
+    (TypeKind.PROCESS, "logging", "Logger+"),
+    (TypeKind.PROCESS, "asyncio", "AbstractEventLoop+"),
 )
-ALWAYS_CONSTANT: Final = (Kind.SCALAR, Kind.CONSTANT, Kind.CODE, Kind.REFERENCE, Kind.HANDLE)
-FROZEN: Final = (Kind.TUPLE, Kind.RECORD, Kind.FUNCTION)
+ALWAYS_CONSTANT: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.CODE, TypeKind.REFERENCE, TypeKind.HANDLE)
+FROZEN: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.FUNCTION)
 """These values cannot change themselves, but may hold something that can."""
 
 CLASSES_MAX: Final = 10_000
-_KINDS: Final[dict[type, Kind]] = {}
+_KINDS: Final[dict[type, TypeKind]] = {}
 """A cache of up to `CLASSES_MAX` classes."""
 
 
-def kind_of(value: object) -> Kind:
+def kind_of(value: object) -> TypeKind:
     if (kind := _KINDS.get(cls := type(value))) is None:
         if len(_KINDS) >= CLASSES_MAX:
             _KINDS.clear()
@@ -121,16 +121,16 @@ def kind_of(value: object) -> Kind:
     return kind
 
 
-def _look_up(cls: type) -> Kind:
+def _look_up(cls: type) -> TypeKind:
     if cls in SCALARS:
-        return Kind.SCALAR
+        return TypeKind.SCALAR
     for kind, module, names in _ROWS:
         for name in names.split():
             # No value of a library's class can exist before the library is imported.
             listed = getattr(sys.modules.get(module), name.removesuffix("+"), None)
             if cls is listed or (name.endswith("+") and listed in cls.__mro__):
                 return kind
-    return Kind.RECORD if _is_record(cls) else Kind.MUTABLE
+    return TypeKind.RECORD if _is_record(cls) else TypeKind.MUTABLE
 
 
 def _is_record(cls: type) -> bool:
@@ -160,7 +160,7 @@ def contents(frozen: Any) -> Iterable[Any]:
     """Returns what a value of a kind in `FROZEN` holds."""
     if isinstance(frozen, tuple | frozenset):
         return frozen
-    if kind_of(frozen) is Kind.RECORD:
+    if kind_of(frozen) is TypeKind.RECORD:
         fields = [getattr(frozen, field.name, None) for field in dataclasses.fields(frozen)]
         return [*fields, *getattr(frozen, "__dict__", {}).values()]
     if hasattr(frozen, "__self__"):
@@ -171,7 +171,7 @@ def contents(frozen: Any) -> Iterable[Any]:
 
 def is_read_only(value: Any) -> bool:
     """Whether the value is a buffer through which nothing can be written, as the arrays among Ray's arguments are."""
-    if kind_of(value) is Kind.ARRAY:
+    if kind_of(value) is TypeKind.ARRAY:
         return not (value.flags.writeable or value.dtype.hasobject)
     return type(value) is memoryview and value.readonly
 
@@ -181,8 +181,11 @@ def is_plain_data(value: Any, bytes_max: int) -> bool:
     pending = [value]
     while pending:
         kind = kind_of(each := pending.pop())
-        if kind not in (Kind.SCALAR, Kind.TUPLE, Kind.CONTAINER) or (bytes_max := bytes_max - sys.getsizeof(each)) < 0:
+        if (
+            kind not in (TypeKind.SCALAR, TypeKind.TUPLE, TypeKind.CONTAINER)
+            or (bytes_max := bytes_max - sys.getsizeof(each)) < 0
+        ):
             return False
-        if kind is not Kind.SCALAR:
+        if kind is not TypeKind.SCALAR:
             pending += (*each, *each.values()) if type(each) is dict else each
     return True

@@ -16,7 +16,7 @@ from raft_actors.kv.durable_actors.state.kinds import (
     ALWAYS_CONSTANT,
     FROZEN,
     SCALARS,
-    Kind,
+    TypeKind,
     contents,
     is_constant,
     kind_of,
@@ -26,7 +26,7 @@ from raft_actors.kv.protocol import pickles
 
 OBJECTS_MAX: Final = 100_000
 """The most objects that `reachable` visits by default."""
-NO_STATE: Final = (*ALWAYS_CONSTANT, Kind.PROCESS, Kind.TEXT_FILE)
+NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.TEXT_FILE)
 """The kinds whose values hold nothing that a call could change and a snapshot would save."""
 _OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
 
@@ -47,14 +47,16 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
 
 def _copied_by_getstate(value: Any) -> list[Any]:
     """If `__getstate__` returns `{"tags": list(self.tags)}`, then `self.tags` is a part that no pickler sees."""
-    if kind_of(value) is not Kind.MUTABLE or not isinstance(type(value).__getstate__, FunctionType):
+    if kind_of(value) is not TypeKind.MUTABLE or not isinstance(type(value).__getstate__, FunctionType):
         return []
     with contextlib.suppress(Exception):  # the state may be no dict, and the value may have no `__dict__`
         state = value.__getstate__()
         copied = [
-            each for name, each in vars(value).items() if kind_of(state.get(name)) in (Kind.CONTAINER, Kind.TUPLE)
+            each
+            for name, each in vars(value).items()
+            if kind_of(state.get(name)) in (TypeKind.CONTAINER, TypeKind.TUPLE)
         ]
-        return [each for each in copied if kind_of(each) is Kind.CONTAINER]
+        return [each for each in copied if kind_of(each) is TypeKind.CONTAINER]
     return []
 
 
@@ -82,24 +84,24 @@ class _NoFile:
 
 
 def _reduce_to_parts(value: Any) -> Any:
-    """Nobody loads this pickle, so a reduction only has to list the value's parts, as the state of a dummy object."""
+    """This pickle is never loaded, so a reduction only lists the value's parts, as the state of a dummy object."""
     kind = kind_of(value)
     if value is object:
         return NotImplemented
-    if kind in NO_STATE or kind is Kind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
+    if kind in NO_STATE or kind is TypeKind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
         return object, ()
     if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # its variables are the program's
         return object, ()
-    if kind is Kind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
+    if kind is TypeKind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
         return NotImplemented
     if kind in FROZEN:
         return object, (), list(contents(value))
-    if kind is Kind.DICT_VIEW or type(value) is CellType:
+    if kind is TypeKind.DICT_VIEW or type(value) is CellType:
         return object, (), cpython.referents(value)
-    if kind is Kind.ARRAY:
-        base = value.base if kind_of(value.base) is Kind.ARRAY or type(value.base) is bytearray else None
+    if kind is TypeKind.ARRAY:
+        base = value.base if kind_of(value.base) is TypeKind.ARRAY or type(value.base) is bytearray else None
         return object, (), [base, value.tolist() if value.dtype.hasobject else None]
-    if kind is Kind.PRIMITIVE:
+    if kind is TypeKind.PRIMITIVE:
         return PrimitiveReducer().reduce(value)
     return NotImplemented
 
@@ -122,14 +124,14 @@ def reachable(
         seen.add(id(each))
         yield each
         cls, kind = type(each), kind_of(each)
-        is_ours = kind is not Kind.TABLE and str(cls.__module__).startswith(_OUR_PACKAGE)
+        is_ours = kind is not TypeKind.TABLE and str(cls.__module__).startswith(_OUR_PACKAGE)
         if cls in leaves or kind in NO_STATE or is_ours:
             continue
         if cls is FunctionType:
             pending += (each.__closure__, each.__defaults__, each.__kwdefaults__)
-        elif kind is Kind.RECORD:
+        elif kind is TypeKind.RECORD:
             pending += contents(each)
-        elif kind is Kind.ARRAY:
+        elif kind is TypeKind.ARRAY:
             pending.append(each.base)
         else:
             pending += islice(cpython.referents(each), limit)

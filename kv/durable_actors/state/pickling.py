@@ -18,7 +18,7 @@ from typing import Any, Final
 
 from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, Kind, kind_of
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.views import reduce_view
 from raft_actors.kv.durable_actors.stored_names import (
@@ -136,7 +136,7 @@ class StateCodec:
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
         """Sees each special object, and the first object of every other class."""
         cls, kind = type(obj), kind_of(obj)
-        if kind is Kind.TABLE:
+        if kind is TypeKind.TABLE:
             if writing.number_of is not None:
                 return load_table, (writing.number_of(obj),)
             self.has_nested_tables |= writing.is_state
@@ -145,22 +145,22 @@ class StateCodec:
                 return NotImplemented
             raise _Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
         match kind:
-            case Kind.PRIMITIVE:
+            case TypeKind.PRIMITIVE:
                 return self.primitives.reduce(obj)
             case _ if cls is type(self.actor):
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
-            case Kind.REFERENCE:
+            case TypeKind.REFERENCE:
                 if not writing.is_state:
                     raise _Rejected("it holds an ObjectRef")
                 return load_reference, (ray_host.value_of(obj, self._timeout_s),)
-            case Kind.HANDLE:
+            case TypeKind.HANDLE:
                 if (name := ray_host.name_of(obj)) is not None:
                     return load_handle, name
                 raise _Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
-            case Kind.ARRAY | Kind.DICT_VIEW:
+            case TypeKind.ARRAY | TypeKind.DICT_VIEW:
                 # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
                 return NotImplemented if writing.number_of is None else reduce_view(obj)
-            case Kind.TEXT_FILE:  # cloudpickle would save the file's text in place of the file
+            case TypeKind.TEXT_FILE:  # cloudpickle would save the file's text in place of the file
                 if obj not in (sys.stdout, sys.stderr):
                     raise _Rejected("it holds an open file")
                 return NotImplemented

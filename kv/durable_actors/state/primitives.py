@@ -30,7 +30,7 @@ _CONDITIONS: Final = (asyncio.Condition, threading.Condition)
 
 
 class Author(Protocol):
-    """Whose code has made a change: a call, or the actor's background work."""
+    """The code that has made a change: a call, or the actor's background work."""
 
     is_open: bool
     is_background: bool

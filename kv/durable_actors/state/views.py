@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from raft_actors import cpython
-from raft_actors.kv.durable_actors.state.kinds import Kind, kind_of
+from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}
 
@@ -18,13 +18,13 @@ def same_memory(value: Any) -> tuple[Any, ...]:
     """Returns the value, and its base too if the value is an array that shows all of its base.
 
     An unpickled array is such a view, and NumPy gives its slices that base, not the array itself."""
-    is_whole_view = kind_of(value) is Kind.ARRAY and _stays_a_view(value) and value.nbytes == value.base.nbytes
+    is_whole_view = kind_of(value) is TypeKind.ARRAY and _stays_a_view(value) and value.nbytes == value.base.nbytes
     return (value, value.base) if is_whole_view else (value,)
 
 
 def _stays_a_view(array: Any) -> bool:
     base = array.base
-    if not (kind_of(base) is Kind.ARRAY and array.size and array.flags.writeable and base.flags.forc):
+    if not (kind_of(base) is TypeKind.ARRAY and array.size and array.flags.writeable and base.flags.forc):
         return False
     return not (array.dtype.hasobject or base.dtype.hasobject)  # their bytes are addresses
 
