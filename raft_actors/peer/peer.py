@@ -549,8 +549,8 @@ class Peer:
 
     def describe(self) -> OwnDescription:
         """Returns this peer's identity, lifecycle state and configuration."""
-        runtime = self.runtime
         with self._lock:
+            runtime = self.runtime
             return self._status.describe(None if runtime is None else runtime.engine.state)
 
     def status(self) -> OwnRow:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import get_type_hints
 
 from raft_actors.peer.archiving import ArchiveRow
@@ -30,3 +33,17 @@ def test_an_uninitialised_peer_answers_with_the_common_fields_only(begin: Begin)
         == peer.describe().keys() | ACTOR_FIELDS
         == get_type_hints(PeerDescription).keys()
     )
+
+
+def test_a_peer_that_begins_to_run_during_describe_reports_its_configuration(begin: Begin) -> None:
+    peer = begin(Node(genesis(1)), QUICK)
+    wait_for_state(peer, "running")
+    observed = copy.copy(peer)  # so that the peer's own threads keep the real lock
+
+    @contextmanager
+    def lock_held_by_bring_up() -> Iterator[None]:
+        observed.runtime = peer.runtime
+        yield
+
+    observed.runtime, observed._lock = None, lock_held_by_bring_up()
+    assert observed.describe()["configuration"] is not None
