@@ -18,7 +18,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -36,7 +36,8 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.packages import with_packages
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.config import MIB, ArchiveOptions
-from raft_actors.core.types import MemberId
+from raft_actors.core.events import Question
+from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import ConfigError
 from raft_actors.failures import REPEATS_MIN, last_line
 from raft_actors.network.actors import (
@@ -49,6 +50,7 @@ from raft_actors.network.actors import (
     in_fragments,
     members_with,
     normal_priority,
+    was_restarted,
     with_variables,
 )
 from raft_actors.network.head import ask_head
@@ -66,6 +68,10 @@ PACKED_BYTES_MAX: Final = 8 * MIB
 DESCRIBE_TIMEOUT_S: Final = 3.0
 MEMBERSHIP_TIMEOUT_S: Final = 2.0
 KILL_TIMEOUT_S: Final = 5.0
+STATUS_TIMEOUT_S: Final = 1.0
+CHANGE_TIMEOUT_S: Final = 2.0
+LEAVE_TIMEOUT_S: Final = 8.0
+"""Seconds that a leaving member gets to transfer leadership and close its log."""
 CRASHES_WITHIN_S: Final = 20.0
 """An actor is reported as crashing if Ray has restarted it `REPEATS_MIN` times within this many seconds."""
 
@@ -255,7 +261,7 @@ class Crashes:
 
 
 class Actors:
-    """The members' actors of one group, as they were at the last `refresh`."""
+    """The keeper's port (keeper/ports.py) to the members' actors of one group, as they were at the last `refresh`."""
 
     def __init__(self, options: GroupOptions) -> None:
         self._options = options
@@ -332,10 +338,40 @@ class Actors:
         pair = self._pairs.get(member_id)
         return pair is not None and pair.peer is not None and pair.server is not None
 
+    def any_exist(self) -> bool:
+        """Whether any member has an actor now."""
+        return bool(members_with_actors(self._options.group))
+
+    def was_keeper_restarted(self) -> bool:
+        return was_restarted()
+
     def describe(self) -> Descriptions:
         """Asks all peers for their descriptions; None for one that does not answer in time."""
         refs = {member_id: begin(peer, "describe") for member_id, peer in self.peers.items()}
         return answers_of(refs, DESCRIBE_TIMEOUT_S)
+
+    def statuses(self, members: Collection[MemberId]) -> dict[MemberId, PeerRow]:
+        """Returns the status of each of these peers that answers in time."""
+        answers = ask_members(self._options.group, members, STATUS_TIMEOUT_S)
+        return {each.member_id: each.peer for each in answers if each.peer}
+
+    def archive_of_peers(self) -> ArchiveOptions | None:
+        """Returns the archive options that the running peers were created with; None if no peer answers."""
+        made_with = peers_were_made_with(self._options.group, CHANGE_TIMEOUT_S)
+        return None if made_with is None else made_with.archive
+
+    def membership(self, members: Collection[MemberId]) -> Membership | None:
+        """Returns the membership if one of these members leads, and a majority confirms that."""
+        return ask_membership({member_id: peer for member_id, peer in self.peers.items() if member_id in members})
+
+    def ask(self, member_id: MemberId, question: Callable[..., Question]) -> object:
+        """Asks a leader for a change or a transfer. Returns None if the peer is missing or does not answer in time."""
+        return answer_of(begin(self.peers.get(member_id), "ask", question, CHANGE_TIMEOUT_S), CHANGE_TIMEOUT_S)
+
+    def send_genesis(self, member_id: MemberId, record: bytes) -> str | None:
+        """Returns why the peer rejects the genesis; None if the peer adopts it or does not answer."""
+        answer = answer_of(begin(self.peers[member_id], "bootstrap", record), CHANGE_TIMEOUT_S)
+        return answer if isinstance(answer, str) else None
 
     def create(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
         """Kills the member's unusable actors, and creates its missing actors on the node that `pin` selects.
@@ -372,11 +408,12 @@ class Actors:
             pair.server = _created(self._application, actor_options, group, member_id, options.machine, limits)
             self.crashes.created(server, pair.server)
 
-    def restart_application(self, member_id: MemberId) -> None:
-        """Kills the server's process; Ray restarts the actor where its pin allows."""
-        server = self._pairs[member_id].server
-        if server is not None:
-            ray.kill(server, no_restart=False)
+    def evacuate(self, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
+        """Makes these members' processes exit. Ray restarts the actors on a node that matches their pin."""
+        answers_of({each: begin(self.peers[each], "leave", list(successors)) for each in going}, LEAVE_TIMEOUT_S)
+        for member_id in going:
+            if (server := self._pairs[member_id].server) is not None:
+                ray.kill(server, no_restart=False)
 
     def end(self, member_id: MemberId) -> None:
         """Kills both actors permanently, which frees their names. The peer shuts down cleanly if it answers."""

@@ -19,7 +19,7 @@ import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors.cluster.packages import supply, with_packages
-from raft_actors.core.types import DirectoryId, EntryId, MemberId
+from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageFailed
 from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
@@ -353,12 +353,6 @@ def quarantine_on(node: RayNode, group: str, found: FoundDirectory, *, permanent
     task = run_on(node, _quarantine, group, found, permanently, once=True)
     new_path: str | None = ray.get(task, timeout=PROBE_TIMEOUT_S)
     return new_path
-
-
-def last_entries(held: Sequence[tuple[RayNode, FoundDirectory]], group: str) -> list[EntryId | None]:
-    """Returns the last log entry of each directory, or None if it cannot be read in time. No member may be using the
-    directories."""
-    return [None if isinstance(each, str) else each.last for each in contents_of(held, group, PROBE_TIMEOUT_S)]
 
 
 def contents_of(held: Sequence[tuple[RayNode, FoundDirectory]], group: str, timeout_s: float) -> list[Holds | str]:

@@ -1,6 +1,6 @@
 """What the keeper's state machine asks its shell to do.
 
-See also: the function that returns the actions (machine.py), the shell that executes them (actor.py).
+See also: the function that returns the actions (machine.py), the shell that executes them (supervisor.py).
 
 Each docstring names the observation that the action results in (observations.py). All other actions result in
 `ActionsDone`.

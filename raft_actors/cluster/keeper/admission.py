@@ -84,7 +84,7 @@ def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Hold
     lines = differences(options.expected, stored, options.application, "stored")
     if not lines:
         return None
-    voters = [contents.get(line.directory_id) for line in newest.configuration.voters()]
+    voters = [contents.get(member.directory_id) for member in newest.configuration.voters()]
     if sum(each is not None for each in voters) < majority(len(voters)):
         return (
             f"the data found so far has other options ({'; '.join(lines)}), and most of it is on no live node; "

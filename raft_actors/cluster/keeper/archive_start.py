@@ -15,45 +15,34 @@ import contextlib
 import logging
 import os
 import threading
-import time
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
-import ray
-from ray.exceptions import RayTaskError
+from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.archive.starting import Action, LocalData, Survivor
 from raft_actors.cluster import placement
-from raft_actors.cluster.actors import ask_members
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
 from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed, LostMajoritySearched
 from raft_actors.cluster.keeper.plan import Undecided
+from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.nodes import (
     NOT_READ,
-    TASK,
     NodeReport,
     RayNode,
-    contents_of,
-    live_nodes,
     pin_in_words,
-    quarantine_on,
-    survey,
-    there,
 )
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.cluster.restore import probing
 from raft_actors.cluster.restore.decision import Decision
-from raft_actors.cluster.restore.restorer import RayRestorer, about_this_cluster
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import ArchiveInUse, BucketError, BucketUnsupported, RaftActorsError
-from raft_actors.network.actors import answer_of, begin, wait_for_all
-from raft_actors.network.head import ask_head
 from raft_actors.storage.inspection import Holds
 from raft_actors.storage.starts import merge_starts
 
@@ -68,7 +57,6 @@ STEP_S_MAX: Final = 600.0
 """After this many seconds without progress, the restorer is killed and the start is retried."""
 READ_S: Final = 120.0
 """Seconds that a node may take to read its data directories. A node that takes longer is asked again."""
-POLL_S: Final = 0.1
 ASK_S: Final = 1.0
 RELEASE_S: Final = 5.0
 
@@ -127,7 +115,7 @@ def _local_data(
 ) -> LocalData:
     newest = max(logs.values(), key=lambda holds: holds.last)
     assert newest.configuration is not None, "a directory of a cluster has a configuration"
-    voters = {line.directory_id for line in newest.configuration.voters()}
+    voters = {member.directory_id for member in newest.configuration.voters()}
     needed = majority(len(voters))
     # A leader's log is at least as up to date as those of a majority (Raft §5.4.1).
     ends = sorted(holds.last for directory_id, holds in logs.items() if directory_id in voters)
@@ -157,7 +145,7 @@ class DeadlineExtension:
     Excused time does not count towards the start's timeout.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.total_s = 0.0
         self._clock = clock
         self._seen: set[Hashable] = set()
@@ -187,10 +175,15 @@ class ArchiveStart:
     three raises `Undecided` if the keeper should try again, or the error that rejects the start.
     """
 
-    def __init__(self, options: GroupOptions, stop: threading.Event, *, is_recovery: bool = False) -> None:
+    def __init__(
+        self, options: GroupOptions, ports: KeeperPorts, stop: threading.Event, *, is_recovery: bool = False
+    ) -> None:
         location = options.archive or options.restore_from
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
+        assert ports.restorers is not None, "a group with an archive has restorers"
+        self._nodes, self._actors, self._restorers = ports.nodes, ports.actors, ports.restorers
+        self._now_s, self._poll_s = ports.clock.now_s, ports.pace.restorer_s
         self._is_recovery = is_recovery
         self._searched: set[str] = set()
         """Ids of the nodes that were alive when the lost majority was last found to be missing."""
@@ -210,7 +203,7 @@ class ArchiveStart:
         """What the previous attempt waited for. The next attempt keeps showing it, so that progress does not
         flicker."""
         self._minority_until_s: float | None = None
-        self.excuses: Final = DeadlineExtension()
+        self.extension: Final = DeadlineExtension(self._now_s)
         self.progress: str | None = None
         """What the start is waiting for; None if the start is not waiting on the archive."""
         self._findings: ReviewFindings | None = None
@@ -237,7 +230,7 @@ class ArchiveStart:
         """
         if self._archive is None:
             return None
-        archive, decision = replace(self._archive, about=about_this_cluster()), self.decision
+        archive, decision = replace(self._archive, about=self._restorers.about_this_cluster()), self.decision
         if decision is None:
             return replace(archive, pending_id=os.urandom(8).hex())
         pending_id = os.urandom(8).hex() if decision.needs_flush else None
@@ -262,7 +255,7 @@ class ArchiveStart:
         if held and self._archive is None:  # `restore_from` never replaces a group that exists
             self._warn_of_an_unread_source()
             return ArchiveReviewed(reports)
-        contents = contents_of(held, options.group, READ_S)
+        contents = self._nodes.read_contents(held, READ_S)
         for (node, found), holds in zip(held, contents, strict=True):
             if isinstance(holds, str) and holds.startswith(NOT_READ):
                 raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
@@ -307,7 +300,9 @@ class ArchiveStart:
             decision = self._call("acquire_ownership")
             if _outline(decision) != _outline(preview):
                 raise Undecided(f"the archive at {self._uri} has changed meanwhile; checking it again")
-            if decision.action is not Action.RESUME and _node_ids(reports) != {node.node_id for node in live_nodes()}:
+            if decision.action is not Action.RESUME and _node_ids(reports) != {
+                node.node_id for node in self._nodes.live()
+            }:
                 # The next attempt acquires ownership again, without waiting for the ownership acquired here to expire.
                 raise Undecided("nodes have come or gone meanwhile; checking their data again")
         self._earlier_starts = next(
@@ -340,7 +335,10 @@ class ArchiveStart:
             yield
         except BaseException as failure:
             self.release()
-            is_here = isinstance(failure, ArchiveInUse) and failure.details.get("about") == about_this_cluster()
+            is_here = (
+                isinstance(failure, ArchiveInUse)
+                and failure.details.get("about") == self._restorers.about_this_cluster()
+            )
             if self._is_recovery and is_here:
                 raise Undecided(
                     f"the lost members still write to {self._uri}, although Ray reports their nodes dead: the recovery "
@@ -364,7 +362,7 @@ class ArchiveStart:
         source = None if decision.survivor is None else held[decision.survivor.position]
         for each in outdated:
             if each != source:  # the restorer replaces its source in one call
-                self._warn_of_old_data(each, quarantine_on(each[0], self._options.group, each[1], permanently=True))
+                self._warn_of_old_data(each, self._nodes.quarantine(*each, permanently=True))
         if decision.action is Action.RESTORE and (quarantined := self._call("settle")) and source is not None:
             self._warn_of_old_data(source, quarantined)
         if decision.loss is not None:
@@ -374,12 +372,12 @@ class ArchiveStart:
         self.decision = decision
         self.cluster = None if cluster_id is None or decision.generation is None else cluster_id.hex()
         self.is_pending = decision.needs_flush or decision.action is Action.RESTORE
-        self.excuses.begin()
+        self.extension.begin()
 
     def _require_no_more_data(self, held: Sequence[Held]) -> None:
         """Raises `Undecided` if new local data appeared during the download. That data may be newer than the
         archive."""
-        now = placement.directories_with_data(survey(live_nodes(), self._options.data_dir, self._options.group))
+        now = placement.directories_with_data(self._nodes.survey(self._nodes.live()))
         if {found.directory_id for _, found in now} - {found.directory_id for _, found in held}:
             raise Undecided("a node has brought data meanwhile; comparing that data with the archive")
 
@@ -393,7 +391,7 @@ class ArchiveStart:
             return False
         try:
             self._call("begin", cluster_id)
-        except (RaftActorsError, ray.exceptions.RayError) as failure:
+        except (RaftActorsError, RayError) as failure:
             LOG.warning(
                 "group=%s could not be recorded in its archive, so the start is retried: %s",
                 self._options.group,
@@ -409,7 +407,7 @@ class ArchiveStart:
     def abandon(self) -> None:
         """Releases ownership of the archive if the start stopped before it began a generation."""
         if self._restorer is not None:
-            answer_of(begin(self._restorer, "release"), RELEASE_S)
+            self._restorers.ask(self._restorer, "release", RELEASE_S)
             self._end_restorer()
 
     def _preview(self, nodes: Sequence[RayNode], local: LocalState, *, may_resume: bool) -> Decision:
@@ -418,7 +416,7 @@ class ArchiveStart:
         If the probe fails on every node, the bucket itself is failing. Local data that can resume then does so anyway.
         """
         self.abandon()
-        self._restorer = self._new_restorer(nodes[0])
+        self._restorer = self._restorers.create(nodes[0], self._options)
         survivors = local.survivors if self._is_recovery else None
         try:
             self._call("probe", nodes)
@@ -453,17 +451,17 @@ class ArchiveStart:
         pins = {member_id: placement.first_pin(member_id, options.placement, reports) for member_id in absent}
         for member_id, pin in pins.items():
             if member_id not in self._demands and "label_selector" in pin:  # no autoscaler can supply an address
-                self._demands[member_id] = _ask_for_a_node(pin)
+                self._demands[member_id] = self._nodes.request(pin)
         self.progress = "; ".join(
             f"member {each} waits for a node with {pin_in_words(pin)}" for each, pin in pins.items()
         )
-        self._wait_for_nodes(reports, time.monotonic() + MINORITY_S, is_excused=False)
+        self._wait_for_nodes(reports, self._now_s() + MINORITY_S, is_excused=False)
         raise Undecided(self.progress)
 
     def _wait_for_a_majority(self, reports: Sequence[NodeReport]) -> None:
         if self._minority_until_s is None:
-            self._minority_until_s = time.monotonic() + MINORITY_S
-        if time.monotonic() < self._minority_until_s:
+            self._minority_until_s = self._now_s() + MINORITY_S
+        if self._now_s() < self._minority_until_s:
             self.progress = (
                 f"only a minority of the members' data was found; waiting up to {MINORITY_S:.0f} s for nodes with the "
                 "rest"
@@ -474,38 +472,34 @@ class ArchiveStart:
     def _wait_for_nodes(self, reports: Sequence[NodeReport], until_s: float, *, is_excused: bool) -> None:
         """Returns when a node has joined or left, or at `until_s`."""
         self._waited_for = self.progress
-        self.excuses.begin()
-        while time.monotonic() < until_s and {node.node_id for node in live_nodes()} == _node_ids(reports):
-            if self._stop.wait(5 * POLL_S):
+        self.extension.begin()
+        while self._now_s() < until_s and {node.node_id for node in self._nodes.live()} == _node_ids(reports):
+            if self._stop.wait(5 * self._poll_s):
                 return
             if is_excused:
-                self.excuses.note(None)
+                self.extension.note(None)
 
     def _call(self, step: str, *arguments: Any) -> Any:
         """Calls the restorer's method `step`, and reports its progress while waiting. Raises the method's own error."""
-        ref = getattr(self._restorer, step).remote(*arguments)
-        self.excuses.begin()
-        while not ray.wait([ref], timeout=POLL_S)[0]:
+        ref = self._restorers.begin(self._restorer, step, *arguments)
+        self.extension.begin()
+        while not self._restorers.wait(ref, self._poll_s):
             if self._stop.is_set():
                 raise Undecided("the group is being shut down")
-            sentence = answer_of(begin(self._restorer, "activity"), ASK_S)
+            sentence = self._restorers.ask(self._restorer, "activity", ASK_S)
             self.progress = sentence or self.progress
-            if self.excuses.note(self.progress) > STEP_S_MAX:
+            if self.extension.note(self.progress) > STEP_S_MAX:
                 raise TimeoutError(
                     f"the start made no progress for {STEP_S_MAX:.0f} s ({self.progress or 'Ray starts no process'}) "
                     f"and is retried: check `ray status`, and that the nodes can reach {self._uri}"
                 )
         try:
-            return ray.get(ref)
+            return self._restorers.result(ref)
         except RayTaskError as failure:
             raise failure.cause if isinstance(failure.cause, RaftActorsError) else failure from None
 
-    def _new_restorer(self, node: RayNode) -> Any:
-        where = there(node.node_id)
-        return ask_head(lambda: RayRestorer.options(**where).remote(self._options), once=True)
-
     def _end_restorer(self) -> None:
-        ray.kill(self._restorer)
+        self._restorers.kill(self._restorer)
         self._restorer = None
 
     def _warn_of_an_unread_source(self) -> None:
@@ -535,11 +529,10 @@ class ArchiveStart:
         """Clears `is_pending` once a majority of the voters knows that the generation is restorable, and all members of
         a restored group are voters."""
         assert self.decision is not None, "a generation is pending that was never decided"
-        answers = ask_members(self._options.group, [line.member_id for line in configuration.members], ASK_S)
-        rows: dict[MemberId, Mapping[str, Any]] = {each.member_id: each.peer for each in answers if each.peer}
+        rows = self._actors.statuses([member.member_id for member in configuration.members])
         self.progress = why_pending(self.decision, configuration, rows)
         self.is_pending = self.progress is not None
-        self.excuses.note(
+        self.extension.note(
             tuple(row.get(key) for row in rows.values() for key in ("state", "snapshot", "snapshot_index"))
         )
         if not self.is_pending:
@@ -547,21 +540,21 @@ class ArchiveStart:
 
     def is_restorable(self, running: Iterable[MemberId]) -> bool:
         """Whether one of the `running` members knows that the generation is restorable."""
-        rows = [each.peer for each in ask_members(self._options.group, list(running), ASK_S) if each.peer]
+        rows = self._actors.statuses(list(running)).values()
         return any(row.get("archive_pending") is False and not row.get("superseded") for row in rows)
 
     def search_for_lost_majority(self, recovered: Member, replaced_cluster: str) -> LostMajoritySearched:
         """Reads the nodes' directories again only after a node has joined, or has failed to answer."""
-        options, nodes = self._options, [node for node in live_nodes() if not node.draining]
-        rows = [each.peer for each in ask_members(options.group, [recovered.member_id], ASK_S) if each.peer]
+        options, nodes = self._options, [node for node in self._nodes.live() if not node.draining]
+        rows = self._actors.statuses([recovered.member_id]).values()
         awaits_snapshot = all(row.get("archive_pending") and not row.get("superseded") for row in rows)
         if not (rows and awaits_snapshot) or self._searched.issuperset(node.node_id for node in nodes):
             return LostMajoritySearched(awaits_snapshot=awaits_snapshot)
-        reports = survey(nodes, options.data_dir, options.group)
+        reports = self._nodes.survey(nodes)
         held = [
             each for each in placement.directories_with_data(reports) if each[1].directory_id != recovered.directory_id
         ]
-        local = local_state(held, contents_of(held, options.group, READ_S), options.members, replaced_cluster)
+        local = local_state(held, self._nodes.read_contents(held, READ_S), options.members, replaced_cluster)
         has_returned = any(data.has_majority and data.is_being_replaced for data in local.clusters)
         if not has_returned and None not in local.directories:
             self._searched = {report.node.node_id for report in reports if report.answered}
@@ -579,16 +572,16 @@ class ArchiveStart:
             or (self.is_pending and node.node_id in self._probed)
         ):
             return None
-        now_s = time.monotonic()
+        now_s = self._now_s()
         self._checks = {each: check for each, check in self._checks.items() if now_s < check[1] + 2 * probing.PROBE_S}
         if node.node_id not in self._checks:
-            ref = probing.begin_check(node, members_nodes[0], self._archive, self._options.group)
+            ref = self._restorers.begin_probe(node, members_nodes[0], self._options)
             self._checks[node.node_id] = ref, now_s
         ref, began_s = self._checks[node.node_id]
-        if not wait_for_all([ref], ASK_S) and now_s < began_s + probing.PROBE_S:
+        if not self._restorers.wait_for_probe(ref, ASK_S) and now_s < began_s + probing.PROBE_S:
             raise Undecided(f"node {node.address} is checking its access to {self._uri}")
         del self._checks[node.node_id]
-        return probing.why_unfit(node, answer_of(ref, POLL_S))
+        return probing.why_unfit(node, self._restorers.probe_failure(ref))
 
 
 def why_pending(
@@ -597,12 +590,12 @@ def why_pending(
     """Returns what a start must still wait for in the new generation, or None. `rows` are the peers' statuses."""
     if any(row.get("superseded") for row in rows.values()):  # the caller's first write raises `Superseded`
         return None
-    voters = {line.member_id for line in configuration.voters()}
+    voters = {member.member_id for member in configuration.voters()}
     serving = voters.intersection(each for each, row in rows.items() if row.get("archive_pending") is False)
     if decision.needs_flush and len(serving) < majority(len(voters)):  # so any later leader can ask one of them
         errors = [f" ({row['archive_error']})" for row in rows.values() if row.get("archive_error")]
         return "the first snapshot is being uploaded to the archive" + "".join(errors[:1])
-    joining = [line.member_id for line in configuration.members if not line.voter]
+    joining = [member.member_id for member in configuration.members if not member.voter]
     # Once a repair has begun, an empty slot may wait for a free machine for any length of time.
     is_repairing = Annotations.decode(configuration.annotations).target_spread > 0
     has_majority = len(voters) >= majority(len(configuration.slots()))
@@ -632,13 +625,3 @@ def _node_ids(reports: Sequence[NodeReport]) -> set[str]:
 
 def _distinct(nodes: Sequence[RayNode]) -> list[RayNode]:
     return list({node.node_id: node for node in nodes}.values())
-
-
-def _ask_for_a_node(pin: Mapping[str, Any]) -> Any:
-    """Submits an empty task with this pin. While the task is pending, Ray's autoscaler sees that a node is needed."""
-    return ask_head(lambda: _demand.options(**pin).remote(), once=True)
-
-
-@TASK
-def _demand() -> None:
-    """Does nothing."""

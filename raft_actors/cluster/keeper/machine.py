@@ -1,6 +1,6 @@
 """The keeper's decisions, as one function from a state and an observation to the next state and actions.
 
-Never:  I/O, a clock or a call to Ray. The shell (actor.py) executes the actions and reports what it has observed.
+Never:  I/O, a clock or a call to Ray. The shell (supervisor.py) executes the actions and reports what it has observed.
         Adding and removing members is in reconciler.py.
 See also: the phases, the transitions and the safety argument (docs/internals/adr/0049).
 

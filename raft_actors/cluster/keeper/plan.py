@@ -1,6 +1,6 @@
 """Decides the keeper's next steps: how to create a group, and how to make the running members match the log.
 
-Never:  side effects or Ray calls. Other modules take the steps (actor.py, reconciler.py), request changes
+Never:  side effects or Ray calls. Other modules take the steps (supervisor.py, reconciler.py), request changes
         (caller/membership.py) and choose nodes (placement.py).
 
 The log is the source of truth (docs/internals/adr/0013). An empty slot needs a member, a learner should become a voter,
@@ -122,10 +122,10 @@ def _in_most_slots(records: Collection[bytes], descriptions: Descriptions) -> by
     for record in records:
         of_it = {member_id: each for member_id, each in descriptions.items() if each and each["genesis"] == record}
         configuration = newest_configuration(of_it)
-        for line in () if configuration is None else configuration.voters():
-            slots.add(line.member_id)
-            each = of_it.get(line.member_id)
-            if each is not None and each["directory_id"] == line.directory_id:
+        for member in () if configuration is None else configuration.voters():
+            slots.add(member.member_id)
+            each = of_it.get(member.member_id)
+            if each is not None and each["directory_id"] == member.directory_id:
                 running[record] += each["state"] == PeerState.RUNNING.value
     ((record, count),) = running.most_common(1)
     return record if count >= majority(len(slots)) else None
@@ -167,16 +167,16 @@ def new_genesis(group: str, settings: bytes, descriptions: Descriptions, members
     directories = {
         member_id: each["directory_id"] for member_id, each in descriptions.items() if each and member_id < members
     }
-    lines = tuple(
+    voters = tuple(
         Member(member_id=member_id, directory_id=directory_id, voter=True)
         for member_id, directory_id in sorted(directories.items())
         if directory_id is not None
     )
-    assert len(lines) == len(directories), "a peer that says it is empty has opened its directory"
+    assert len(voters) == len(directories), "a peer that says it is empty has opened its directory"
     return Genesis(
-        cluster_id=cluster_id_of(group, lines, settings),
+        cluster_id=cluster_id_of(group, voters, settings),
         group=group,
-        configuration=Configuration(members=lines),
+        configuration=Configuration(members=voters),
         settings=settings,
     )
 
@@ -188,8 +188,8 @@ def empty_ones(record: bytes, descriptions: Descriptions) -> tuple[list[MemberId
     strangers: list[MemberId] = []
     for member_id, description in descriptions.items():
         if description is not None and is_empty(description):
-            line = configuration.find(member_id)
-            is_named = line is not None and line.directory_id == description["directory_id"]
+            member = configuration.find(member_id)
+            is_named = member is not None and member.directory_id == description["directory_id"]
             (named if is_named else strangers).append(member_id)
     return named, strangers
 
@@ -249,9 +249,9 @@ def blocking_failures(
         voters = configuration.voters()
         needed, slots = majority(len(voters)), len(voters)
         missing = [
-            line.member_id
-            for line in voters
-            if line.member_id in failed and not is_stray(line, descriptions.get(line.member_id))
+            member.member_id
+            for member in voters
+            if member.member_id in failed and not is_stray(member, descriptions.get(member.member_id))
         ]
     else:
         presumed = presumed_members({*descriptions, *failed}, members)
@@ -261,10 +261,10 @@ def blocking_failures(
     return sorted(missing) if slots - len(missing) < needed else []
 
 
-def is_stray(line: Member, description: PeerDescription | None) -> bool:
+def is_stray(member: Member, description: PeerDescription | None) -> bool:
     """Whether this peer runs on a directory other than the one configured for its slot. The configured directory may be
     on another node."""
-    return description is not None and description["directory_id"] not in (None, line.directory_id)
+    return description is not None and description["directory_id"] not in (None, member.directory_id)
 
 
 def is_empty(description: PeerDescription | None) -> bool:
@@ -294,13 +294,13 @@ def leaves(
     going = [member_id for member_id, each in sorted(here.items()) if each["node_id"] in draining]
     voters = () if configuration is None else configuration.voters()
     successors = [
-        line.directory_id
-        for line in voters
-        if line.member_id in here.keys() - set(going)
-        and here[line.member_id]["directory_id"] == line.directory_id
-        and here[line.member_id]["state"] == PeerState.RUNNING.value
+        member.directory_id
+        for member in voters
+        if member.member_id in here.keys() - set(going)
+        and here[member.member_id]["directory_id"] == member.directory_id
+        and here[member.member_id]["state"] == PeerState.RUNNING.value
     ]
-    needed = {line.member_id for line in voters}
+    needed = {member.member_id for member in voters}
     if needed and len(successors) < majority(len(needed)) <= len(needed.difference(going)):
         going = [member_id for member_id in going if member_id not in needed]
     return going, successors
@@ -327,17 +327,17 @@ class LivenessTracker:
         `now_ms` must always come from the same clock. Call this at every check; it forgets unlisted directories.
         """
         before, self._since_ms = self._since_ms, {}
-        return replace(view, lines=tuple(self._line(line, before, now_ms) for line in view.lines))
+        return replace(view, lines=tuple(self._with_total_silence(member, before, now_ms) for member in view.lines))
 
-    def _line(self, line: MemberLine, before: dict[DirectoryId, int], now_ms: int) -> MemberLine:
-        if line.directory_id is None or line.silent_ms is None:
-            return line
-        since_ms = now_ms - line.silent_ms
-        if not line.has_answered:
-            since_ms = min(since_ms, before.get(line.directory_id, since_ms))
-        if not line.has_answered or line.silent_ms >= OWN_COUNT_MS_MIN:  # else it may answer long after this check
-            self._since_ms[line.directory_id] = since_ms
-        return line if line.silent_ms < OWN_COUNT_MS_MIN else replace(line, silent_ms=now_ms - since_ms)
+    def _with_total_silence(self, member: MemberLine, before: dict[DirectoryId, int], now_ms: int) -> MemberLine:
+        if member.directory_id is None or member.silent_ms is None:
+            return member
+        since_ms = now_ms - member.silent_ms
+        if not member.has_answered:
+            since_ms = min(since_ms, before.get(member.directory_id, since_ms))
+        if not member.has_answered or member.silent_ms >= OWN_COUNT_MS_MIN:  # else it may answer long after this check
+            self._since_ms[member.directory_id] = since_ms
+        return member if member.silent_ms < OWN_COUNT_MS_MIN else replace(member, silent_ms=now_ms - since_ms)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -389,20 +389,20 @@ def next_steps(
     """
     if not view.committed:
         return []
-    listed = {line.member_id for line in view.lines}
+    listed = {member.member_id for member in view.lines}
     steps: list[Step] = [
         End(member_id, "the member was removed") for member_id in sorted(seen) if member_id not in listed
     ]
     changes: list[Change] = []
-    for line in view.lines:
-        if line.directory_id is None:
-            step = _for_empty_slot(line.member_id, seen.get(line.member_id))
+    for member in view.lines:
+        if member.directory_id is None:
+            step = _for_empty_slot(member.member_id, seen.get(member.member_id))
             if isinstance(step, AddMember):
                 changes.append(step)
             elif step is not None:
                 steps.append(step)
-        elif _has_caught_up(line, promotion_lag_max):
-            changes.append(Promote(directory_id=line.directory_id))
+        elif _has_caught_up(member, promotion_lag_max):
+            changes.append(Promote(directory_id=member.directory_id))
     changes += [
         RemoveMember(directory_id=directory_id, keep_slot=True)
         for directory_id in lost_learners(view)
@@ -411,10 +411,10 @@ def next_steps(
     return steps + changes[:1]
 
 
-def _has_caught_up(line: MemberLine, promotion_lag_max: int) -> bool:
-    if line.voter or line.lag is None or line.silent_ms is None:
+def _has_caught_up(member: MemberLine, promotion_lag_max: int) -> bool:
+    if member.voter or member.lag is None or member.silent_ms is None:
         return False
-    return line.lag <= promotion_lag_max and line.silent_ms < ANSWERING_MS_MAX
+    return member.lag <= promotion_lag_max and member.silent_ms < ANSWERING_MS_MAX
 
 
 def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill | End | None:
@@ -438,21 +438,21 @@ def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill 
 
 def lost_learners(view: Membership) -> list[DirectoryId]:
     """Returns the directories of the learners that have been silent for `NEWCOMER_S_MAX`."""
-    silent = (line for line in view.lines if not line.voter and _is_silent(line, NEWCOMER_S_MAX))
-    return [line.directory_id for line in silent if line.directory_id is not None]
+    silent = (member for member in view.lines if not member.voter and _is_silent(member, NEWCOMER_S_MAX))
+    return [member.directory_id for member in silent if member.directory_id is not None]
 
 
 def lost_voters(view: Membership, silent_s: float) -> list[MemberLine]:
     """Returns the voters that have been silent for `silent_s`, if the slots without an answering voter are a minority.
     The target of a move is an additional slot, and is not counted."""
-    voters = [line for line in view.lines if line.voter and _is_silent(line, silent_s)]
+    voters = [member for member in view.lines if member.voter and _is_silent(member, silent_s)]
     targets = {move.target for move in view.moves}
-    missing = len(voters) + sum(not line.voter and line.member_id not in targets for line in view.lines)
+    missing = len(voters) + sum(not member.voter and member.member_id not in targets for member in view.lines)
     return [] if missing > (view.size - 1) // 2 else voters
 
 
-def _is_silent(line: MemberLine, for_s: float) -> bool:
-    return line.silent_ms is not None and line.silent_ms >= for_s * 1000
+def _is_silent(member: MemberLine, for_s: float) -> bool:
+    return member.silent_ms is not None and member.silent_ms >= for_s * 1000
 
 
 def in_words(change: Change) -> str:

@@ -18,41 +18,35 @@ from __future__ import annotations
 
 import logging
 import math
-import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final, TypeAlias, get_args
+from typing import Final, TypeAlias, get_args
 
 from ray.exceptions import RayError
 
-from raft_actors.cluster.actors import Actors, ask_membership, node_of
+from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan, repairs
-from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode, live_nodes, preflight, quarantine_on, survey
+from raft_actors.cluster.keeper.ports import KeeperPorts
+from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import is_draining, names, pin_of, takes
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
-from raft_actors.core.events import Change, ChangeRequested, Question, RemoveMember, TransferRequested
+from raft_actors.core.events import Change, ChangeRequested, RemoveMember, TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.failures import Failures
-from raft_actors.network.actors import answer_of, answers_of, begin
 from raft_actors.peer.membership import MemberLine, Membership
 from raft_actors.peer.status import PeerDescription, PeerState
 
-LEAVE_TIMEOUT_S: Final = 8.0
-"""Seconds that a leaving member gets to transfer leadership and close its log."""
-
 LOG: Final = logging.getLogger("raft_actors.keeper")
-PAUSE_S: Final = (0.2, 5.0)
-"""Shortest and longest pause between two checks. The shortest is used while the steps make progress, and the longest
-while the keeper is idle or keeps repeating a step."""
-ON_THE_WAY_S: Final = 1.0
+BUSY_S: Final = 0.2
+"""Pause between two checks while the steps make progress."""
+CATCHING_UP_S: Final = 1.0
 """Pause between two checks while a member catches up on the log."""
 NODE_REQUEST_TTL_S: Final = 10.0
 """Seconds after which a request for a node expires unless it is repeated."""
-CHANGE_TIMEOUT_S: Final = 2.0
 CHANGES_MAX: Final = 20
 """How often one check asks the leader for the membership, in order to make the next change."""
 CHANGING: Final = "the keeper cannot change the members"
@@ -69,50 +63,6 @@ def no_repairs() -> dict[str, int]:
     return dict.fromkeys(get_args(repairs.RepairKind), 0)
 
 
-def make_leave(actors: Actors, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
-    """Makes these members' processes exit. The actors still exist, so Ray restarts them on a node that matches their
-    pin."""
-    answers_of({each: begin(actors.peers[each], "leave", list(successors)) for each in going}, LEAVE_TIMEOUT_S)
-    for member_id in going:
-        actors.restart_application(member_id)
-
-
-class ReconcilerPorts:
-    """The reconciler's clock and its calls to Ray, apart from those in `Actors`. The simulation replaces them."""
-
-    def __init__(self, options: GroupOptions) -> None:
-        self._start_options = options
-
-    def now_s(self) -> float:
-        return time.monotonic()
-
-    def live_nodes(self) -> Sequence[RayNode]:
-        return live_nodes()
-
-    def survey(self, nodes: Sequence[RayNode]) -> Sequence[NodeReport]:
-        """Also checks that a member could start on each node, because a failed start would use up a drain's notice."""
-        options = self._start_options
-        reports = survey(nodes, options.data_dir, options.group)
-        unfit = preflight(
-            [report.node for report in reports if report.problem is None],
-            options.data_dir,
-            options.group,
-            allow_unsafe_data_dir=options.allow_unsafe_data_dir,
-            uses_files=options.uses_files,
-        )
-        return [replace(each, problem=each.problem or unfit.get(each.node.address)) for each in reports]
-
-    def quarantine(self, node: RayNode, found: FoundDirectory) -> str | None:
-        return quarantine_on(node, self._start_options.group, found)
-
-    def membership(self, peers: Mapping[MemberId, Any]) -> Membership | None:
-        return ask_membership(peers)
-
-    def ask(self, peer: Any, question: Callable[..., Question]) -> object:
-        """Returns the peer's answer, or None if the peer does not answer in time."""
-        return answer_of(begin(peer, "ask", question, CHANGE_TIMEOUT_S), CHANGE_TIMEOUT_S)
-
-
 class Reconciler:
     """Makes the running members of one group match its log.
 
@@ -120,18 +70,13 @@ class Reconciler:
     """
 
     def __init__(
-        self,
-        options: GroupOptions,
-        actors: Actors,
-        failures: Failures,
-        why_unfit: WhyUnfit | None = None,
-        ports: ReconcilerPorts | None = None,
+        self, options: GroupOptions, ports: KeeperPorts, failures: Failures, why_unfit: WhyUnfit | None = None
     ) -> None:
         self._why_unfit = why_unfit
         self._failures = failures
         self._options = options
-        self._actors = actors
-        self._ports = ports or ReconcilerPorts(options)
+        self._actors = ports.actors
+        self._ports = ports
         self._nodes: Sequence[RayNode] = ()
         self._explained: set[int] = set()
         """The indexes of the configurations that this check has observed or created. After anybody else's change, its
@@ -153,7 +98,7 @@ class Reconciler:
         """How many repairs of each kind this keeper has made."""
         self._before: tuple[int, Sequence[plan.Step]] | None = None
         """The configuration's index and the steps at the end of the last check."""
-        self.pause_s = PAUSE_S[1]
+        self.pause_s = self._ports.pace.idle_s
         """How long the keeper may wait before its next check."""
         self.held: dict[DirectoryId, int] = {}
         """For each directory, the highest committed index that a leader knew it to hold. A directory never loses
@@ -165,7 +110,7 @@ class Reconciler:
 
     def request_node(self, member_id: MemberId, node: str | None) -> None:
         """Notes that a user waits for this empty slot to be filled on `node`; None: on any node."""
-        self._node_requests[member_id] = node, self._ports.now_s()
+        self._node_requests[member_id] = node, self._ports.clock.now_s()
 
     def expect(self, member_id: MemberId, node: RayNode) -> None:
         """Notes that the actors for an empty slot are being created on this node."""
@@ -184,7 +129,7 @@ class Reconciler:
         they predate the membership that is fetched here. `gone` holds the members whose node is dead.
         """
         self._options = options
-        self._nodes = self._ports.live_nodes()  # the check began seconds ago, and a drain's deadline is nearer now
+        self._nodes = self._ports.nodes.live()  # the check began seconds ago, and a drain's deadline is nearer now
         sites = {member_id: self._site(member_id, descriptions) for member_id in self._actors.members}
         seen = {
             member_id: self._seen(member_id, descriptions.get(member_id), site) for member_id, site in sites.items()
@@ -195,14 +140,14 @@ class Reconciler:
         # One change follows the other at once, because a check takes seconds while a new member starts.
         for _ in range(CHANGES_MAX):
             if (view := self.learn(descriptions)) is None:
-                self.pause_s = PAUSE_S[0] if is_urgent else self.pause_s
+                self.pause_s = BUSY_S if is_urgent else self.pause_s
                 return frozenset()
             if view.index not in self._explained:
-                self.pause_s = PAUSE_S[0]
+                self.pause_s = BUSY_S
                 return frozenset()
-            view = self._liveness.across_leaders(view, int(self._ports.now_s() * 1000))
+            view = self._liveness.across_leaders(view, int(self._ports.clock.now_s() * 1000))
             self._note_disks(view, descriptions)
-            by_slot = {line.member_id: self._site_of_line(line, sites, seen, gone) for line in view.lines}
+            by_slot = {member.member_id: self._site_of_member(member, sites, seen, gone) for member in view.lines}
             decision = self._decide(view, {**sites, **by_slot}, spread_before_recovery)
             steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
             if not self._change_next(decision, steps, view):
@@ -231,13 +176,13 @@ class Reconciler:
         return repairs.decide(situation)
 
     def _pace(self, steps: Sequence[plan.Step], view: Membership, *, is_urgent: bool) -> None:
-        is_settled = view.committed and all(line.voter for line in view.lines) and not view.moves
+        is_settled = view.committed and all(member.voter for member in view.lines) and not view.moves
         if is_urgent or (not is_settled and (view.index, steps) != self._before):
-            self.pause_s = PAUSE_S[0]
+            self.pause_s = BUSY_S
         elif steps:
-            self.pause_s = min(2 * self.pause_s, PAUSE_S[1])
+            self.pause_s = min(2 * self.pause_s, self._ports.pace.idle_s)
         else:
-            self.pause_s = PAUSE_S[1] if is_settled and not self._lost else ON_THE_WAY_S
+            self.pause_s = self._ports.pace.idle_s if is_settled and not self._lost else CATCHING_UP_S
         self._before = view.index, steps
 
     def learn(self, descriptions: Descriptions) -> Membership | None:
@@ -246,13 +191,13 @@ class Reconciler:
         able = {
             member_id for member_id, each in descriptions.items() if each is not None and not plan.is_superseded(each)
         }
-        view = self._ports.membership({each: peer for each, peer in self._actors.peers.items() if each in able})
+        view = self._actors.membership(able)
         if view is not None:
             self.leader = view.leader
             self.held = {
-                line.directory_id: max(view.commit_index - (line.lag or 0), self.held.get(line.directory_id, 0))
-                for line in view.lines
-                if line.directory_id is not None
+                member.directory_id: max(view.commit_index - (member.lag or 0), self.held.get(member.directory_id, 0))
+                for member in view.lines
+                if member.directory_id is not None
             }
         return view
 
@@ -275,36 +220,38 @@ class Reconciler:
         """Remembers each member's kind of disk for the time when the member is dead. The target of a move inherits the
         kind from the source. A slot that is no longer listed is forgotten, because its id is reused."""
         known = self._is_persistent
-        for line in view.lines:
-            description = descriptions.get(line.member_id)
-            if description is not None and line.directory_id and description["directory_id"] == line.directory_id:
-                known[line.member_id] = description["goes_with"] is None
+        for member in view.lines:
+            description = descriptions.get(member.member_id)
+            if description is not None and member.directory_id and description["directory_id"] == member.directory_id:
+                known[member.member_id] = description["goes_with"] is None
         known = {target: known[source] for source, target in view.moves if source in known} | known
-        self._is_persistent = {line.member_id: known[line.member_id] for line in view.lines if line.member_id in known}
+        self._is_persistent = {
+            member.member_id: known[member.member_id] for member in view.lines if member.member_id in known
+        }
 
-    def _site_of_line(
+    def _site_of_member(
         self,
-        line: MemberLine,
+        member: MemberLine,
         sites: Mapping[MemberId, repairs.Site],
         seen: Mapping[MemberId, plan.Seen],
         gone: Collection[MemberId],
     ) -> repairs.Site:
         """Adds to the site of a slot's peer what the keeper knows about the slot's member."""
-        site, peer = sites.get(line.member_id, repairs.Site()), seen.get(line.member_id)
-        is_persistent = self._is_persistent.get(line.member_id)
-        if line.directory_id is None:
+        site, peer = sites.get(member.member_id, repairs.Site()), seen.get(member.member_id)
+        is_persistent = self._is_persistent.get(member.member_id)
+        if member.directory_id is None:
             is_new = peer and not peer.in_the_way and peer.state not in (PeerState.RUNNING, PeerState.RECOVERING)
             return replace(site if is_new else repairs.Site(), is_persistent=is_persistent)
-        is_there = peer is not None and peer.directory_id == line.directory_id
+        is_there = peer is not None and peer.directory_id == member.directory_id
         return replace(
             site,
             is_running=is_there and peer is not None and peer.state is PeerState.RUNNING,
-            is_gone=line.member_id in gone and not is_there,
+            is_gone=member.member_id in gone and not is_there,
             is_persistent=is_persistent,
         )
 
     def _seen(self, member_id: MemberId, description: PeerDescription | None, site: repairs.Site) -> plan.Seen:
-        now_s = self._ports.now_s()
+        now_s = self._ports.clock.now_s()
         state = None if description is None else PeerState(description["state"])
         before, since_s = self._states.get(member_id, (state, now_s))
         if before is not state:
@@ -341,7 +288,7 @@ class Reconciler:
         return not earlier <= {None, *(node.node_id for node in self._nodes)}
 
     def _requests(self) -> dict[MemberId, str | None]:
-        now_s, requests = self._ports.now_s(), {**self._node_requests}  # other threads add requests
+        now_s, requests = self._ports.clock.now_s(), {**self._node_requests}  # other threads add requests
         return {each: node for each, (node, at_s) in requests.items() if now_s - at_s < NODE_REQUEST_TTL_S}
 
     def _usable_nodes(self, occupied: Collection[str | None]) -> list[NodeReport]:
@@ -352,15 +299,18 @@ class Reconciler:
         def is_known(node: RayNode) -> bool:
             report, at_s = self._reports.get(node.node_id, (None, -math.inf))
             is_free = report is not None and report.problem is None and node.address not in occupied
-            return self._ports.now_s() < at_s + (FREE_REPORT_TTL_S if is_free else REPORT_TTL_S)
+            return self._ports.clock.now_s() < at_s + (FREE_REPORT_TTL_S if is_free else REPORT_TTL_S)
 
         if unknown := [node for node in nodes if not is_known(node)]:
             self._survey(unknown)
         return [report for report, _ in self._reports.values() if report.problem is None]
 
     def _survey(self, nodes: Sequence[RayNode]) -> Sequence[NodeReport]:
-        reports = self._ports.survey(nodes)
-        self._reports |= {report.node.node_id: (report, self._ports.now_s()) for report in reports}
+        """Also checks that a member could start on each node, because a failed start would use up a drain's notice."""
+        reports = self._ports.nodes.survey(nodes)
+        unfit = self._ports.nodes.preflight([report.node for report in reports if report.problem is None])
+        reports = [replace(each, problem=each.problem or unfit.get(each.node.address)) for each in reports]
+        self._reports |= {report.node.node_id: (report, self._ports.clock.now_s()) for report in reports}
         return reports
 
     def _why_empty(self, member_id: MemberId, description: PeerDescription | None) -> str:
@@ -378,7 +328,7 @@ class Reconciler:
     def _change_next(self, decision: repairs.RepairPlan, steps: Sequence[plan.Step], view: Membership) -> bool:
         """Asks the leader for the most urgent change or transfer, if any. Returns whether to decide again at once."""
         if (to := decision.next_leader) is not None:
-            answer = self._ask_leader(view, partial(TransferRequested, to=to.directory_id))
+            answer = self._actors.ask(view.leader, partial(TransferRequested, to=to.directory_id))
             if isinstance(answer, TransferEnded) and answer.done:
                 self.report("transfer", f"member {to.member_id} leads, because member {view.leader} is to leave")
                 return True
@@ -392,18 +342,18 @@ class Reconciler:
             return not view.committed
         has_started = isinstance(self._change(change, view), ChangeStarted)
         if has_started and isinstance(change, RemoveMember):  # the other steps only fill a slot that is already empty
-            line = next(line for line in view.lines if line.directory_id == change.directory_id)
-            why = f"it is a learner that has not answered for {(line.silent_ms or 0) / 1000:.0f} s"
-            self.report("replace", f"member {line.member_id} is removed, because {why}")
+            member = next(member for member in view.lines if member.directory_id == change.directory_id)
+            why = f"it is a learner that has not answered for {(member.silent_ms or 0) / 1000:.0f} s"
+            self.report("replace", f"member {member.member_id} is removed, because {why}")
         return has_started
 
     def _start_and_stop_actors(
         self, steps: Sequence[plan.Step], view: Membership, decision: repairs.RepairPlan, descriptions: Descriptions
     ) -> None:
-        for line in view.lines:
-            if line.voter:  # the node that was tried has worked
-                self._where.pop(line.member_id, None)
-        empty = (line.member_id for line in view.lines if line.directory_id is None)
+        for member in view.lines:
+            if member.voter:  # the node that was tried has worked
+                self._where.pop(member.member_id, None)
+        empty = (member.member_id for member in view.lines if member.directory_id is None)
         self.notes = {member_id: self._why_empty(member_id, descriptions.get(member_id)) for member_id in empty}
         has_failed = False
         # Stopping a silent member takes seconds, so new members are started first.
@@ -433,16 +383,12 @@ class Reconciler:
     def _change(self, change: Change, view: Membership) -> object:
         """Asks the leader for a change of the configuration in `view`, and returns the answer, if any."""
         LOG.info("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
-        answer = self._ask_leader(view, partial(ChangeRequested, made_for=view.index, change=change))
+        answer = self._actors.ask(view.leader, partial(ChangeRequested, made_for=view.index, change=change))
         if isinstance(answer, ChangeStarted):
             self._explained.add(answer.index)
         elif isinstance(answer, ChangeRejected):
             LOG.info("group=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
         return answer
-
-    def _ask_leader(self, view: Membership, question: Callable[..., Question]) -> object:
-        leader = self._actors.peers.get(view.leader)
-        return None if leader is None else self._ports.ask(leader, question)
 
     def _end(self, member_id: MemberId, why: str) -> None:
         LOG.warning("group=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
@@ -492,10 +438,10 @@ class Reconciler:
         """Quarantines `found` if the leader confirms, after the survey, that its slot is empty. Returns True on
         success."""
         view = self.learn(descriptions)
-        line = None if view is None or not view.committed else view.line(found.member_id)
-        if line is None or line.directory_id is not None:
+        member = None if view is None or not view.committed else view.line(found.member_id)
+        if member is None or member.directory_id is not None:
             return False
-        new_path = self._ports.quarantine(node, found)
+        new_path = self._ports.nodes.quarantine(node, found)
         LOG.warning(
             "group=%s member=%s the member's old data directory is quarantined at %s: delete it if you do not need it",
             self._options.group,

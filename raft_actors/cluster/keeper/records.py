@@ -64,56 +64,64 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
     return replace(options.without_requests(), archive=archive)
 
 
-def write_start(group: str) -> None:
-    """Records that this keeper's group has started. The record replaces that of an earlier keeper of the same name."""
-    write_to_head(f"start:{group}", runtime_context().get_actor_id())
+class RecordStore:
+    """The key-value store of Ray's head."""
+
+    def keeper_id(self) -> str:
+        """Returns the id of the keeper's actor, which is the same in all of its processes."""
+        return str(runtime_context().get_actor_id())
+
+    def get(self, key: str) -> bytes | None:
+        return read_from_head(key)
+
+    def put(self, key: str, value: str) -> None:
+        write_to_head(key, value)
 
 
-def has_start(group: str) -> bool:
-    """Whether a process of this keeper has called `write_start`."""
-    stored = read_from_head(f"start:{group}")
-    return stored is not None and stored.decode() == runtime_context().get_actor_id()
+class KeeperRecords:
+    """The records of one keeper. Only a group with an archive has other records than that of its start."""
 
+    def __init__(self, options: GroupOptions, store: RecordStore) -> None:
+        self._group, self._archive, self._store = options.group, options.archive, store
 
-def read_recovery(options: GroupOptions) -> RecoveryRecord | None:
-    fields = _read(options, "recovery")
-    return None if fields is None else RecoveryRecord(**fields)
+    def write_start(self) -> None:
+        """Records that the group has started. The record replaces that of an earlier keeper of the same name."""
+        self._store.put(f"start:{self._group}", self._store.keeper_id())
 
+    def has_start(self) -> bool:
+        """Whether a process of this keeper has called `write_start`."""
+        stored = self._store.get(f"start:{self._group}")
+        return stored is not None and stored.decode() == self._store.keeper_id()
 
-def write_recovery(options: GroupOptions, record: RecoveryRecord) -> None:
-    _write(options, "recovery", asdict(record))
+    def read_recovery(self) -> RecoveryRecord | None:
+        fields = self._read("recovery")
+        return None if fields is None else RecoveryRecord(**fields)
 
+    def write_recovery(self, record: RecoveryRecord) -> None:
+        self._write("recovery", asdict(record))
 
-def read_cluster(options: GroupOptions) -> str | None:
-    """Returns the id of the cluster that this start has resumed or restored, in hexadecimal."""
-    cluster: str | None = _read(options, "cluster")
-    return cluster
+    def read_cluster(self) -> str | None:
+        """Returns the id of the cluster that this start has resumed or restored, in hexadecimal."""
+        cluster: str | None = self._read("cluster")
+        return cluster
 
+    def write_cluster(self, cluster: str | None) -> None:
+        self._write("cluster", cluster)
 
-def write_cluster(options: GroupOptions, cluster: str | None) -> None:
-    _write(options, "cluster", cluster)
+    def read_settings(self) -> SettingsRecord | None:
+        fields = self._read("settings")
+        return None if fields is None else SettingsRecord(**fields)
 
+    def write_settings(self, record: SettingsRecord) -> None:
+        self._write("settings", asdict(record))
 
-def read_settings(options: GroupOptions) -> SettingsRecord | None:
-    fields = _read(options, "settings")
-    return None if fields is None else SettingsRecord(**fields)
+    def _read(self, name: str) -> Any:
+        stored = None if self._archive is None else self._store.get(self._key(name))
+        return None if stored is None else json.loads(stored)
 
+    def _write(self, name: str, value: object) -> None:
+        self._store.put(self._key(name), json.dumps(value))
 
-def write_settings(options: GroupOptions, record: SettingsRecord) -> None:
-    _write(options, "settings", asdict(record))
-
-
-def _read(options: GroupOptions, name: str) -> Any:
-    if options.archive is None:
-        return None
-    stored = read_from_head(_key(options, name))
-    return None if stored is None else json.loads(stored)
-
-
-def _write(options: GroupOptions, name: str, value: object) -> None:
-    write_to_head(_key(options, name), json.dumps(value))
-
-
-def _key(options: GroupOptions, name: str) -> str:
-    assert options.archive is not None, "only a group with an archive has records"
-    return f"{name}:{options.group}:{options.archive.start_id}"
+    def _key(self, name: str) -> str:
+        assert self._archive is not None, "only a group with an archive has records"
+        return f"{name}:{self._group}:{self._archive.start_id}"

@@ -43,9 +43,11 @@ def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[Member
         if state.actors.cluster is not None and state.actors.peers <= empty:  # the newcomers of a lost restored member
             lost = voters
     else:
-        voters = [line.member_id for line in state.configuration.voters()]
+        voters = [member.member_id for member in state.configuration.voters()]
         if state.recovery is not None and not state.has_run:  # a node may have died before its member was created
-            away = (line.member_id for line in state.configuration.voters() if line.directory_id in state.not_found)
+            away = (
+                member.member_id for member in state.configuration.voters() if member.directory_id in state.not_found
+            )
             gone = {*gone, *(each for each in away if plan.is_empty(state.check.descriptions.get(each)))}
         lost = [member_id for member_id in voters if member_id in gone]
     has_dead_node = not state.actors.members.isdisjoint(lost) or _have_nodes_died_in_the_start(state)

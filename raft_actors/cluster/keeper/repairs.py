@@ -135,14 +135,14 @@ class _Planner:
         self._situation = situation
         self._options, self._view = situation.options, situation.view
         self._annotations = Annotations.decode(self._view.annotations)
-        self._lines = {line.member_id: line for line in self._view.lines}
-        self._voters = [line for line in self._view.lines if line.voter]
+        self._members = {member.member_id: member for member in self._view.lines}
+        self._voters = [member for member in self._view.lines if member.voter]
         self._targets = dict(self._view.moves)
         """The target of each move in progress, by source."""
         self._may_move = self._options.placement is None
-        self._draining = [line for line in self._voters if self._site(line.member_id).is_draining]
-        self._answering = [line for line in self._voters if self._answers(line)]
-        self._staying = [line for line in self._answering if not self._is_doomed(line.member_id)]
+        self._draining = [member for member in self._voters if self._site(member.member_id).is_draining]
+        self._answering = [member for member in self._voters if self._answers(member)]
+        self._staying = [member for member in self._answering if not self._is_doomed(member.member_id)]
         self._lost = self._find_lost()
         self._homes: dict[MemberId, RayNode] = {}
         """The nodes chosen so far: for empty slots, and for the successors of voters whose move has not begun."""
@@ -163,8 +163,8 @@ class _Planner:
             repair=repair,
             next_leader=next_leader,
             homes={member_id: self._homes[member_id] for member_id in self._unfilled() if member_id in self._homes},
-            leaving=frozenset(line.member_id for line in self._draining if self._must_leave(line.member_id)),
-            lost=frozenset(line.directory_id for line in self._lost if line.directory_id is not None),
+            leaving=frozenset(member.member_id for member in self._draining if self._must_leave(member.member_id)),
+            lost=frozenset(member.directory_id for member in self._lost if member.directory_id is not None),
         )
 
     # -- the repairs, most urgent first -------------------------------------------------------------------------------
@@ -185,7 +185,7 @@ class _Planner:
     def _finish_moves(self) -> Iterator[Repair]:
         """Removes one of a move's two members once the target votes, or the source has stopped."""
         for move in self._view.moves:
-            source, target = self._lines[move.source], self._lines[move.target]
+            source, target = self._members[move.source], self._members[move.target]
             is_source_better = source in self._staying or (source in self._answering and self._has_stopped(target))
             if target.voter and self._is_doomed(move.target) and is_source_better:
                 reason = f"it was to succeed member {move.source}, and its node is draining or gone"
@@ -195,25 +195,25 @@ class _Planner:
 
     def _cancel_moves(self) -> Iterator[Repair]:
         for move in self._view.moves:
-            if not self._lines[move.target].voter and not self._is_still_wanted(move):
+            if not self._members[move.target].voter and not self._is_still_wanted(move):
                 reason = f"member {move.source} no longer has to move, or has nowhere to go"
-                yield from self._removal("cancel_move", self._lines[move.target], reason)
+                yield from self._removal("cancel_move", self._members[move.target], reason)
 
     def _shrink(self) -> Iterator[Repair]:
         """Removes voters whose nodes are about to stop, until the other voters are a majority."""
         if self._has_staying_majority() or not any(map(self._is_urgent, self._draining)):
             return
         # A silent voter goes first, or the others could not commit their own removal.
-        for line in sorted(self._expendable(), key=lambda each: (each in self._answering, not self._is_urgent(each))):
+        for member in sorted(self._expendable(), key=lambda each: (each in self._answering, not self._is_urgent(each))):
             reason = "a drain is about to take the majority of the voters"
-            yield from self._removal("shrink", line, reason, keep_slot=line.member_id not in self._targets)
+            yield from self._removal("shrink", member, reason, keep_slot=member.member_id not in self._targets)
 
     def _expendable(self) -> list[MemberLine]:
         """Returns the voters that `_shrink` may remove; none if the staying voters would still be no majority."""
-        keeps_a_disk = any(self._site(line.member_id).is_persistent for line in self._staying)
-        doomed = (line for line in self._voters if self._may_move and self._is_doomed(line.member_id))
-        lines = [line for line in doomed if keeps_a_disk or not self._needs_disk(line.member_id)]
-        return lines if 2 * len(self._staying) > len(self._voters) - len(lines) else []
+        keeps_a_disk = any(self._site(member.member_id).is_persistent for member in self._staying)
+        doomed = (member for member in self._voters if self._may_move and self._is_doomed(member.member_id))
+        members = [member for member in doomed if keeps_a_disk or not self._needs_disk(member.member_id)]
+        return members if 2 * len(self._staying) > len(self._voters) - len(members) else []
 
     def _move_off_draining_nodes(self) -> Iterator[Repair]:
         for source in self._unmoved():
@@ -221,16 +221,20 @@ class _Planner:
                 yield self._move("move", source, f"Ray is draining its node {self._site(source).address}")
 
     def _replace(self) -> Iterator[Repair]:
-        for line in self._view.lines:
-            member_id, site = line.member_id, self._site(line.member_id)
-            if line.directory_id is None:
+        for member in self._view.lines:
+            member_id, site = member.member_id, self._site(member.member_id)
+            if member.directory_id is None:
                 continue
-            if not line.voter and self._may_move and self._is_doomed(member_id):
-                yield from self._removal("replace", line, "its node is draining or gone", keep_slot=True)
-            elif line in self._lost and line.directory_id in self._situation.lost_before and self._can_replace(line):
+            if not member.voter and self._may_move and self._is_doomed(member_id):
+                yield from self._removal("replace", member, "its node is draining or gone", keep_slot=True)
+            elif (
+                member in self._lost
+                and member.directory_id in self._situation.lost_before
+                and self._can_replace(member)
+            ):
                 why = "its node is gone, and " if site.is_gone else ""
-                reason = f"{why}it has not answered for {(line.silent_ms or 0) / 1000:.0f} s"
-                yield from self._removal("replace", line, reason, keep_slot=True)
+                reason = f"{why}it has not answered for {(member.silent_ms or 0) / 1000:.0f} s"
+                yield from self._removal("replace", member, reason, keep_slot=True)
 
     def _restore_spread(self) -> Iterator[Repair]:
         if len(self._staying) < len(self._view.lines) or self._view.moves:
@@ -243,25 +247,31 @@ class _Planner:
         if self._spread() >= self._target_spread():
             yield self._record(f"all members vote, and are spread over {self._spread()} machines", 0)
             return
-        for line in sorted(self._voters, key=lambda line: (line.member_id == self._view.leader, -line.member_id)):
-            if self._shares_its_machine(line.member_id) and self._spread_home(line.member_id) is not None:
-                address = self._site(line.member_id).address
-                yield self._move("spread", line.member_id, f"it shares the machine {address}, and another one is free")
+        for member in sorted(
+            self._voters, key=lambda member: (member.member_id == self._view.leader, -member.member_id)
+        ):
+            if self._shares_its_machine(member.member_id) and self._spread_home(member.member_id) is not None:
+                address = self._site(member.member_id).address
+                yield self._move(
+                    "spread", member.member_id, f"it shares the machine {address}, and another one is free"
+                )
 
     def _move(self, kind: RepairKind, source: MemberId, reason: str) -> Repair:
-        taken = {*self._lines, *self._situation.sites}
+        taken = {*self._members, *self._situation.sites}
         target = next(MemberId(number) for number in count() if number not in taken)
         change = BeginMove(source=source, target=target)
         return Repair(kind, change, f"member {source} moves, and will become member {target}, because {reason}")
 
-    def _removal(self, kind: RepairKind, line: MemberLine, reason: str, *, keep_slot: bool = False) -> Iterator[Repair]:
+    def _removal(
+        self, kind: RepairKind, member: MemberLine, reason: str, *, keep_slot: bool = False
+    ) -> Iterator[Repair]:
         """Yields the removal unless the leader would reject it, so that the keeper tries the next repair instead."""
-        others = [voter for voter in self._voters if voter is not line]
-        reason = f"member {line.member_id} is removed, because {reason}"
-        if line.directory_id is None:
-            yield Repair(kind, RemoveSlot(member_id=line.member_id), reason)
+        others = [voter for voter in self._voters if voter is not member]
+        reason = f"member {member.member_id} is removed, because {reason}"
+        if member.directory_id is None:
+            yield Repair(kind, RemoveSlot(member_id=member.member_id), reason)
         elif others and sum(voter in self._answering for voter in others) >= majority(len(others)):
-            yield Repair(kind, RemoveMember(directory_id=line.directory_id, keep_slot=keep_slot), reason)
+            yield Repair(kind, RemoveMember(directory_id=member.directory_id, keep_slot=keep_slot), reason)
 
     def _record(self, reason: str, target_spread: int) -> Repair:
         change = replace(self._annotations, target_spread=target_spread).as_change()
@@ -270,18 +280,18 @@ class _Planner:
     # -- leadership, and leaving a draining node ----------------------------------------------------------------------
 
     def _next_leader(self, repair: Repair | None) -> MemberLine | None:
-        leader = self._lines.get(self._view.leader)
+        leader = self._members.get(self._view.leader)
         is_draining = self._may_move and leader in self._draining
         if not is_draining and (repair is None or not self._removes_leader(repair)):
             return None
-        others = [line for line in self._answering if line is not leader]
-        candidates = [line for line in others if line in self._staying]
+        others = [member for member in self._answering if member is not leader]
+        candidates = [member for member in others if member in self._staying]
         if not candidates and repair is not None and self._removes_leader(repair):
             candidates = others
-        return min(candidates, key=lambda line: line.lag or 0, default=None)
+        return min(candidates, key=lambda member: member.lag or 0, default=None)
 
     def _removes_leader(self, repair: Repair) -> bool:
-        leader = self._lines.get(self._view.leader)
+        leader = self._members.get(self._view.leader)
         removed = repair.change.directory_id if isinstance(repair.change, RemoveMember) else None
         return leader is not None and removed == leader.directory_id
 
@@ -292,7 +302,7 @@ class _Planner:
         if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
             return True
         # The group needs this vote to commit the moves and removals of all members on draining nodes.
-        return not self._expendable() and not any(self._has_successor(line.member_id) for line in self._draining)
+        return not self._expendable() and not any(self._has_successor(member.member_id) for member in self._draining)
 
     # -- choosing nodes -----------------------------------------------------------------------------------------------
 
@@ -327,10 +337,10 @@ class _Planner:
             return self._best_node(member_id, self._situation.reports, may_share=True)
         return self._replacement_home(member_id, self._target_spread())
 
-    def _can_replace(self, line: MemberLine) -> bool:
-        if line.member_id in self._targets:
+    def _can_replace(self, member: MemberLine) -> bool:
+        if member.member_id in self._targets:
             return False
-        return self._replacement_home(line.member_id, max(self._spread(), self._target_spread())) is not None
+        return self._replacement_home(member.member_id, max(self._spread(), self._target_spread())) is not None
 
     def _replacement_home(self, member_id: MemberId, spread: int) -> RayNode | None:
         others = self._occupied(without=member_id)
@@ -350,7 +360,7 @@ class _Planner:
         """
         is_persistent = self._site(member_id).is_persistent
         if is_persistent is None:
-            known = [site for each in self._lines if (site := self._site(each)).is_persistent is not None]
+            known = [site for each in self._members if (site := self._site(each)).is_persistent is not None]
             workers = [site for site in known if site.node is None or not site.node.is_head]
             is_persistent = any(site.is_persistent for site in workers or known)
         return is_persistent and self._options.archive is None
@@ -371,7 +381,7 @@ class _Planner:
 
     def _occupied(self, without: MemberId | None = None) -> list[RayNode]:
         """Returns the node of each member that stays or is about to be created."""
-        nodes = (self._site(each).node for each in self._lines if each != without and not self._is_doomed(each))
+        nodes = (self._site(each).node for each in self._members if each != without and not self._is_doomed(each))
         return [*filter(None, nodes), *self._homes.values()]
 
     def _has_free_machine(self) -> bool:
@@ -386,15 +396,15 @@ class _Planner:
     def _is_doomed(self, member_id: MemberId) -> bool:
         return self._site(member_id).is_draining or self._site(member_id).is_gone
 
-    def _answers(self, line: MemberLine) -> bool:
+    def _answers(self, member: MemberLine) -> bool:
         """A new leader counts silence from its election, so at first even a dead member has hardly been silent."""
-        is_recent = line.silent_ms is not None and line.silent_ms < plan.ANSWERING_MS_MAX
-        return is_recent and (line.has_answered or self._site(line.member_id).is_running)
+        is_recent = member.silent_ms is not None and member.silent_ms < plan.ANSWERING_MS_MAX
+        return is_recent and (member.has_answered or self._site(member.member_id).is_running)
 
-    def _has_stopped(self, line: MemberLine) -> bool:
+    def _has_stopped(self, member: MemberLine) -> bool:
         """Whether the member is certain not to return soon, although its grace time may not be over."""
-        is_silent = not self._answers(line) and not self._site(line.member_id).is_running
-        return line.directory_id is None or (is_silent and self._is_doomed(line.member_id))
+        is_silent = not self._answers(member) and not self._site(member.member_id).is_running
+        return member.directory_id is None or (is_silent and self._is_doomed(member.member_id))
 
     def _find_lost(self) -> list[MemberLine]:
         """Returns the voters that have been silent for too long, if they and the unfilled slots are a minority."""
@@ -402,17 +412,17 @@ class _Planner:
         lost = plan.lost_voters(self._view, GRACE_S if after_s is None else after_s)
         if after_s is not None:
             return lost
-        return [line for line in lost if self._may_move and self._is_doomed(line.member_id)]
+        return [member for member in lost if self._may_move and self._is_doomed(member.member_id)]
 
     def _unfilled(self) -> list[MemberId]:
         """Returns the empty slots for which no new member is being started on a node that stays."""
-        empty = (line.member_id for line in self._view.lines if line.directory_id is None)
+        empty = (member.member_id for member in self._view.lines if member.directory_id is None)
         return [member_id for member_id in empty if self._site(member_id).node is None or self._is_doomed(member_id)]
 
     def _unmoved(self) -> list[MemberId]:
         """Returns the running voters on draining nodes whose move has not begun."""
         moving = set(chain.from_iterable(self._view.moves))
-        draining = (line.member_id for line in self._draining if self._may_move and line in self._answering)
+        draining = (member.member_id for member in self._draining if self._may_move and member in self._answering)
         return [member_id for member_id in draining if member_id not in moving]
 
     def _is_placed(self, member_id: MemberId) -> bool:
@@ -423,7 +433,7 @@ class _Planner:
         """Whether a successor exists or has a node. A learner that loses its node is replaced, so it still counts."""
         if (target := self._targets.get(member_id)) is None:
             return member_id in self._homes
-        return self._lines[target].directory_id is not None or self._is_placed(target)
+        return self._members[target].directory_id is not None or self._is_placed(target)
 
     def _is_still_wanted(self, move: Move) -> bool:
         is_needed = self._is_doomed(move.source) or self._shares_its_machine(move.source)
@@ -436,31 +446,31 @@ class _Planner:
         """Whether the drains would take the majority, even after the new members that have a node so far have
         joined."""
         outcomes = []
-        for line in self._view.lines:
-            member_id = line.member_id
+        for member in self._view.lines:
+            member_id = member.member_id
             if member_id in self._targets.values():
                 continue
-            if line.voter:
-                outcomes.append(line in self._staying or self._has_successor(member_id))
+            if member.voter:
+                outcomes.append(member in self._staying or self._has_successor(member_id))
             elif self._is_placed(member_id):
                 outcomes.append(True)
-        return any(line in self._answering for line in self._draining) and sum(outcomes) < majority(len(outcomes))
+        return any(member in self._answering for member in self._draining) and sum(outcomes) < majority(len(outcomes))
 
     def _stops_in_s(self, member_id: MemberId) -> float:
         node = self._site(member_id).node
         return math.inf if node is None else node.stops_in_s
 
-    def _is_urgent(self, line: MemberLine) -> bool:
-        return self._stops_in_s(line.member_id) < URGENT_S
+    def _is_urgent(self, member: MemberLine) -> bool:
+        return self._stops_in_s(member.member_id) < URGENT_S
 
     def _shares_its_machine(self, member_id: MemberId) -> bool:
         address = self._site(member_id).address
-        others = (self._site(line.member_id).address for line in self._voters if line.member_id != member_id)
+        others = (self._site(member.member_id).address for member in self._voters if member.member_id != member_id)
         return address is not None and address in others
 
     def _spread(self) -> int:
         """Returns the number of machines that the members are on. An unknown machine is taken to be another one."""
-        members = (line.member_id for line in self._view.lines if line.directory_id is not None)
+        members = (member.member_id for member in self._view.lines if member.directory_id is not None)
         machines = {self._site(member_id).address or member_id for member_id in members}
         return min(len(machines), self._view.size)
 

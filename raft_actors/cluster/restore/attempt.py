@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import math
-import threading
-import time
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from raft_actors.cluster.clock import BlockingClock
 from raft_actors.config import MIB
 from raft_actors.errors import BucketUnreachable
 
@@ -21,10 +20,11 @@ REPEAT_S: Final = 60.0
 class RestoreAttempt:
     """Lets the restorer's creator watch and abandon a step that blocks in another thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: BlockingClock) -> None:
+        self._now_s = clock.now_s
         self.activity: str | None = None
         """What the current step is doing, for the user who waits: "downloading s3://bucket/store: 3.0 of 8.0 MiB"."""
-        self.abandoned = threading.Event()
+        self.abandoned = clock.event()
         self._repeat_s = REPEAT_S
 
     def report_bytes(self, activity: str, read_bytes: int, total_bytes: int) -> None:
@@ -41,9 +41,9 @@ class RestoreAttempt:
             try:
                 return step()
             except BucketUnreachable as failure:
-                until_s = min(until_s, time.monotonic() + self._repeat_s)
+                until_s = min(until_s, self._now_s() + self._repeat_s)
                 self.activity = f"trying again: {failure}"
-                if time.monotonic() >= until_s or not self.pause():
+                if self._now_s() >= until_s or not self.pause():
                     raise
 
     def disable_retries(self) -> None:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 
 from raft_actors.application.machine import Succession
+from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.sources import open_old_directory
 from raft_actors.core.entries import Command, Genesis
@@ -59,10 +60,10 @@ class RestoredDirectory:
         with self._named_failures():
             return restoring.is_ready_to_rename(self.target)
 
-    def open_old(self) -> RestoreSource:
+    def open_old(self, clock: BlockingClock) -> RestoreSource:
         """Locks the member's old directory. Raises the errors of `open_old_directory` and `member_source`."""
         with self._named_failures():
-            self._old = open_old_directory(self._options, self.target)
+            self._old = open_old_directory(self._options, self.target, clock)
         return restoring.member_source(self.target, self._old)
 
     def stage(self, source: RestoreSource, succession: Succession | None) -> bytes:

@@ -8,11 +8,8 @@ from __future__ import annotations
 
 import math
 import os
-import threading
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import cached_property, partial
-from random import Random
 from typing import Final
 
 from raft_actors.application.machine import Succession
@@ -20,40 +17,36 @@ from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.calls import TIMEOUT_S
 from raft_actors.archive.formats import Owner
 from raft_actors.archive.owners import Ownership, Waiting, read_owner
-from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.starting import Action, LocalData, Origin, RecoveryStarter, Starter, StartPlan, Survivor
 from raft_actors.archive.survey import Survey, survey
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.cluster.restore.attempt import RestoreAttempt
-from raft_actors.cluster.restore.probing import CALL_S, probe_from
+from raft_actors.cluster.restore.ports import SESSION, RestorerPorts
+from raft_actors.cluster.restore.probing import CALL_S
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import BucketError, BucketUnreachable
 
 COUNTDOWN_S: Final = 5
 """The remaining wait for the archive's current owner is reported in multiples of this many seconds."""
-SESSION: Final = "Ray session"
-"""The key under which an ownership marker names the owner's Ray cluster."""
 
 
 class OwnArchive:
     def __init__(
-        self, options: GroupOptions, archive: ArchiveOptions, attempt: RestoreAttempt, wall_clock_us: Callable[[], int]
+        self, options: GroupOptions, archive: ArchiveOptions, attempt: RestoreAttempt, ports: RestorerPorts
     ) -> None:
-        self._options, self._archive, self._attempt, self._wall_clock_us = options, archive, attempt, wall_clock_us
+        self._options, self._archive, self._attempt, self._ports = options, archive, attempt, ports
         self._call_s = TIMEOUT_S
         self._starter: Starter | None = None
         """Set by `preview`."""
         self._plan: StartPlan | None = None
         """Set by `acquire_ownership`."""
-        self._heartbeat_lock = threading.Lock()
+        self._heartbeat_lock = ports.clock.lock()
 
     @cached_property
     def bucket(self) -> Bucket:
         """Opened on first use, because Ray would wrap an error raised by the restorer's constructor."""
-        return open_bucket(
-            self._archive.uri(self._options.group), self._archive.storage_options, timeout_s=self._call_s
-        )
+        return self._ports.open_bucket(self._archive, self._options.group, self._call_s)
 
     @property
     def plan(self) -> StartPlan:
@@ -76,7 +69,7 @@ class OwnArchive:
             lambda path: os.path.realpath(os.path.expanduser(os.path.expandvars(path)))
         )
         try:
-            probe_from(nodes[0], nodes[1:], self._archive, self._options.group)
+            self._ports.probe(nodes, self._archive, self._options.group)
         except BucketUnreachable:
             self._call_s = CALL_S  # a hanging bucket must not delay resuming local data for long
             self._attempt.disable_retries()
@@ -93,9 +86,9 @@ class OwnArchive:
         self._starter = starter = kind(
             self.bucket,
             self._archive,
-            clock=time.monotonic,
-            wall_clock_us=self._wall_clock_us,
-            rng=Random(),
+            clock=self._ports.clock.now_s,
+            wall_clock_us=self._ports.wall_clock_us,
+            rng=self._ports.rng,
             local=local,
             take_over=self._options.take_over,
             point=point,
@@ -131,7 +124,7 @@ class OwnArchive:
         except BucketError as error:
             self._plan = plan = starter.without_ownership(error)
         if plan.ownership is not None:
-            threading.Thread(target=self._keep_alive, args=(plan.ownership,), name="heartbeats", daemon=True).start()
+            self._ports.clock.start_thread("heartbeats", partial(self._keep_alive, plan.ownership))
         return plan
 
     def _wait_for_ownership(self, starter: Starter) -> StartPlan:

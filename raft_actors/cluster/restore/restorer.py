@@ -14,11 +14,10 @@ restorer left on disk.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Final
+from typing import Any
 
 import ray
 
@@ -27,35 +26,21 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, StartPlan, Survivor
 from raft_actors.client.discovery import RunningOptions
-from raft_actors.cluster.nodes import RayNode, this_node
+from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.phases import STARTING_KEEPER
 from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.decision import Decision, summarize, with_point
 from raft_actors.cluster.restore.directory import RestoredDirectory
 from raft_actors.cluster.restore.other_archive import OtherArchive
-from raft_actors.cluster.restore.own_archive import SESSION, OwnArchive
-from raft_actors.cluster.restore.probing import any_passes
+from raft_actors.cluster.restore.own_archive import OwnArchive
+from raft_actors.cluster.restore.ports import RestorerPorts
 from raft_actors.cluster.restore.sources import BackupChunks, archive_source, backup_source
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RecoveryRejected
 from raft_actors.storage.inspection import RESTORING_SUFFIX, STAGING_SUFFIX
 from raft_actors.storage.restoring import RestoreSource
-
-CLOCK_US_MAX: Final = 2**52
-"""Caps the wall clock at the year 2112. A generation's version floor comes from the clock and never decreases, so
-without a cap, one clock that is wrong by centuries could use up all version numbers."""
-
-
-def about_this_cluster() -> dict[str, str]:
-    """Describes this Ray cluster for the ownership marker, so that a rejected start can report who owns the archive."""
-    context = ray.get_runtime_context()
-    return {SESSION: context.get_session_name(), "head": context.gcs_address}
-
-
-def _now_us() -> int:
-    return min(time.time_ns() // 1000, CLOCK_US_MAX)
 
 
 class Restorer:
@@ -68,11 +53,12 @@ class Restorer:
     a coroutine: Ray runs all calls of an async actor in one thread.
     """
 
-    def __init__(self, options: GroupOptions) -> None:
+    def __init__(self, options: GroupOptions, ports: RestorerPorts | None = None) -> None:
         self._options = options
-        self._attempt = attempt = RestoreAttempt()
-        archive = options.archive and replace(options.archive, about=about_this_cluster())
-        self._own = None if archive is None else OwnArchive(options, archive, attempt, _now_us)
+        self._ports = ports = ports or RestorerPorts()
+        self._attempt = attempt = RestoreAttempt(ports.clock)
+        archive = options.archive and replace(options.archive, about=ports.about_this_cluster())
+        self._own = None if archive is None else OwnArchive(options, archive, attempt, ports)
         self._other = OtherArchive(options, attempt)
         self._chunks = BackupChunks(attempt)
         self._directory = RestoredDirectory(options, MemberId(0), RESTORING_SUFFIX)
@@ -95,12 +81,12 @@ class Restorer:
         """
         self._directory = RestoredDirectory(self._options, member_id, STAGING_SUFFIX)
         if not self._directory.is_staged():
-            self._acquire_for(self._directory.open_old())
+            self._acquire_for(self._directory.open_old(self._ports.clock))
 
     def _acquire_for(self, source: RestoreSource) -> None:
         self._source = source
         if self._own is not None:
-            self.probe([this_node()])
+            self.probe([self._ports.this_node()])
             self.preview((), replaces=Origin(source.genesis.cluster_id, source.last))
             self.acquire_ownership()
 
@@ -124,7 +110,8 @@ class Restorer:
 
     def any_passes(self, nodes: Sequence[RayNode]) -> bool:
         """Whether at least one of these other nodes can use the archive."""
-        return self._options.archive is not None and any_passes(nodes, self._options.archive, self._options.group)
+        archive = self._options.archive
+        return archive is not None and self._ports.any_passes(nodes, archive, self._options.group)
 
     def preview(
         self, local: Sequence[LocalData], survivors: Sequence[Survivor] | None = None, replaces: Origin | None = None
@@ -143,7 +130,7 @@ class Restorer:
         options, own = self._options, self._own
         decision = summarize(plan, options, is_recovery=own is not None and own.is_recovery)
         if plan.action is Action.CREATE and options.restore_from is not None:
-            return self._other.read(this_node(), partial(with_point, decision, options, self._other.bucket))
+            return self._other.read(self._ports.this_node(), partial(with_point, decision, options, self._other.bucket))
         if own is not None and plan.action is Action.RESTORE and plan.survivor is None:
             return with_point(decision, options, own.bucket, plan)
         return decision
@@ -166,12 +153,12 @@ class Restorer:
             succession = None if own is None else own.succession_of_cluster(source.genesis.cluster_id)
             return self._directory.stage(source, succession)
         if own is None or own.plan.action is Action.CREATE:
-            return self._other.read(this_node(), self._stage_other_archive)
+            return self._other.read(self._ports.this_node(), self._stage_other_archive)
         return self._attempt.with_retries(lambda: self._stage_own_archive(own))
 
     def _open_survivor(self, survivor: Survivor) -> RestoreSource:
         self._directory = RestoredDirectory(self._options, survivor.member_id, RESTORING_SUFFIX)
-        source = self._directory.open_old()
+        source = self._directory.open_old(self._ports.clock)
         self._attempt.activity = f"copying the data of member {survivor.member_id}"
         if (source.genesis.cluster_id, source.last) != (survivor.cluster_id, survivor.last):
             raise RecoveryRejected(f"{self._directory.target.path} has changed since it was compared with the archive")
@@ -180,7 +167,7 @@ class Restorer:
     def _stage_other_archive(self, plan: StartPlan) -> bytes:
         found, point = plan.restored()
         succession = Succession(
-            floor_us=_now_us() if self._own is None else self._own.owner.floor_us,
+            floor_us=self._ports.wall_clock_us() if self._own is None else self._own.owner.floor_us,
             generations=found.listing.next_number - point.generation.number,
             has_survivors=False,  # lock holders of the group at `restore_from` hold nothing here, so no grant waits
         )
@@ -193,7 +180,7 @@ class Restorer:
     def _open_point(self, bucket: Bucket, plan: StartPlan) -> RestoreSource:
         found, point = plan.restored()
         self._attempt.activity = activity = f"downloading {found.uri}"
-        reader = PointReader(bucket, found, point, partial(self._attempt.report_bytes, activity))
+        reader = PointReader(bucket, found, point, partial(self._attempt.report_bytes, activity), self._ports.limits)
         return archive_source(self._options, reader)
 
     # -- steps 4 and 5: begin the generation, and rename the directory ------------------------------------------------

@@ -7,7 +7,6 @@ See also: the steps that are the same for all sources (restorer.py), the layout 
 from __future__ import annotations
 
 import queue
-import time
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import suppress
 from itertools import chain
@@ -15,6 +14,7 @@ from typing import Final, TypeVar
 
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.reading import PointReader
+from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.compatibility import judge_archive
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.attempt import POLL_S, RestoreAttempt
@@ -72,7 +72,7 @@ def backup_source(options: GroupOptions, header: bytes, chunks: Iterable[bytes])
     return RestoreSource(decoded.genesis, _slots(options.members), decoded.meta, chunks)
 
 
-def open_old_directory(options: GroupOptions, target: RestoreTarget) -> FileStorage:
+def open_old_directory(options: GroupOptions, target: RestoreTarget, clock: BlockingClock) -> FileStorage:
     """Opens the member's directory for `member_source`, waiting for an exiting process to release the lock.
 
     Raises `RecoveryRejected`, `IncompatibleVersion`, and the errors of opening a directory.
@@ -87,14 +87,14 @@ def open_old_directory(options: GroupOptions, target: RestoreTarget) -> FileStor
         settings = read_settings(target.path, group=target.group, member_id=target.member_id)
     if settings is not None:  # check the version first, because opening a directory writes to it
         options.application.check_settings(settings)
-    deadline_s = time.monotonic() + LOCK_WAIT_S
+    deadline_s = clock.now_s() + LOCK_WAIT_S
     while True:
         try:
             return target.open(target.path)
         except DirectoryLocked:
-            if time.monotonic() > deadline_s:
+            if clock.now_s() > deadline_s:
                 raise
-            time.sleep(LOCK_POLL_S)
+            clock.sleep(LOCK_POLL_S)
 
 
 def _slots(count: int) -> list[MemberId]:

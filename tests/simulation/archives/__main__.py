@@ -1,6 +1,6 @@
 """Plays worlds of clusters that share a bucket.
 
-run --seeds 2000 --workers 2                  every interruption of every episode, and 2,000 random worlds
+run --seeds 2000 --workers 2                  every interruption of every episode, and 2,000 seeds of each other kind
 search take_over                              the worlds of one kind, until the first one fails
 search random --first 63 --count 1 --all      one world, with its whole trace
 """
@@ -14,9 +14,9 @@ from functools import partial
 from typing import Final
 
 from tests.campaigns import Campaign, Options
-from tests.simulation.archives.kinds import KINDS, RANDOM, SEEN_IN_A_CAMPAIGN, last_number, make, run_unit
+from tests.simulation.archives.kinds import KINDS, SEEDED, SEEN_IN_A_CAMPAIGN, last_number, make, run_unit
 from tests.simulation.archives.stepwise import EPISODES
-from tests.simulation.archives.world import WorldFailed
+from tests.simulation.cluster.simulation import WorldFailed
 
 SEEDS: Final = 2000
 SEEDS_FOR_ALL: Final = 200
@@ -26,7 +26,7 @@ WORLDS_PER_UNIT: Final = 10
 
 def _run(parsed: argparse.Namespace) -> int:
     numbers = {episode: range(1, last_number(episode) + 1, parsed.every) for episode in EPISODES}
-    numbers[RANDOM] = range(parsed.first, parsed.first + parsed.seeds)
+    numbers |= dict.fromkeys(SEEDED, range(parsed.first, parsed.first + parsed.seeds))
     units = [
         (kind, each[at : at + WORLDS_PER_UNIT])
         for kind, each in numbers.items()
@@ -50,7 +50,7 @@ def _run(parsed: argparse.Namespace) -> int:
 def _search(parsed: argparse.Namespace) -> int:
     number = played = 0
     try:
-        count = parsed.count or (SEEDS if parsed.kind == RANDOM else last_number(parsed.kind) + 1 - parsed.first)
+        count = parsed.count or (SEEDS if parsed.kind in SEEDED else last_number(parsed.kind) + 1 - parsed.first)
         for number in range(parsed.first, parsed.first + count):
             played += 1
             world, script = make(parsed.kind, number)

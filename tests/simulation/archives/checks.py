@@ -22,15 +22,11 @@ from raft_actors.archive.survey import Survey, survey
 from raft_actors.errors import ArchiveDamaged
 from tests.simulation.archives.bucket import Inspection, Objects
 from tests.simulation.archives.history import History, history_at
+from tests.simulation.cluster.simulation import require
 from tests.simulation.sim.checks.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.archives.world import Options
-
-
-def require(holds: object, rule: str, text: str) -> None:
-    if not holds:
-        raise Violation(rule, text)
 
 
 @dataclass(eq=False)

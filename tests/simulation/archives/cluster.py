@@ -1,6 +1,6 @@
 """One Ray cluster with its disks, and the calls that its user makes: start, write, flush, shut down.
 
-A start creates the product's keeper, and waits for it. The keeper does the rest (substitutes.py).
+A start creates the product's keeper, and waits for it. The keeper does the rest, on the simulated Ray.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from raft_actors.archive.starting import (
 )
 from raft_actors.cluster import phases
 from raft_actors.cluster.keeper.archive_start import local_state
+from raft_actors.cluster.keeper.ports import Pace
 from raft_actors.cluster.nodes import FoundDirectory
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.config import ArchiveOptions
@@ -44,12 +45,14 @@ from raft_actors.protocol.client_messages import QueryAnswer, QueryDone, Uploadi
 from raft_actors.storage.inspection import Holds, inspect_directory, peek_identity
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.archives.bucket import EPOCH_S, URI, Connection, ReadOnly
-from tests.simulation.archives.checks import Store, require
+from tests.simulation.archives.checks import Store
 from tests.simulation.archives.history import SETTINGS, encode_write, read_point, replay
-from tests.simulation.archives.members import SLOTS, Members, Peer
-from tests.simulation.archives.processes import Process
-from tests.simulation.archives.ray_cluster import Machine, RayCluster
+from tests.simulation.archives.members import MEMBER_IDS, SIZE, Members, Peer
 from tests.simulation.archives.restores import ObservedRestorer
+from tests.simulation.archives.workload import RealWorkload, StepObserver
+from tests.simulation.cluster.processes import Process
+from tests.simulation.cluster.ray import Machine, SimulatedRay
+from tests.simulation.cluster.simulation import require
 from tests.simulation.rig.disks import GROUP
 from tests.simulation.sim.checks.violation import Violation
 from tests.support import error_cases
@@ -64,6 +67,8 @@ FLUSH_S: Final = 30.0
 START_S: Final = 60.0
 """A start must end within this time after the last fault, not counting the time that the keeper excuses."""
 POLL_S: Final = 0.25
+SLOW_PACE: Final = Pace(start_s=1.0, idle_s=60.0, drain_s=60.0, restorer_s=1.0)
+"""Polls only cost CPU time here, because the cluster wakes the keeper whenever a node comes, drains or goes."""
 TRIES_MAX: Final = 8
 """Of a drill, while the bucket fails."""
 
@@ -78,7 +83,6 @@ class Request(NamedTuple):
 class Cluster:
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
-        self.machines: list[Machine] = []
         self.stores: dict[bytes, Store] = {}
         """By cluster id: the stores that have had a directory on these machines, oldest first."""
         self.is_serving = False
@@ -90,11 +94,12 @@ class Cluster:
         self.clock_ahead_s = 0.0
         self._groups: dict[bytes, Members] = {}
         self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._lost_store: Store | None = None
+        self.lost_store: Store | None = None
+        """The store that ran when nodes were last lost."""
         self._word_count = 0
         self._numbers = count(1)
         """For the names of machines, stores and Ray's sessions."""
-        self._restart_ray()
+        self._restart_ray([])
 
     @property
     def members(self) -> Members | None:
@@ -130,8 +135,8 @@ class Cluster:
     def _directories(self) -> list[tuple[Machine, FoundDirectory, Holds]]:
         """Returns the directories with a genesis; none while a process may hold their locks."""
         directories = []
-        for machine, member_id in () if self.ray.processes or self.ray.actors else product(self.machines, SLOTS):
-            path = machine.path_of(member_id)
+        for machine, member_id in () if self.ray.processes or self.ray.actors else product(self.ray.listed, MEMBER_IDS):
+            path = f"{machine.disk}/{GROUP}/{member_id}"
             if directory_id := peek_identity(path, group=GROUP, member_id=member_id):
                 found = FoundDirectory(member_id=member_id, directory_id=directory_id, empty=False, path=path)
                 directories.append((machine, found, inspect_directory(path, group=GROUP, member_id=member_id)))
@@ -140,7 +145,7 @@ class Cluster:
     def _local_data(self) -> list[LocalData]:
         directories = self._directories()
         held = [(machine.node, found) for machine, found, _ in directories]
-        return local_state(held, [holds for _, _, holds in directories], len(SLOTS)).clusters
+        return local_state(held, [holds for _, _, holds in directories], SIZE).clusters
 
     def store_of(self, cluster_id: bytes) -> Store:
         if cluster_id not in self.stores:
@@ -176,32 +181,64 @@ class Cluster:
 
     def add_machine(self) -> Machine:
         address = f"{self.name}-{next(self._numbers):03}"
-        self.machines.append(machine := Machine(address, self.world.root / address))
-        self.ray.add_node(machine)
-        return machine
+        self._wake_keeper()
+        return self.ray.add(address, disk=self.world.root / address)
 
-    def _restart_ray(self) -> None:
-        """The machines that were down are gone, and empty ones take their places."""
-        self.ray = RayCluster(self, f"{self.name}{next(self._numbers)}")
-        self.machines = [machine for machine in self.machines if machine.node_id is not None]
-        while len(self.machines) < len(SLOTS):
+    def _restart_ray(self, machines: list[Machine]) -> None:
+        """Begins a new session on these machines. Empty machines replace the missing ones."""
+        session = f"{self.name}{next(self._numbers)}"
+        self.ray = SimulatedRay(self.world, RealWorkload(self), partial(StepObserver, self), session)
+        self.ray.machines, self.ray.pace = machines, SLOW_PACE
+        while len(machines) < SIZE:
             self.add_machine()
+
+    def lose_node(self, machine: Machine, *, keeps_running: bool = False) -> None:
+        """`keeps_running`: the machine is only cut off, and its member runs until `stop_unreachable`."""
+        self.world.note_fault()
+        self.ray.remove(machine, keeps_running=keeps_running)
+        self._wake_keeper()
+
+    def drain(self, machine: Machine, notice_s: float) -> None:
+        self.note("node drained")
+        self.world.note_fault(notice_s)
+        self.ray.drain(machine, notice_s)
+        for after_s in (0, notice_s):
+            self.ray.after(after_s, self._wake_keeper)
+
+    def stop_unreachable(self) -> None:
+        if self.ray.cut_off:
+            self.world.note_fault()
+            self.ray.stop_cut_off_peers()
+
+    def crash_keeper(self) -> None:
+        if self.ray.keeper_options is not None:
+            self.note("keeper crashed")
+            self.world.note_fault()
+            self.ray.restart_keeper()
+
+    def _wake_keeper(self) -> None:
+        if self.ray.keeper is not None:
+            self.ray.keeper.wake()
 
     def lose_majority(self, *, keeps_running: bool = False) -> list[Machine]:
         """Ray reports the nodes of two voters dead, and two empty machines join. Returns the lost machines.
 
-        The survivor is a leader that was cut off, if there is one. `keeps_running`: as for `RayCluster.lose_node`.
+        The survivor is a leader that was cut off, if there is one. `keeps_running`: as for `lose_node`.
         """
         members = self.members
         assert members is not None
         assert members.has_all_voters()
         members.settle()
-        self._lost_store = members.store
-        survivor = self.world.rng.choice(SLOTS) if members.isolated is None else members.isolated
+        self.lost_store = members.store
+        survivor = (
+            self.world.rng.choice([peer.member_id for peer, _ in members.running()])
+            if members.isolated is None
+            else members.isolated
+        )
         self.note("majority cut off" if keeps_running else "majority lost")
-        lost = [peer.actor.machine for peer, _ in members.running() if peer.member_id != survivor]
+        lost = [peer.process.machine for peer, _ in members.running() if peer.member_id != survivor]
         for machine in lost:
-            self.ray.lose_node(machine, keeps_running=keeps_running)
+            self.lose_node(machine, keeps_running=keeps_running)
             self.add_machine()
         if keeps_running:
             members.cut_off(survivor)
@@ -209,11 +246,12 @@ class Cluster:
 
     def bring_back(self, machine: Machine) -> None:
         """The lost machine reboots and joins Ray again, unless its Ray cluster has ended since."""
-        if machine in self.machines and machine.node_id is None:
+        if machine in self.ray.machines and machine.node is None:
             self.note("machine returned")
             self.world.note_fault()
-            self.ray.stop_unreachable()
-            self.ray.add_node(machine)
+            self.stop_unreachable()
+            self.ray.boot(machine, machine.address)
+            self._wake_keeper()
             for group in self._groups.values():
                 group.reconnect()
 
@@ -224,7 +262,7 @@ class Cluster:
         for task in self._tasks:
             task.cancel()
         self._stop_group(keeps_disks=keeps_disks)
-        self._restart_ray()
+        self._restart_ray(self.ray.listed)
 
     def die_but_for_one_disk(self) -> None:
         """It needs three voters; else no disk is lost."""
@@ -232,18 +270,23 @@ class Cluster:
             self.lose_majority()
         self.die(keeps_disks=True)
 
+    def kill_all(self) -> None:
+        self.ray.kill_group()
+        for process in list(self.ray.processes):
+            process.kill()
+
     def _stop_group(self, *, keeps_disks: bool = True) -> None:
         for group in self._groups.values():
             group.settle()
-        self.ray.kill_all()
+        self.kill_all()
         for group in self._groups.values():
             group.ticking.cancel()
         self._groups, self.is_serving, self.is_starting = {}, False, False
-        self.machines = [machine for machine in self.machines if machine.node_id is not None]
+        self.ray.machines = self.ray.listed
         if not keeps_disks:
             self.stores = {}
-            for machine in self.machines:
-                shutil.rmtree(machine.root, ignore_errors=True)
+            for machine in self.ray.machines:
+                shutil.rmtree(machine.disk, ignore_errors=True)
 
     def clone_from(self, other: Cluster) -> None:
         """Replaces this cluster by one whose disks are a volume snapshot of the other's, which may be running."""
@@ -251,11 +294,11 @@ class Cluster:
         self.note("disks cloned")
         if other.members is not None:
             other.members.settle()
-        self.machines = []
-        for machine in other.machines:
-            if machine.node_id is not None:
-                machine.root.mkdir(exist_ok=True)
-                shutil.copytree(machine.root, self.add_machine().root)
+        self.ray.machines = []
+        for machine in other.ray.machines:
+            if machine.node is not None:
+                machine.disk.mkdir(exist_ok=True)
+                shutil.copytree(machine.disk, self.add_machine().disk)
         for store in other.stores.values():
             self._add_store(store)
 
@@ -421,7 +464,7 @@ class Cluster:
         machine, found, _ = self.world.rng.choice(self._directories())
 
         def restore() -> None:
-            restorer = ObservedRestorer(options, self)
+            restorer = ObservedRestorer(options, self, machine)
             restorer.open_member(found.member_id)
             restorer.restore()
 
@@ -432,7 +475,7 @@ class Cluster:
 
     async def start_again(self) -> bool:
         """A retried job starts the store, which has lost its majority. Returns what `start` returns."""
-        old, self.is_starting = self._lost_store, True
+        old, self.is_starting = self.lost_store, True
         await asyncio.sleep(2)  # the keeper notices the loss
         if (progress := await self._wait_for_keeper()) is None:
             return False
@@ -483,7 +526,7 @@ class Cluster:
     def _takes_writes(self) -> bool:
         """While the generation is not restorable, clients that have connected by name write, and leaders restart."""
         members, world = self.members, self.world
-        if members is None or (leader := members.leading()) is None or not leader.actor.is_reachable:
+        if members is None or (leader := members.leading()) is None or not leader.process.is_reachable:
             return False
         if leader.flushes.rejection is None:
             return True
@@ -519,7 +562,7 @@ class Cluster:
 
 def _options(archive: ArchiveOptions | None, **others: Any) -> GroupOptions:
     storage = {"open_storage": FileStorage.open, "allow_unsafe_data_dir": True}
-    options = options_of(len(SLOTS), application=KVServer, settings=SETTINGS, archive=archive, **storage, **others)
+    options = options_of(SIZE, application=KVServer, settings=SETTINGS, archive=archive, **storage, **others)
     return replace(options, group=GROUP)
 
 

@@ -9,12 +9,16 @@ from typing import Final
 
 from tests.campaigns import Finding, UnitResult
 from tests.simulation.archives.bucket import CallEffect
+from tests.simulation.archives.drains import drain_at_random
 from tests.simulation.archives.random_worlds import act_at_random, world_of
 from tests.simulation.archives.stepwise import CALLS, EPISODES, INTERRUPTIONS, OPTIONS, interrupt_episode
-from tests.simulation.archives.world import Script, World, WorldFailed
+from tests.simulation.archives.world import Script, World
+from tests.simulation.cluster.simulation import WorldFailed
 
 RANDOM: Final = "random"
-KINDS: Final = (RANDOM, *EPISODES)
+DRAINS: Final = "drains"
+SEEDED: Final = (RANDOM, DRAINS)
+KINDS: Final = (*SEEDED, *EPISODES)
 
 SEEN_IN_A_SAMPLE: Final = (
     *(outcome.value for outcome in CallEffect),
@@ -24,6 +28,8 @@ SEEN_IN_A_SAMPLE: Final = (
     *(f"the keeper recovers from the {source}" for source in ("survivor", "archive")),
     "minority quarantined",
     "keeper crashed",
+    "store survived a drain",
+    "store recovered after a drain",
     "archive deleted",
     "start rejected: ArchiveInUse",
     "flush returned",
@@ -68,6 +74,8 @@ SEEN_IN_A_CAMPAIGN: Final = (
 def make(kind: str, number: int) -> tuple[World, Script]:
     if kind == RANDOM:
         return world_of(number), act_at_random
+    if kind == DRAINS:
+        return world_of(number, has_drains=True), drain_at_random
     return World(0, OPTIONS.get(kind)), partial(interrupt_episode, kind, number)
 
 

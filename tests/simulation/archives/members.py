@@ -12,8 +12,9 @@ from raft_actors.application.flushes import Flushes
 from raft_actors.application.settings import SessionLimits
 from raft_actors.config import ArchiveOptions, RaftConfig
 from raft_actors.core.entries import Genesis
-from raft_actors.core.events import ChangeRequested
+from raft_actors.core.events import ChangeRequested, TransferRequested
 from raft_actors.core.types import LogIndex, MemberId, Role
+from raft_actors.peer.actor import DRAIN_S
 from raft_actors.peer.archiving import SupersededNotice
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.leadership import OWN_QUESTION
@@ -31,6 +32,7 @@ from raft_actors.storage.starts import record_start
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.archives.bucket import URI
 from tests.simulation.archives.history import history_of
+from tests.simulation.cluster.processes import sleep
 from tests.simulation.rig.disks import GROUP, SEGMENT_BYTES_MAX, KillableFiles
 from tests.simulation.rig.member import Member
 from tests.simulation.rig.network import Flight
@@ -40,9 +42,11 @@ from tests.simulation.rig.waiting import ManualClock
 if TYPE_CHECKING:
     from tests.simulation.archives.checks import Store
     from tests.simulation.archives.cluster import Cluster
-    from tests.simulation.archives.ray_cluster import Machine
+    from tests.simulation.cluster.ray import Machine
 
-SLOTS: Final = (MemberId(0), MemberId(1), MemberId(2))
+SIZE: Final = 3
+MEMBER_IDS: Final = tuple(map(MemberId, range(3 * SIZE)))
+"""A member that moves off a draining node gets a new id."""
 TICK_S: Final = 4.0
 
 
@@ -70,14 +74,12 @@ class _Clock(ManualClock):
         self._ahead_ms += time_ms - self.time_ms
 
 
-class MemberActor:
+class MemberProcess:
     """A member as its keeper sees it: a process on a data directory, which may still be empty."""
 
     def __init__(self, cluster: Cluster, machine: Machine, member_id: MemberId, archive: ArchiveOptions | None) -> None:
         self._cluster, self.machine, self.member_id, self.archive = cluster, machine, member_id, archive
-        self.path = machine.path_of(member_id)
-        self.ran_on: list[str] = []
-        """The node ids of its processes."""
+        self.path = f"{machine.disk}/{GROUP}/{member_id}"
         self.group: Members | None = None
         """None unless it runs on a directory with a genesis."""
         self.storage: Storage | None = None
@@ -85,11 +87,9 @@ class MemberActor:
 
     @property
     def is_reachable(self) -> bool:
-        return self.machine.node_id is not None
+        return self.machine.node is not None
 
     def start(self) -> None:
-        assert self.machine.node_id is not None
-        self.ran_on.append(self.machine.node_id)
         self.storage = FileStorage.open(
             self.path,
             group=GROUP,
@@ -126,19 +126,12 @@ class MemberActor:
 
     def bootstrap(self, record: bytes) -> None:
         genesis = decode_genesis(record)
-        if any(self.is_empty_directory(line.directory_id) for line in genesis.configuration.members):
+        if any(self.is_empty_directory(member.directory_id) for member in genesis.configuration.members):
             self.join(genesis)
 
     def status(self) -> Any:
-        if self.storage is None or not self.is_reachable:
-            return None
-        row = {
-            **dict.fromkeys(("error", "goes_with", "genesis", "configuration", "configuration_index")),
-            "state": PeerState.UNINITIALISED.value,
-            "directory_id": self.storage.recovered.incarnation.directory_id,
-            "node": self.machine.address,
-            "node_id": self.machine.node_id,
-        }
+        assert self.storage is not None
+        row = {"state": PeerState.UNINITIALISED.value, "directory_id": self.storage.recovered.incarnation.directory_id}
         if self.group is None:
             return row
         engine = self.group.peers[self.member_id].running()
@@ -153,20 +146,37 @@ class MemberActor:
 
     def membership(self) -> Membership | None:
         group = self.group
-        if group is None or not self.is_reachable or group.leader() != self.member_id:
+        if group is None or group.leader() != self.member_id:
             return None
         group.send_heartbeats()
         return None if group.read_index() is None else membership_of(group.state(self.member_id), group.clock.time_ms)
 
-    def ask(self, question: Callable[..., ChangeRequested], timeout_s: float) -> object:
-        request = question(now_ms=0, question_id=0)
-        return None if self.group is None else self.group.change(self.member_id, request.change, request.made_for)
+    def ask(self, request: ChangeRequested | TransferRequested) -> object:
+        if (group := self.group) is None:
+            return None
+        if isinstance(request, ChangeRequested):
+            return group.change(self.member_id, request.change, request.made_for)
+        for peer, _ in group.running():
+            if peer.directory_id == request.to:
+                question_id = group.transfer(self.member_id, peer.member_id)
+                group.settle()
+                return group.peers[self.member_id].transfer_answers.get(question_id)
+        return None
+
+    def prepare_to_leave(self) -> None:
+        """Like the product's peer, an uploading member takes up to `DRAIN_S` to upload what is committed."""
+        engine = self.group and self.group.peers[self.member_id].running()
+        if engine and (archive := engine.archive) is not None:
+            index, until_ms = engine.state.commit_index, engine.now_ms() + 1000 * DRAIN_S
+            archive.want(index, engine.now_ms())
+            while archive.term is not None and archive.flushed_index < index and engine.now_ms() < until_ms:
+                sleep(0.1)
 
 
 class Peer(Member):
     """A member with the ports of the archive, and a task in the place of its upload thread."""
 
-    actor: MemberActor
+    process: MemberProcess
 
     def __init__(self, member_id: MemberId, group: Members) -> None:
         super().__init__(member_id, group.network, group.log_event, group.checks)
@@ -190,7 +200,7 @@ class Peer(Member):
         engine, cluster = self.running(), self.group.cluster
         assert engine.archive is not None
         assert self.storage is not None
-        options = self.actor.archive
+        options = self.process.archive
         assert options is not None
         bucket = cluster.connect(self)
         uploads = Uploads(
@@ -199,7 +209,7 @@ class Peer(Member):
             open_bucket=lambda: bucket,
             open_snapshot=self.storage.open_snapshot,
             supersede=engine.archive.supersede,
-            options=replace(options, earlier_starts=self.actor.earlier_starts),
+            options=replace(options, earlier_starts=self.process.earlier_starts),
             wall_clock_us=cluster.now_us,
             rng=cluster.world.rng,
             limits=cluster.world.options.limits,
@@ -207,7 +217,7 @@ class Peer(Member):
         while True:
             self._woken.clear()
             if self.is_pending and not engine.archive.is_pending and options.pending_id is not None:
-                write_restorable_mark(self.actor.path, options.pending_id)
+                write_restorable_mark(self.process.path, options.pending_id)
                 self.is_pending = False
             due_ms = await uploads.step()
             with contextlib.suppress(TimeoutError):
@@ -266,12 +276,14 @@ class Members(Group):
             snapshot_log_bytes=options.snapshot_log_bytes,
             snapshot_slice_bytes_max=options.part_bytes,
         )
-        super().__init__(len(SLOTS), seed=cluster.world.rng.getrandbits(32), config=config)
+        super().__init__(SIZE, seed=cluster.world.rng.getrandbits(32), config=config)
         self.cluster, self.store, self.genesis = cluster, store, genesis
         self.clock = _Clock(cluster.world.loop)
         unchecked: Any = _Unchecked()
         self.checks = unchecked
-        self.peers = {number: Peer(number, self) for number in SLOTS}
+        self.peers = {
+            number: Peer(number, self) for number in (MEMBER_IDS if options.has_drains else MEMBER_IDS[:SIZE])
+        }
         self.members = dict(self.peers)
         self.has_path = self.is_deferred = self._must_become_restorable = self._is_settling_due = False
         self._generation: str | None = None
@@ -281,18 +293,18 @@ class Members(Group):
     def _bootstrap(self, listed: dict[MemberId, bool], sessions: SessionLimits | None) -> None:
         """The keeper sends the genesis."""
 
-    def add(self, actor: MemberActor) -> None:
-        peer, archive = self.peers[actor.member_id], actor.archive
-        assert actor.storage is not None
-        assert peer.engine is None, f"member {actor.member_id} runs twice"
+    def add(self, process: MemberProcess) -> None:
+        peer, archive = self.peers[process.member_id], process.archive
+        assert process.storage is not None
+        assert peer.engine is None, f"member {process.member_id} runs twice"
         if not self.is_running:
             generation = None if archive is None else archive.generation
             self.has_path, self.is_deferred = archive is not None, archive is not None and generation is None
             self._must_become_restorable |= generation not in (None, self._generation)
             self._generation = generation
-        peer.actor, peer.application, peer.archive_uri = actor, None, None if archive is None else URI
-        peer.is_pending = archive is not None and archive.pending_id not in (None, read_restorable_mark(actor.path))
-        self._begin(peer, actor.storage)
+        peer.process, peer.application, peer.archive_uri = process, None, None if archive is None else URI
+        peer.is_pending = archive is not None and archive.pending_id not in (None, read_restorable_mark(process.path))
+        self._begin(peer, process.storage)
         peer.start_uploads()
         self.cluster.world.loop.call_later(0.05, self.elect_one)
 
@@ -311,8 +323,9 @@ class Members(Group):
         super()._invited(member, flight)
         assert flight.data is not None
         actor = self.cluster.ray.actors.get(member.member_id)
-        if actor is not None and actor.is_empty_directory(decode_join(flight.data).directory_id):
-            actor.join(self.genesis)
+        process = actor and actor.peer
+        if process is not None and process.is_empty_directory(decode_join(flight.data).directory_id):
+            process.join(self.genesis)
 
     def trace_flight(self, flight: Flight, what: str = "") -> None:
         """The trace leaves out messages between peers."""
@@ -403,9 +416,9 @@ class Members(Group):
 
     def restart_leader(self) -> None:
         self.reconnect()
-        if (leader := self.leading()) is not None and leader.actor.is_reachable:
-            leader.actor.stop()
-            leader.actor.start()
+        if (leader := self.leading()) is not None and leader.process.is_reachable:
+            leader.process.stop()
+            leader.process.start()
             self.elect_one()
 
     def compact(self) -> None:
@@ -419,9 +432,9 @@ class Members(Group):
         """Whether three voters run, all on live nodes."""
         leader = self.leading()
         voters = () if leader is None else leader.running().state.configurations.in_force.voters()
-        running = {peer.directory_id for peer, _ in self.running() if peer.actor.is_reachable}
-        return sum(line.directory_id in running for line in voters) == len(SLOTS)
+        running = {peer.directory_id for peer, _ in self.running() if peer.process.is_reachable}
+        return sum(member.directory_id in running for member in voters) == SIZE
 
     def is_cut(self, one: MemberId, other: MemberId) -> bool:
         """Whether only one of these members is on a machine that Ray can reach."""
-        return len({peer.actor.is_reachable for peer, _ in self.running() if peer.member_id in (one, other)}) > 1
+        return len({peer.process.is_reachable for peer, _ in self.running() if peer.member_id in (one, other)}) > 1

@@ -20,7 +20,7 @@ PAUSES_S: Final = (0, 0.01, 0.1, 0.5, 2, 6)
 CLOCK_ERRORS_S: Final = (0, 0, 0, -86_400, -100, 86_400)
 
 
-def world_of(seed: int) -> World:
+def world_of(seed: int, *, has_drains: bool = False) -> World:
     choose = random.Random(f"options {seed}").choice
     limits = replace(
         SMALL,
@@ -36,6 +36,7 @@ def world_of(seed: int) -> World:
         retain_s=choose((0, 40, 120)),
         retain_bytes_max=choose((None, None, 4000)),
         has_right_clocks=choose((True, True, False)),
+        has_drains=has_drains,
     )
     return World(seed, options)
 
@@ -49,7 +50,7 @@ async def act_at_random(world: World) -> None:
 
     async def stall(cluster: Cluster, member_id: MemberId | None) -> None:
         if rng.random() < crash_rate:
-            world.loop.call_soon(cluster.ray.crash_keeper)
+            world.loop.call_soon(cluster.crash_keeper)
         if rng.random() < stall_rate:
             world.counts["process stalled before a call"] += 1
             world.note_fault(stall_s := min(rng.choice((3, 20, 60)), end_s - world.loop.time()))
@@ -66,7 +67,7 @@ async def act_at_random(world: World) -> None:
         task.cancel()
     world.on_call, world.server.fault_rate = None, 0
     for cluster in world.clusters:
-        cluster.ray.stop_unreachable()
+        cluster.stop_unreachable()
     while any(cluster.is_starting for cluster in world.clusters):
         await asyncio.sleep(1)
 
@@ -119,7 +120,7 @@ async def _start(world: World, cluster: Cluster) -> None:
     await asyncio.wait([starting], timeout=rng.choice((None, None, None, rng.uniform(0, 0.5), rng.uniform(0, 5))))
     if not starting.done() and rng.random() < 0.4:
         world.note(cluster, "node lost in a start")
-        cluster.ray.lose_node(machine := rng.choice(cluster.machines))
+        cluster.lose_node(machine := rng.choice(cluster.ray.machines))
         cluster.add_machine()
         await asyncio.wait([starting], timeout=rng.uniform(0, 10))
         cluster.bring_back(machine)
@@ -139,7 +140,7 @@ async def _use_store(world: World, cluster: Cluster) -> None:
         elif cluster.has_path and rng.random() < 0.6:
             cluster.spawn(cluster.flush())
     elif drawn < 0.7:
-        cluster.ray.crash_keeper()
+        cluster.crash_keeper()
     elif drawn < 0.75:
         if cluster.has_path and members.has_all_voters():
             await _lose_majority(world, cluster)
@@ -170,7 +171,7 @@ async def _lose_majority(world: World, cluster: Cluster) -> None:
         await asyncio.sleep(rng.choice(PAUSES_S))
         if cluster.write():
             cluster.spawn(cluster.flush())
-    cluster.ray.stop_unreachable()
+    cluster.stop_unreachable()
     await asyncio.wait([starting], timeout=rng.uniform(0, 60))
     for machine in lost[: rng.choice((0, 1, 2, 2))]:
         cluster.bring_back(machine)

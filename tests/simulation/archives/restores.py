@@ -1,30 +1,93 @@
-"""Tells the checks what the product's restorer has written, and which losses its user has asked for."""
+"""Runs the product's restorer in a world, and tells the checks what it has written and which losses were asked for."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from raft_actors.archive.bucket import Bucket
+from raft_actors.archive.bucket import Bucket, complete
+from raft_actors.archive.probes import on_node
 from raft_actors.archive.starting import Action, LocalData, StartPlan
+from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.decision import Decision
 from raft_actors.cluster.restore.own_archive import OwnArchive
+from raft_actors.cluster.restore.ports import SESSION
+from raft_actors.cluster.restore.probing import name_of
 from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.core.entries import Configuration, Entry
+from raft_actors.errors import BucketError
 from raft_actors.storage.restoring import RestoreSource, member_source
+from tests.simulation.archives.bucket import URI
 from tests.simulation.archives.history import History, replay
+from tests.simulation.cluster.processes import VirtualClock, block_on
+from tests.simulation.cluster.ray import Machine
 
 if TYPE_CHECKING:
     from tests.simulation.archives.cluster import Cluster
 
 
+PROBE_TRIES = 3
+
+
+class BlockingBucket:
+    """A bucket whose coroutines block their thread and never suspend, like those of a real bucket."""
+
+    uri = URI
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._connection = cluster.connect()
+
+    def __getattr__(self, name: str) -> Callable[..., Any]:
+        async def call(*arguments: Any, **keywords: Any) -> Any:
+            return block_on(partial(getattr(self._connection, name), *arguments, **keywords))
+
+        return call
+
+
+def probe_bucket(cluster: Cluster, node: RayNode) -> None:
+    """One read stands for the probe's dozen calls, because all nodes of a world see the same bucket."""
+    for _ in range(PROBE_TRIES - 1):
+        with suppress(BucketError):
+            complete(BlockingBucket(cluster).get("probe"))
+            return
+    with on_node(name_of(node)):
+        complete(BlockingBucket(cluster).get("probe"))
+
+
+class SimulatedRestorerPorts:
+    def __init__(self, cluster: Cluster, machine: Machine) -> None:
+        self._cluster, self._machine, self.wall_clock_us, world = cluster, machine, cluster.now_us, cluster.world
+        self.clock, self.rng, self.limits = VirtualClock(world.loop), world.rng, world.options.limits
+
+    def about_this_cluster(self) -> dict[str, str]:
+        return {SESSION: self._cluster.ray.session}
+
+    def this_node(self) -> RayNode | None:
+        return self._machine.node
+
+    def open_bucket(self, *_: object) -> BlockingBucket:
+        return BlockingBucket(self._cluster)
+
+    def probe(self, nodes: Sequence[RayNode], *_: object) -> None:
+        probe_bucket(self._cluster, nodes[0])
+
+    def any_passes(self, nodes: Sequence[RayNode], *_: object) -> bool:
+        for node in nodes:
+            with suppress(BucketError):
+                probe_bucket(self._cluster, node)
+                return True
+        return False
+
+
 class ObservedRestorer(Restorer):
     _own: OwnArchive
 
-    def __init__(self, options: GroupOptions, cluster: Cluster) -> None:
-        super().__init__(options)
+    def __init__(self, options: GroupOptions, cluster: Cluster, machine: Machine) -> None:
+        super().__init__(replace(options, data_dir=str(machine.disk)), SimulatedRestorerPorts(cluster, machine))
         assert options.archive is not None
         self._cluster, self._checks = cluster, cluster.world.checks
         self._local: Sequence[LocalData] = ()

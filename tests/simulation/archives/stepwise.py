@@ -16,10 +16,10 @@ from raft_actors.cluster.keeper.recovery import NODES_WAIT_S
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import CallEffect
-from tests.simulation.archives.checks import require
 from tests.simulation.archives.cluster import Cluster
-from tests.simulation.archives.ray_cluster import Machine
 from tests.simulation.archives.world import SMALL, Options, World
+from tests.simulation.cluster.ray import Machine
+from tests.simulation.cluster.simulation import require
 from tests.support import error_cases
 
 Tasks: TypeAlias = list[asyncio.Task[None]]
@@ -175,7 +175,7 @@ async def keeper_recovery_behind_a_cut(a: Cluster, b: Cluster) -> Tasks:
     async def work_and_die() -> None:
         await asyncio.sleep(NODES_WAIT_S + 5)
         await _work(a)
-        a.ray.stop_unreachable()
+        a.stop_unreachable()
 
     return [a.spawn(work_and_die()), a.spawn(_recover_and_work(a))]
 
@@ -422,7 +422,7 @@ async def power_cut(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
 
 async def keeper_crash(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
     """Ray restarts the keeper, whose restorer dies with it. A request that has left for the bucket takes effect."""
-    cluster.world.loop.call_soon(cluster.ray.crash_keeper)
+    cluster.world.loop.call_soon(cluster.crash_keeper)
     return CallEffect.ANSWERED
 
 
@@ -430,9 +430,9 @@ async def node_loss(cluster: Cluster, member_id: MemberId | None) -> CallEffect:
     """A machine is lost, perhaps only for a while, and an empty one joins. A restorer's is the likeliest."""
 
     def replace_a_machine() -> None:
-        live = [machine for machine in cluster.machines if machine.node_id is not None]
+        live = [machine for machine in cluster.ray.machines if machine.node is not None]
         busy = [process.machine for process in cluster.ray.processes if process.machine is not None]
-        cluster.ray.lose_node(machine := cluster.world.rng.choice(live + 3 * busy))
+        cluster.lose_node(machine := cluster.world.rng.choice(live + 3 * busy))
         cluster.add_machine()
         if away_s := cluster.world.rng.choice((0, 0, 1, 5)):
             cluster.world.loop.call_later(away_s, cluster.bring_back, machine)

@@ -12,14 +12,16 @@ from raft_actors.archive.retention import _Kept
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.cluster import Cluster
-from tests.simulation.archives.kinds import RANDOM, SEEN_IN_A_SAMPLE, make
+from tests.simulation.archives.kinds import DRAINS, RANDOM, SEEN_IN_A_SAMPLE, make
 from tests.simulation.archives.stepwise import EPISODES, OPTIONS
-from tests.simulation.archives.world import World, WorldFailed
+from tests.simulation.archives.world import World
+from tests.simulation.cluster.simulation import WorldFailed
 
 pytestmark = pytest.mark.slow
 
 SAMPLE = [
     *((RANDOM, seed) for seed in range(1, 5)),
+    *((DRAINS, seed) for seed in range(1, 4)),
     *((episode, number) for at, episode in enumerate(EPISODES) for number in (6 + 7 * at + at % 7, 190 + 13 * at)),
 ]
 
@@ -48,7 +50,7 @@ def test_a_clone_from_before_the_first_path_does_not_replace_flushed_writes() ->
 
 
 def test_a_seed_is_a_world() -> None:
-    assert played(RANDOM, 6).lines == played(RANDOM, 6).lines
+    assert played(DRAINS, 6).lines == played(DRAINS, 6).lines
 
 
 def test_a_store_that_has_just_resumed_keeps_its_path() -> None:

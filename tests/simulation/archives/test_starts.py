@@ -5,18 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from itertools import islice
-from typing import Any
 from unittest import mock
 
 import pytest
 
 from raft_actors.cluster.keeper.recovery import HAS_RETURNED
-from raft_actors.cluster.nodes import RayNode
 from raft_actors.core.types import MemberId
 from tests.simulation.archives.cluster import Cluster
-from tests.simulation.archives.ray_cluster import Machine
 from tests.simulation.archives.stepwise import lose_the_last_write
 from tests.simulation.archives.world import Options, World
+from tests.simulation.cluster.ray import Machine
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +26,7 @@ def lose_nodes_when(cluster: Cluster, is_due: Callable[[], object], *positions: 
         if is_due():
             cluster.world.on_call = None
             for position in positions:
-                cluster.world.loop.call_soon(cluster.ray.lose_node, cluster.machines[position])
+                cluster.world.loop.call_soon(cluster.lose_node, cluster.ray.machines[position])
                 cluster.world.loop.call_soon(cluster.add_machine)
 
     cluster.world.on_call = on_call
@@ -139,14 +137,12 @@ def test_nodes_that_are_alive_but_silent_cause_no_recovery() -> None:
         cluster = await stopped_store(world, keeps_disks=True)
         starting, has_recovered = cluster.spawn(cluster.start()), has_traced(world, "a recovery begins")
         await until(lambda: cluster.ray.actors)
-        cluster.ray.crash_keeper()
-        run_on, first = cluster.ray.run_on, cluster.machines[0].node
-
-        def run_only_on_the_first(node: RayNode, *others: Any, **keywords: Any) -> asyncio.Future[Any]:
-            return run_on(node, *others, **keywords) if node == first else world.loop.create_future()
-
+        cluster.crash_keeper()
         world.note_fault(200)
-        with mock.patch.object(cluster.ray, "run_on", run_only_on_the_first):
+        with (
+            mock.patch.object(cluster.ray.machines[1], "answers", False),
+            mock.patch.object(cluster.ray.machines[2], "answers", False),
+        ):
             await asyncio.sleep(200)
         assert not starting.done()
         assert await starting
@@ -198,13 +194,13 @@ class TestALostMajority:
 
     def test_resumes_if_the_keeper_crashes_before_it_creates_the_recovered_member(self) -> None:
         async def crash(cluster: Cluster, lost: list[Machine]) -> None:
-            cluster.ray.crash_keeper()
+            cluster.crash_keeper()
 
         assert self.resumes(crash)
 
     def test_resumes_although_the_recovered_member_answers_late(self) -> None:
         async def return_in_silence(cluster: Cluster, lost: list[Machine]) -> None:
-            with mock.patch.object(cluster.ray, "ask_members", return_value=[]):
+            with mock.patch.object(cluster.ray.keeper.actors, "statuses", return_value={}):
                 for machine in lost:
                     cluster.bring_back(machine)
                 await asyncio.sleep(4)
@@ -215,10 +211,10 @@ class TestALostMajority:
     def test_is_remembered_if_the_recovered_members_node_restarts(self, returns: bool) -> None:
         async def restart_the_node(cluster: Cluster, lost: list[Machine]) -> None:
             await asyncio.sleep(2)
-            (actor,) = cluster.ray.actors.values()
-            cluster.ray.lose_node(actor.machine)
+            (machine,) = (each.machine for each in cluster.ray.actors.values())
+            cluster.lose_node(machine)
             await asyncio.sleep(5)
-            cluster.bring_back(actor.machine)
+            cluster.bring_back(machine)
             if not returns:
                 lost.clear()
 

@@ -6,33 +6,23 @@ A script plays the faults (random_worlds.py, stepwise.py). Then they all end, an
 from __future__ import annotations
 
 import asyncio
-import logging
-import random
 import tempfile
-from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeAlias, TypeVar
-from unittest import mock
-
-from ray.exceptions import RayActorError, RayError
+from typing import Any, Final, TypeAlias
 
 from raft_actors.archive.layout import ManifestName, PartName, RecordName, SegmentName, parse
 from raft_actors.archive.limits import ArchiveLimits
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import EPOCH_S, CallEffect, Server
-from tests.simulation.archives.checks import Checks, require
+from tests.simulation.archives.checks import Checks
 from tests.simulation.archives.cluster import Cluster
-from tests.simulation.archives.members import SLOTS, Peer
-from tests.simulation.archives.substitutes import substituted
-from tests.simulation.callers.stepped import VirtualLoop
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.archives.members import SIZE, Peer
+from tests.simulation.archives.workload import simulated_kernel
+from tests.simulation.cluster.simulation import Simulation, require
 from tests.support import error_cases
-
-T = TypeVar("T")
 
 Script: TypeAlias = "Callable[[World], Coroutine[Any, Any, None]]"
 OnCall: TypeAlias = Callable[[Cluster, MemberId | None], Awaitable[CallEffect | None]]
@@ -41,8 +31,6 @@ the outcome of a call to the bucket."""
 
 MEMORY: Final = Path("/dev/shm")
 """Holds the data directories. The worlds kill processes, but never lose a write that the kernel has accepted."""
-LINES_SHOWN: Final = 60
-WORLD_S_MAX: Final = 3000
 DAMAGES: Final = 6
 """Objects of the final archive that are lost or damaged, one at a time."""
 SMALL: Final = ArchiveLimits(
@@ -71,84 +59,37 @@ class Options:
     retain_s: float = 0
     retain_bytes_max: int | None = None
     has_right_clocks: bool = True
+    has_drains: bool = False
 
 
-class WorldFailed(AssertionError):
-    def __init__(self, rule: str, text: str) -> None:
-        super().__init__(text)
-        self.rule = rule
-
-
-class World:
+class World(Simulation):
     def __init__(self, seed: int, options: Options | None = None) -> None:
-        self.rng = random.Random(seed)
+        super().__init__(seed)
         self.options = options or Options()
-        self.loop = VirtualLoop()
-        self.counts: Counter[str] = Counter()
-        self.lines: deque[str] = deque(maxlen=100_000)
         self.server = Server(self.loop, self.rng, self.counts)
         self.server.on_change = self._changed
         self.checks = Checks(self.server.objects, self.options, self.now_us, self.counts)
         self.clusters: list[Cluster] = []
-        self.at_end = ExitStack()
-        """Unwinds the threads of killed processes, and closes their files."""
         self.last_fault_s = 0.0
         self.first_snapshot_s = 0.0
         """The time that a generation's first snapshot takes to upload. A large state takes long."""
         self.on_call: OnCall | None = None
         self.sequels: list[asyncio.Task[None]] = []
-        self._tasks: dict[asyncio.Task[Any], None] = {}
-        self._failure: BaseException | None = None
 
     def play(self, script: Script) -> None:
         """Raises `WorldFailed`."""
-        handler = logging.Handler()
-        handler.addFilter(self._logged)
-        with (
-            tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as root,
-            mock.patch.multiple(logging.getLogger("raft_actors"), handlers=[handler], propagate=False),
-            substituted(self),
-        ):
+        with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as root, simulated_kernel(self.rng):
             self.root = Path(root)
             self.clusters = [Cluster(self, name) for name in "abc"]
-            self._run(script)
+            self.run_until_done(self.spawn(self._play(script)), str(self.options))
 
-    def _run(self, script: Script) -> None:
-        loop = self.loop
-        loop.set_exception_handler(lambda _, context: self._fail(context.get("exception") or OSError(context)))
-        try:
-            self.spawn(self._play(script)).add_done_callback(lambda _: loop.stop())
-            loop.call_later(WORLD_S_MAX, self._fail, Violation("nothing waits for ever", "the world has not ended"))
-            loop.run_forever()
-            failure, shown = self._failure, list(self.lines)[-LINES_SHOWN:]
-            for cluster in self.clusters:
-                cluster.ray.kill_all()
-            while self._tasks:
-                for task in self._tasks:
-                    task.cancel()
-                loop.call_soon(loop.stop)
-                loop.run_forever()
-        finally:
-            self.at_end.close()
-            loop.close()
-        if failure is not None:
-            rule = getattr(failure, "rule", type(failure).__name__)
-            raise WorldFailed(rule, "\n".join([str(failure), str(self.options), *shown])) from failure
+    def kill_processes(self) -> None:
+        for cluster in self.clusters:
+            cluster.kill_all()
 
     async def _play(self, script: Script) -> None:
         await script(self)
         await self._come_to_rest()
-
-    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        def ended(task: asyncio.Task[T]) -> None:
-            del self._tasks[task]
-            if not task.cancelled() and (failure := task.exception()) is not None:
-                self._fail(failure)
-
-        task = self.loop.create_task(coroutine)
-        self._tasks[task] = None
-        task.add_done_callback(ended)
-        return task
 
     def follow_with(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs what follows an interruption. The faults do not end before it does."""
@@ -174,22 +115,7 @@ class World:
         self.last_fault_s = max(self.last_fault_s, self.loop.time() + lasts_s)
 
     def trace(self, line: str) -> None:
-        self.lines.append(f"{self.loop.time():9.2f} {line}")
-
-    def _fail(self, failure: BaseException) -> None:
-        self._failure = self._failure or failure
-        self.loop.stop()
-
-    def _logged(self, record: logging.LogRecord) -> bool:
-        """The uploader and the keeper log a bug and continue."""
-        failure = record.exc_info and record.exc_info[1]
-        if record.name != "raft_actors.peer":
-            self.trace(f"  log: {record.getMessage().replace(str(self.root), '')}")
-        if (
-            failure and not isinstance(failure, RayError) and str(RayActorError()) not in str(failure)
-        ):  # a node has died
-            self._fail(failure)
-        return False
+        super().trace(line.replace(str(self.root), ""))  # the folder's name is random
 
     # -- the bucket ---------------------------------------------------------------------------------------------------
 
@@ -232,7 +158,7 @@ class World:
             if isinstance(parsed, ManifestName | SegmentName) and how == "deleted":
                 self.checks.require_moments()
         except Exception as failure:  # not into the product's call
-            self._fail(failure)
+            self.fail(failure)
 
     # -- the end ------------------------------------------------------------------------------------------------------
 
@@ -321,8 +247,8 @@ class World:
         names = None
         while names != (names := set(self.checks.survey().listing.objects)):  # a clean-up may be under way
             await asyncio.sleep(1)
-        machines = {peer.actor.machine for peer, _ in members.running()}
+        machines = {peer.process.machine for peer, _ in members.running()}
         require(members.has_all_voters(), "a store becomes whole", f"{owner.name} lacks a voter")
-        require(len(machines) == len(SLOTS), "a store becomes whole", f"members of {owner.name} share a machine")
+        require(len(machines) == SIZE, "a store becomes whole", f"members of {owner.name} share a machine")
         self.checks.require_bounded()
         self.checks.require_damage_is_noticed(self.rng, DAMAGES)

@@ -1,1 +1,1 @@
-"""The keeper's real state machine in a simulated Ray cluster, with a crash at every action."""
+"""Worlds in which the keeper starts or recovers a group of modelled members, with a fault before any action."""

@@ -16,10 +16,9 @@ def main() -> None:
     parser.add_argument("--recoveries", action="store_true", help="play the worlds in which a group loses nodes")
     arguments = parser.parse_args()
     kind = recoveries.RecoveryWorld if arguments.recoveries else world.World
-    crash_everywhere = recoveries.crash_everywhere if arguments.recoveries else world.crash_everywhere
     counts: Counter[str] = Counter()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
-        counts += crash_everywhere(seed) if arguments.every_crash else kind(seed).run().counts
+        counts += kind.crash_everywhere(seed) if arguments.every_crash else kind(seed).run().counts
     for name, number in sorted(counts.items()):
         print(f"{number:10} {name}")
 

@@ -1,279 +1,250 @@
-"""One seeded world: a start of a group under faults, and then without faults until the start is complete."""
+"""One seeded start of a group: first under faults, then without faults until the start is complete.
+
+The disks are empty, or hold a stopped group, or only the archive is left. A fault may strike before any action of the
+keeper: a machine stops, hangs, joins or returns, the action fails, or the keeper crashes or is replaced.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
-from random import Random
+from typing import Any, Final
+
+from ray.exceptions import RayActorError
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper import plan
-from raft_actors.config import ArchiveOptions
-from raft_actors.core.entries import Genesis
-from raft_actors.core.types import MemberId
-from raft_actors.protocol.entries import cluster_id_of, encode_genesis, supersedes
-from raft_actors.storage.wal import FileStorage
-from tests.simulation.keeper.checks import Checks, Violation, require
-from tests.simulation.keeper.cluster import Cluster, configuration_of
-from tests.simulation.keeper.shell import Shell
+from raft_actors.cluster.keeper.observations import Observation
+from raft_actors.cluster.keeper.ports import Pace
+from raft_actors.protocol.entries import supersedes
+from tests.simulation.cluster.model.group import Directory
+from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
+from tests.simulation.cluster.ports import CALL_S, SimulatedKeeper
+from tests.simulation.cluster.processes import sleep
+from tests.simulation.cluster.simulation import require
+from tests.simulation.keeper.checks import Checks
 from tests.unit.cluster.options import options_of
 
-HEALED_S = 90.0
+HEALED_S: Final = 90.0
 """Seconds within which a start must complete once the faults have stopped."""
-NEEDS_THE_HEAD = (
-    do.ReviewArchive
-    | do.AcquireArchive
-    | do.ApplyArchive
-    | do.RecordGeneration
-    | do.CreateMember
-    | do.RecordRecovery
-    | do.RecordCluster
-)
-"""What a replaced keeper is assumed to be unable to do in a group with an archive (ADR 49)."""
+CRASH_MOMENTS: Final = ("create", "recreate", "created", "end", "bootstrap", "record", "restorer", "quarantine", "ask")
+"""Before each call that changes something, and between the two actors of a member. A crash at any other moment leaves
+the same state as a crash at the next of these."""
 
 
-class Process:
-    """A keeper, with the checks that watch it."""
+class StartObserver(ModelObserver):
+    """Injects the faults between the keeper's actions, and checks each action."""
 
-    def __init__(self, world: World, *, was_restarted: bool) -> None:
-        self.shell = Shell(world.cluster, world.options, world.counts, was_restarted=was_restarted)
-        self.checks = Checks(world.cluster, self.shell, world.groups)
-        self.actions = self.shell.actions()
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._checks = Checks(world)
+
+    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
+        world, keeper = self.world, self.keeper
+        fault_rate = world.ray.late_rate = world.next_fault_rate(keeper)
+        if world.rng.random() < fault_rate:
+            world.loop.call_soon(world.inject_fault)
+            sleep(world.rng.choice((CALL_S, CALL_S, 1.0)))
+        if keeper.is_replaced:
+            world.counts["action of a replaced keeper"] += 1
+            sleep(world.rng.uniform(0, 1))
+        name = "old keeper" if keeper.is_replaced else "keeper"
+        world.trace(f"{name}: {type(action).__name__} {getattr(action, 'member_id', '')} {getattr(action, 'pin', '')}")
+        self._checks.before(action, keeper)
+        if world.rng.random() < fault_rate / 8 and not isinstance(action, do.Warn | do.FinishCheck | do.Stop):
+            raise ConnectionError("planted")
+        return super().on_action(action, execute)
+
+    def on_call(self, moment: str, *details: Any) -> None:
+        if moment == "described":
+            self._checks.described(*details)
+        elif moment == "surveyed":
+            self._checks.surveyed()
+        elif moment in CRASH_MOMENTS and self.world.is_crash_due():
+            if moment == "created":
+                self.world.ray.actors[details[0]].has_server = False
+            self.keeper.crash()
 
 
-class World:
-    """`crash_at` numbers the moments before and after each action; the keeper crashes at that moment."""
+class World(ModelWorld):
+    """With `crash_at`, the keeper also crashes when it reaches that many `CRASH_MOMENTS`."""
+
+    expected_failures = (
+        "planted",
+        "unrelated Raft clusters",
+        "has several directories",
+        "did not answer",
+        str(RayActorError()),
+    )
 
     def __init__(self, seed: int, crash_at: int | None = None) -> None:
-        self.seed, self.crash_at = seed, crash_at
-        random = self.random = Random(seed)
-        self.cluster = Cluster(random)
-        self.now_s, self.moments = 0.0, 0
-        self.counts: Counter[str] = Counter()
-        self.trace: list[str] = []
-        self.groups: list[Genesis] = []
-        self._majorities: set[Genesis] = set()
-
-        members = random.choice((1, 2, 3, 3, 3, 5))
-        has_archive = random.random() < 0.4
-        archive = {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
+        super().__init__(seed)
+        rng = self.rng
+        self.crash_at, self.moments = crash_at, 0
+        self.new_groups: set[bytes] = set()
+        """The cluster ids of the empty groups that keepers have begun to create."""
+        self._majorities: set[bytes] = set()
+        self._disk_image: Directory | None = None
+        members = rng.choice((1, 2, 3, 3, 3, 5))
         self.options = options_of(
             members,
-            must_exist=random.random() < 0.1,
-            expected={"members": members} if random.random() < 0.3 else {},
-            **(archive if has_archive else {}),
+            must_exist=rng.random() < 0.1,
+            expected={"members": members} if rng.random() < 0.3 else {},
+            replace_after_s=math.inf,  # tests/simulation/repairs replaces members
+            **(WITH_ARCHIVE if rng.random() < 0.4 else {}),
         )
-        self._faulty_actions = random.choice((15, 30, 60, 120))
-        self._fault_rate = random.choice((0.0, 0.05, 0.1, 0.25))
-        self._reuses_addresses = random.random() < 0.5
+        self._faulty_actions = rng.choice((15, 30, 60, 120))
+        self._fault_rate = rng.choice((0.0, 0.05, 0.1, 0.25))
+        self._reuses_addresses = rng.random() < 0.5
         """Whether another machine may get the address of a machine that is down."""
-        for _ in range(random.randint(max(1, members - 1), members + 1)):
-            self.cluster.add_machine()
-        if random.random() < 0.5:
+        self.ray.launch_s = rng.choice((0.02, 0.2, 1.0))
+        self.ray.pace = Pace(start_s=1.0, restorer_s=2.0, drain_s=5.0)
+        self.ray.watchers.append(self._require_one_new_group)
+        for _ in range(rng.randint(max(1, members - 1), members + 1)):
+            self.ray.add()
+        if rng.random() < 0.5:
             self._add_stopped_group()
-        self.keeper = Process(self, was_restarted=False)
-        self._old_keeper: Process | None = None
-        """A keeper that Ray has replaced, but whose process still finishes its check."""
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.seed}, crash_at={self.crash_at})"
 
     def _add_stopped_group(self) -> None:
-        cluster, random = self.cluster, self.random
-        directories = [cluster.new_directory(MemberId(number)) for number in range(self.options.members)]
-        configuration = configuration_of(directories)
-        cluster_id = cluster_id_of("g", configuration.members, b"")
-        record = encode_genesis(Genesis(cluster_id=cluster_id, group="g", configuration=configuration, settings=b""))
-        if self.options.archive is not None:
-            cluster.archive.generations.append(cluster_id)
-            cluster.archive.restorable = cluster_id
-            if random.random() < 0.5:
-                return  # only the archive is left
-        for directory in directories:
-            directory.adopt(record)
-            directory.last_index = 9
-            cluster.machines[directory.member_id % len(cluster.machines)].disk[directory.member_id] = directory
-        if random.random() < 0.4:  # an image of a disk, or the directory of a member that was replaced
-            extra = replace(random.choice(directories), is_copy=True)
-            if random.random() < 0.5:
-                extra = cluster.new_directory(extra.member_id)
-                extra.adopt(record)
-            extra.last_index = random.choice((5, 12))
-            cluster.add_machine().disk[extra.member_id] = extra
-        away = random.choice((0.0, 0.3, 1.0))
-        for machine in cluster.machines:
-            if random.random() < away:
-                cluster.stop(machine)
-        if not cluster.live:
-            cluster.add_machine()
+        ray, rng = self.ray, self.rng
+        machines = [ray.machines[number % len(ray.machines)] for number in range(self.options.members)]
+        group = self.model.add_group(machines, self.options)
+        group.annotate(Annotations(settings={"replace_after_s": math.inf}))
+        if self.options.archive is not None and rng.random() < 0.5:
+            for machine in machines:
+                machine.disk.clear()
+            return
+        if rng.random() < 0.4:  # an image of a disk, or the directory of a member that was replaced
+            original, machine = rng.choice(list(self.model.data())), ray.add()
+            if rng.random() < 0.5:
+                extra = self._disk_image = replace(original, machine=machine)
+            else:
+                group.bootstrap(extra := self.model.new_directory(original.member_id, machine))
+            machine.disk[extra.member_id], extra.extra_entries = extra, rng.choice((-4, 3))
+        away = rng.choice((0.0, 0.3, 1.0))
+        for machine in ray.machines:
+            if rng.random() < away:
+                ray.remove(machine)
+        if not ray.listed:
+            ray.add()
 
-    def run(self) -> World:
-        """Raises `Violation`, with the seed and the last events."""
-        try:
-            for _ in range(self._faulty_actions):
-                self._act(is_faulty=True)
-            self._heal()
-            if not self._completes() and self._waits_for_what_does_not_exist():
-                self._log("an operator shuts the group down and starts it again")
-                self.counts["started again by an operator"] += 1
-                self.cluster.actors.clear()
-                self.cluster.recorded_cluster = None
-                self.cluster.is_start_recorded = False
-                self.keeper = Process(self, was_restarted=False)
-                self._completes()
-            outcome = self._outcome()
-            require(outcome, f"the start does not complete: {self.keeper.shell.state.waiting_for}")
-            self.counts[str(outcome)] += 1
-        except Violation as violation:
-            trace = "\n".join(self.trace[-60:])
-            raise Violation(f"World({self.seed}, {self.crash_at}): {violation}\n{trace}") from None
-        return self
+    def new_observer(self) -> StartObserver:
+        return StartObserver(self)
 
-    def _completes(self) -> bool:
-        until_s = self.now_s + HEALED_S
-        while self.now_s < until_s or not self.keeper.shell.is_between_checks:
-            if self._outcome():
-                return True
-            self._act(is_faulty=False)
-        return False
-
-    # -- the keepers --------------------------------------------------------------------------------------------------
-
-    def _act(self, *, is_faulty: bool) -> None:
-        """Lets the world change, and then one keeper execute one action."""
-        if is_faulty and self.random.random() < self._fault_rate:
-            self._fault()
-        self.cluster.run_actors(0.4)
-        if self._old_keeper is not None and self.random.random() < 0.3:
-            self.counts["action of a second keeper"] += 1
-            if isinstance(self._execute(self._old_keeper, is_faulty=is_faulty), do.FinishCheck | None):
-                self._old_keeper = None
-        if not self._crashes():
-            action = self._execute(self.keeper, is_faulty=is_faulty)
-            if self._crashes() and isinstance(action, do.CreateMember) and self.random.random() < 0.5:
-                self.cluster.actors[action.member_id].has_server = False
-        self._check_groups()
-
-    def _execute(self, process: Process, *, is_faulty: bool) -> do.Action | None:
-        shell = process.shell
-        shell.now_s, shell.late_answers = self.now_s, self._fault_rate if is_faulty else 0.0
-        if (action := next(process.actions, None)) is None:
-            return None
-        name = type(action).__name__
-        self._log(f"{'keeper' if process is self.keeper else 'old keeper'}: {name} {getattr(action, 'member_id', '')}")
-        self.counts[name] += 1
-        process.checks.before(action)
-        try:
-            is_local = isinstance(action, do.Warn | do.FinishCheck | do.Stop)
-            if is_faulty and not is_local and self.random.random() < self._fault_rate / 8:
-                raise ConnectionError("planted")
-            if process is not self.keeper and self.options.archive and isinstance(action, NEEDS_THE_HEAD):
-                raise ConnectionError("planted: Ray's head does not serve a keeper that it has replaced")
-            shell.result = shell.execute(action) or seen.DONE
-        except (ConnectionError, plan.Undecided) as error:
-            self._log(f"  raises {error}")
-            shell.result = seen.Failed(error)
-        waits = isinstance(action, do.SurveyNodes) and any(machine.hangs for machine in self.cluster.live)
-        self.now_s += 20.0 if waits else self.random.choice((0.2, 0.2, 2.0)) if name == "FinishCheck" else 0.01
-        return action
-
-    def _crashes(self) -> bool:
-        self.moments += 1
-        if self.moments - 1 != self.crash_at:
-            return False
-        self._restart_keeper()
-        return True
-
-    def _restart_keeper(self) -> None:
-        self._log("the keeper is restarted")
-        self.keeper = Process(self, was_restarted=True)
+    def script(self) -> None:
+        self.ray.create_keeper(self.options)
+        self.wait(300, lambda: not (self._faulty_actions and self._fault_rate) or self.counts["Stop"])
+        self._heal()
+        if not self.wait(HEALED_S, self._outcome) and self._waits_for_a_lost_directory():
+            self.trace("an operator shuts the group down and starts it again")
+            self.counts["started again by an operator"] += 1
+            self.ray.kill_group()
+            self.ray.records.clear()
+            self.ray.create_keeper(self.options)
+            self.wait(HEALED_S, self._outcome)
+        require(outcome := self._outcome(), "the start does not complete", f"{self.ray.keeper.progress()}")
+        self.counts[str(outcome)] += 1
 
     # -- faults -------------------------------------------------------------------------------------------------------
 
-    def _fault(self) -> None:
-        cluster, random = self.cluster, self.random
-        machine = random.choice(cluster.machines)
-        fault = random.choice(("machine",) * 5 + ("hang", "hang", "join", "crash", "second keeper", "replace all"))
-        self._log(f"fault: {fault} ({machine.address}, {'up' if machine.node else 'down'})")
-        if fault == "crash":
-            self._restart_keeper()
-        elif fault == "second keeper":
-            self._old_keeper = None if self.keeper.shell.is_between_checks else self.keeper
-            self._restart_keeper()
+    def next_fault_rate(self, keeper: SimulatedKeeper) -> float:
+        """Returns the probability of a fault before the keeper's next action."""
+        self._faulty_actions = max(0, self._faulty_actions - 1)
+        return self._fault_rate if self._faulty_actions else 0.0
+
+    def is_crash_due(self) -> bool:
+        self.moments += 1
+        return self.moments == self.crash_at
+
+    def inject_fault(self) -> None:
+        ray, rng = self.ray, self.rng
+        machine = rng.choice(ray.machines)
+        fault = rng.choice(("machine",) * 5 + ("hang", "hang", "join", "crash", "second keeper", "replace all"))
+        if fault in ("crash", "second keeper"):
+            ray.restart_keeper(keeps_running=fault == "second keeper")
         elif fault == "join":
-            cluster.add_machine(machine.address if self._reuses_addresses else None)
+            ray.add(machine.address if self._reuses_addresses else None)
         elif fault == "replace all":
-            for each in cluster.live:
-                cluster.stop(each)
-                cluster.add_machine(each.address if self._reuses_addresses else None)
-            self._restart_keeper()
+            for each in ray.listed:
+                ray.remove(each)
+                ray.add(each.address if self._reuses_addresses else None)
+            ray.restart_keeper()
         elif machine.node is None:
-            cluster.boot(machine, random.choice((machine.address, None)))
-            machine.hangs = random.random() < 0.4
+            ray.boot(machine, rng.choice((machine.address, None)))
+            machine.answers = rng.random() < 0.6
         elif fault == "hang":
-            machine.hangs = not machine.hangs
-        elif len(cluster.live) > 1:
-            cluster.stop(machine)
+            machine.answers = not machine.answers
+        elif len(ray.listed) > 1:
+            ray.remove(machine)
+        self.trace(f"hanging: {[each.address for each in ray.listed if not each.answers]}")
+        ray.changed()
 
     def _heal(self) -> None:
-        """All machines return, and an operator removes the images of disks."""
-        self._log("the faults stop")
-        for machine in self.cluster.machines:
-            if any(each.is_copy for each in machine.disk.values()):
-                self.cluster.stop(machine)
-                machine.disk = {member_id: each for member_id, each in machine.disk.items() if not each.is_copy}
-            machine.hangs = False
-            if machine.node is None:
-                self.cluster.boot(machine, self.random.choice((machine.address, None)))
+        """All machines return, and an operator deletes the image of a disk."""
+        self.trace("the faults stop")
+        self._faulty_actions = 0
+        if (image := self._disk_image) is not None and image.exists:
+            self.ray.remove(image.machine)
+            del image.machine.disk[image.member_id]
+        for machine in self.ray.machines:
+            self.ray.boot(machine, self.rng.choice((machine.address, None)))
+            machine.answers = True
+        self.ray.changed()
 
     # -- the result ---------------------------------------------------------------------------------------------------
 
-    def _check_groups(self) -> None:
+    def _require_one_new_group(self) -> None:
         """Of the new groups that keepers have begun, at most one ever gets a majority, which could acknowledge writes.
 
-        That does not hold if empty machines take over the addresses of machines with data, or if the members of a group
-        with an archive are killed: the keeper may then have no evidence of the first group.
+        That does not hold if empty machines take over the addresses of machines with data: the keeper may then have no
+        evidence of the first group.
         """
-        if len(self.groups) > 1 and not self._reuses_addresses:
-            holders = Counter(each.genesis for _, each in self.cluster.data())
-            self._majorities.update(each for each in self.groups if 2 * holders[each] > self.options.members)
+        if len(self.new_groups) > 1 and not self._reuses_addresses:
+            holders = Counter(each.group.cluster_id for each in self.model.data())
+            self._majorities.update(each for each in self.new_groups if 2 * holders[each] > self.options.members)
             require(len(self._majorities) < 2, "two new groups have a majority each")
 
     def _outcome(self) -> str | None:
-        state = self.keeper.shell.state
-        if state.rejection is not None:
+        if (keeper := self.ray.keeper) is None:
+            return None
+        if keeper.state.rejection is not None:
             return "rejected"
-        if state.phase == phases.SUPERVISING and (serving := self.cluster.serving()) is not None:
-            require(self.cluster.archive.restorable in (None, serving.cluster_id), "a superseded cluster is started")
-            return state.began
-        clusters = {each.genesis for _, each in self.cluster.data() if each.genesis}
+        if keeper.state.phase == phases.SUPERVISING and (serving := self.model.serving()) is not None:
+            require(self.model.archive.restorable in (None, serving.cluster_id), "a superseded cluster is started")
+            return keeper.state.began
+        clusters = {each.group.genesis for each in self.model.data()}
         if sum(not any(supersedes(other, each) for other in clusters - {each}) for each in clusters) > 1:
             return "an operator must choose between unrelated clusters"
         return None
 
-    def _waits_for_what_does_not_exist(self) -> bool:
+    def _waits_for_a_lost_directory(self) -> bool:
         """Whether the keeper waits for a directory that no machine has.
 
         For example, a node went down after Ray had started a member there, but before the member had a directory. A
         keeper that did not create the member cannot tell that from a disk that is away, so it waits for an operator.
         """
-        state = self.keeper.shell.state
-        for member_id, why in state.waiting_for.items():
-            line = None if state.configuration is None else state.configuration.find(member_id)
-            held = [each.disk[member_id] for each in self.cluster.machines if member_id in each.disk]
-            exists = any(line is None or each.directory_id == line.directory_id for each in held)
-            if why == plan.DIRECTORY_AWAY and not self.keeper.shell.was_restarted and not any(self.cluster.data()):
+        keeper, has_data = self.ray.keeper, any(self.model.data())
+        for member_id, why in keeper.state.waiting_for.items():
+            member = keeper.state.configuration and keeper.state.configuration.find(member_id)
+            held = [each.disk[member_id] for each in self.ray.machines if member_id in each.disk]
+            exists = any(member is None or each.directory_id == member.directory_id for each in held)
+            if why == plan.DIRECTORY_AWAY and not keeper.was_restarted and not has_data:
                 exists = True
             if why == plan.LOST:
-                exists = any(self.cluster.data())
+                exists = has_data
             if ("on no live node" in why or "bring the old directory back" in why) and not exists:
                 return True
         return False
 
-    def _log(self, text: str) -> None:
-        self.trace.append(f"{self.now_s:7.2f} {text}")
-
-
-def crash_everywhere(seed: int) -> Counter[str]:
-    """Plays the world once without a planned crash, and once more for each moment before and after an action."""
-    whole = World(seed).run()
-    return sum((World(seed, moment).run().counts for moment in range(whole.moments)), whole.counts)
+    @classmethod
+    def crash_everywhere(cls, seed: int) -> Counter[str]:
+        """Plays the world once without a planned crash, and once more for each moment at which the keeper can crash."""
+        whole = cls(seed).run()
+        return sum((cls(seed, moment + 1).run().counts for moment in range(whole.moments)), whole.counts)

@@ -6,7 +6,7 @@ import argparse
 import sys
 from collections import Counter
 
-from tests.simulation.keeper.checks import Violation
+from tests.simulation.cluster.simulation import WorldFailed
 from tests.simulation.repairs.world import World
 
 
@@ -14,12 +14,13 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=5000)
+    parser.add_argument("--drains-with-archive", action="store_true", help="every world has a drain and an archive")
     arguments = parser.parse_args()
     counts: Counter[str] = Counter()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
         try:
-            counts += World(seed).run().counts
-        except Violation as violation:
+            counts += World(seed, drains_with_archive=arguments.drains_with_archive).run().counts
+        except WorldFailed as violation:
             counts["violations"] += 1
             print(violation, flush=True)
     for name, number in sorted(counts.items()):

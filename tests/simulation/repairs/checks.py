@@ -17,8 +17,10 @@ from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.events import AddMember, BeginMove, Change, Promote, RemoveMember
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import MemberId
-from tests.simulation.keeper.checks import require
-from tests.simulation.repairs.cluster import Actor, Directory, Machine
+from tests.simulation.cluster.model.group import Directory
+from tests.simulation.cluster.model.workload import directory_of
+from tests.simulation.cluster.ray import Actor, Machine
+from tests.simulation.cluster.simulation import require
 
 if TYPE_CHECKING:
     from tests.simulation.repairs.world import World
@@ -32,7 +34,7 @@ class Checks:
     """Watches one keeper process."""
 
     def __init__(self, world: World) -> None:
-        self._world, self._cluster, self._group = world, world.cluster, world.group
+        self._world, self._ray = world, world.ray
         self.began_s = self.listed_s = 0.0
         """When the current check began, and when it last listed the nodes."""
         self.log = world.group.in_force
@@ -53,26 +55,26 @@ class Checks:
             case BeginMove(source=source):
                 require(self._world.options.placement is None, "a member with a placement moves")
                 directory = self._directory(before.find(source))
-                shares = sum(self._directory(line).machine is directory.machine for line in before.voters()) > 1
+                shares = sum(self._directory(member).machine is directory.machine for member in before.voters()) > 1
                 require(self._is_doomed(directory) or shares, f"member {source} moves without a reason")
             case AddMember(member=member):
                 self._before_adding(self._directory(member))
             case Promote(directory_id=directory_id):
-                is_replaced = directory_id in self._world.former_voters and self.log is self._group.committed
+                is_replaced = directory_id in self._world.former_voters and self.log is self._world.group.committed
                 require(not is_replaced, "a replaced directory votes again")
             case RemoveMember(directory_id=directory_id):
-                line = before.find_directory(directory_id)
-                assert line is not None
-                if line.voter:
-                    self._before_removing_voter(self._directory(line), before, after)
+                member = before.find_directory(directory_id)
+                assert member is not None
+                if member.voter:
+                    self._before_removing_voter(self._directory(member), before, after)
                 else:
-                    self._before_removing_learner(self._directory(line), before)
+                    self._before_removing_learner(self._directory(member), before)
             case _:
                 pass
 
     def _before_adding(self, directory: Directory) -> None:
-        actor, node = self._cluster.actors.get(directory.member_id), directory.machine.node
-        is_current = self.log is self._group.in_force and actor is not None and actor.directory is directory
+        actor, node = self._ray.actors.get(directory.member_id), directory.machine.node
+        is_current = self.log is self._world.group.in_force and actor is not None and directory_of(actor) is directory
         if is_current and actor and actor.chosen and node and actor.chosen.node_id != node.node_id:
             self._require_suitable(directory.member_id, directory.machine)  # Ray has chosen this node
 
@@ -85,7 +87,7 @@ class Checks:
         options, name = self._world.options, f"member {directory.member_id}"
         after_s = self._world.options.replace_after_s
         move = next((move for move in before.moves if directory.member_id in move), None)
-        if move is not None and all((line := before.find(each)) and line.voter for each in move):
+        if move is not None and all((member := before.find(each)) and member.voter for each in move):
             require(
                 directory.member_id == move.source or self._is_doomed(directory), f"{name}, a successor, is removed"
             )
@@ -97,19 +99,19 @@ class Checks:
         if self._silent_s(directory) >= (0.0 if move else GRACE_S if after_s is None else math.inf):
             return
         # The only reason left is a drain that is about to take the majority.
-        voters = [self._directory(line) for line in before.voters()]
+        voters = [self._directory(member) for member in before.voters()]
         deadline_s = min(self._world.deadlines_s.get(each, math.inf) for each in voters)
-        require(deadline_s - self._cluster.now_s < NEAR_S, f"{name} is removed early, and has no successor that votes")
+        require(deadline_s - self._world.now_s < NEAR_S, f"{name} is removed early, and has no successor that votes")
         require(2 * sum(map(self._stays, voters)) <= len(voters), f"{name} is removed, although a majority stays")
         if options.archive is None and directory.machine.is_persistent and directory in self.described:
-            disks = (self._directory(line).machine for line in after.voters())
+            disks = (self._directory(member).machine for member in after.voters())
             keeps_a_disk = any(each.is_persistent and each.drain_s[0] >= self.listed_s for each in disks)
             require(keeps_a_disk, f"{name} is removed, and no persistent disk stays")
 
     # -- where new members go -----------------------------------------------------------------------------------------
 
     def before_filling(self, member_id: MemberId, pin: Mapping[str, Any]) -> None:
-        machines = [each for each in self._cluster.listed if each.node and placement.takes(each.node, pin)]
+        machines = [each for each in self._ray.listed if each.node and placement.takes(each.node, pin)]
         for machine in machines[:1]:
             assert machine.node is not None
             self._probes.pop(machine.node.node_id, None)
@@ -119,21 +121,17 @@ class Checks:
 
     def _require_suitable(self, member_id: MemberId, machine: Machine) -> None:
         world, configuration = self._world, self.log.configuration
-        if world.has_user_changes:
+        if world.has_user_changes or world.is_recovered:
             return
         origin = world.origins.get(member_id)
         if world.options.archive is None and origin in self.described and origin and origin.machine.is_persistent:
             require(machine.is_persistent, f"member {member_id} moves from a persistent disk to a container's disk")
-        others = [self._directory(line) for line in configuration.served()]
+        others = [self._directory(member) for member in configuration.served()]
         machines = [each.machine for each in others if not self._is_doomed(each)]
         newcomers = [
-            self._cluster.actors.get(e.member_id)
-            for e in configuration.members
-            if e.is_empty and e.member_id != member_id
+            self._ray.actors.get(e.member_id) for e in configuration.members if e.is_empty and e.member_id != member_id
         ]
-        starting = [
-            a.machine for a in newcomers if a and a.machine and a.directory is None and not a.machine.is_draining
-        ]
+        starting = [a.machine for a in newcomers if a and a.machine and a.peer is None and not a.machine.is_draining]
         if machine not in machines + starting:
             return
         everywhere = {each.machine for each in others} | {a.machine for a in newcomers if a}
@@ -143,7 +141,7 @@ class Checks:
                 len(everywhere - {None}) >= world.spread, f"member {member_id} shares a machine to replace a member"
             )
             return
-        voters = [self._directory(line) for line in configuration.voters()]
+        voters = [self._directory(member) for member in configuration.voters()]
         is_drained = any(each.machine.drain_s[0] < math.inf or self._is_doomed(each) for each in voters)
         is_needed = is_drained and 2 * sum(map(self._stays, voters)) <= len(configuration.slots())
         require(is_needed, f"member {member_id} shares a machine, although no drain would take the majority")
@@ -151,27 +149,28 @@ class Checks:
     # -- other steps --------------------------------------------------------------------------------------------------
 
     def before_ending(self, actor: Actor) -> None:
-        is_voter = actor.directory and self._group.in_force.configuration.is_voter(actor.directory.directory_id)
+        directory = directory_of(actor)
+        is_voter = directory and self._world.group.in_force.configuration.is_voter(directory.directory_id)
         require(not is_voter, "the keeper stops a voter")
 
     def before_quarantine(self, directory: Directory) -> None:
         self._world.counts["quarantine"] += 1
-        for log in (self._group.committed, self._group.in_force):
+        for log in (self._world.group.committed, self._world.group.in_force):
             require(not log.configuration.is_voter(directory.directory_id), "a voter's directory is quarantined")
 
     def before_probing(self, nodes: Sequence[RayNode]) -> None:
-        used = {actor.machine for actor in self._cluster.actors.values()}
+        used = {actor.machine for actor in self._ray.actors.values()}
         for node in nodes:
-            machine = self._cluster.machine_of(node)
-            if machine and machine.is_up and not machine.is_draining and machine not in used and not machine.disk:
+            machine = self._ray.machine_of(node)
+            if machine and machine.answers and not machine.is_draining and machine not in used and not machine.disk:
                 self._probes[node.node_id] += 1
                 require(self._probes[node.node_id] <= PROBES_MAX, f"probes keep the free node {node.address} busy")
 
     # -- facts --------------------------------------------------------------------------------------------------------
 
-    def _directory(self, line: Member | None) -> Directory:
-        assert line is not None
-        return self._group.directories[line.directory_id]
+    def _directory(self, member: Member | None) -> Directory:
+        assert member is not None
+        return self._world.group.directories[member.directory_id]
 
     def _is_doomed(self, directory: Directory) -> bool:
         return directory.doomed_until_s >= self.began_s
@@ -179,7 +178,7 @@ class Checks:
     def _silent_s(self, directory: Directory) -> float:
         """The length of the member's last outage, or -1 if the member has been running during the whole check."""
         begin_s, end_s = directory.outage_s
-        return -1.0 if end_s < self.began_s - 3.0 else min(end_s + 3.0, self._cluster.now_s) - begin_s
+        return -1.0 if end_s < self.began_s - 3.0 else min(end_s + 3.0, self._world.now_s) - begin_s
 
     def _stays(self, directory: Directory) -> bool:
         return not self._is_doomed(directory) and self._silent_s(directory) < 0

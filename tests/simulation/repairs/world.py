@@ -2,90 +2,74 @@
 
 In a *gentle* world, each incident begins when the group is whole. If the documents promise that the group survives the
 incident, it must not lose its quorum. In a *rough* world, incidents overlap, and users change the membership.
+If a group with an archive loses its majority, the keeper must recover it.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
-from functools import lru_cache
-from random import Random
 from typing import Any
-from unittest.mock import patch
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.keeper import plan
-from raft_actors.config import ArchiveOptions
+from raft_actors.cluster.nodes import MARKET_TYPE_LABEL
 from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Member
 from raft_actors.core.events import AddMember, Change, RemoveMember
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, MemberId
-from raft_actors.storage.wal import FileStorage
-from tests.simulation.keeper.checks import Violation, require
-from tests.simulation.repairs.cluster import Actor, Cluster, Directory, Machine
-from tests.simulation.repairs.group import Group
-from tests.simulation.repairs.keeper import Keeper, NewStart
+from tests.simulation.cluster.model.group import Directory, Group
+from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelWorld
+from tests.simulation.cluster.ports import SimulatedKeeper
+from tests.simulation.cluster.processes import sleep
+from tests.simulation.cluster.ray import Machine
+from tests.simulation.cluster.simulation import require
+from tests.simulation.repairs.observer import RepairObserver
 from tests.unit.cluster.options import options_of
 
 WHOLE_S = 300.0
 """Seconds within which the group must be whole, once the nodes are quiet and enough machines are free."""
-MOMENTS = (
-    "list",
-    "describe",
-    "survey",
-    "view",
-    "ask",
-    "asked",
-    "create",
-    "created",
-    "end",
-    "ended",
-    "quarantine",
-    "evacuate",
-    "evacuated",
-)
-"""The points in a check at which a keeper may crash or stall."""
-ARCHIVE = {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
-CACHED_DECODERS: dict[str, Any] = {
-    name: lru_cache(maxsize=64)(getattr(plan, name)) for name in ("decode_genesis", "decode_configuration")
+MOMENTS = {
+    **dict.fromkeys(("list", "described", "surveyed", "viewed"), 12),
+    **dict.fromkeys(("ask", "asked", "restorer", "record"), 8),
+    **dict.fromkeys(("create", "created", "end", "ended", "quarantine", "evacuate", "evacuated"), 1),
 }
-"""Decoding the same records in every check would take a fifth of the time."""
+"""The moments at which a keeper may crash or stall, each with about how often it occurs in one repair."""
 
 
-class Crash(BaseException):
-    """Ends a keeper's process."""
+class World(ModelWorld):
+    """`drains_with_archive`: the group has an archive, and the first incident drains a member's node."""
 
-
-class World:
-    def __init__(self, seed: int) -> None:
-        self.seed = seed
-        random = self.random = Random(seed)
-        cluster = self.cluster = Cluster(random)
-        self.counts: Counter[str] = Counter()
-        size = random.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
-        labels = tuple({"slot": str(number)} for number in range(size)) if random.random() < 0.12 else None
+    def __init__(self, seed: int, *, drains_with_archive: bool = False) -> None:
+        super().__init__(seed)
+        rng, self._drains_with_archive = self.rng, drains_with_archive
+        size = rng.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
+        labels = tuple({"slot": str(number)} for number in range(size)) if rng.random() < 0.12 else None
         self.options = options_of(
             size,
             placement=labels,
-            replace_after_s=random.choice((None,) * 6 + (5.0, 20.0, math.inf)),
-            **(ARCHIVE if random.random() < 0.4 else {}),
+            replace_after_s=rng.choice((None,) * 6 + (5.0, 20.0, math.inf)),
         )
-        self._is_rough = random.random() < 0.45
-        self._persistent_share = random.choice((0.0, 1.0, 1.0, 0.5))
-        cluster.add(is_persistent=random.random() < (0.2 + 0.6 * self._persistent_share), is_head=True, labels={})
+        if rng.random() < 0.4 or drains_with_archive:
+            self.options = replace(self.options, **WITH_ARCHIVE, recover_after_s=rng.choice((None, 5.0, 40.0)))
+        self._is_rough = rng.random() < 0.45
+        self._persistent_share = rng.choice((0.0, 1.0, 1.0, 0.5))
+        self._add_machine(is_persistent=rng.random() < (0.2 + 0.6 * self._persistent_share), is_head=True, labels={})
         for each in labels or ():
-            cluster.add(is_persistent=self._is_persistent(), labels=each)
-        for _ in range(random.choice((0, 1) if labels else (0, 1, *[size - 1] * 4, size, size, size + 1))):
-            cluster.add(is_persistent=self._is_persistent())
-        self.group = Group(cluster, self._first_members())
+            self._add_machine(is_persistent=self._is_persistent(), labels=each)
+        for _ in range(rng.choice((0, 1) if labels else (0, 1, *[size - 1] * 4, size, size, size + 1))):
+            self._add_machine(is_persistent=self._is_persistent())
+        if drains_with_archive and len(self.ray.machines) == 1:
+            self._add_machine(is_persistent=self._is_persistent())
+        self.group = self._start_group()
+        """The group that the archive's newest generation belongs to, or the only group."""
+        self.ray.launch_s = rng.choice((1.0, 2.0, 4.0))
 
         self.size, self.spread = size, len(self._machines())
         """What the group must have when it is whole."""
-        self.has_user_changes = False
+        self.has_user_changes = self.is_recovered = False
+        """Since the group was last whole. A user or a recovery may put several members on one machine."""
         self.former_voters: set[DirectoryId] = set()
         self.origins: dict[MemberId, Directory] = {}
         """For each slot: its last directory, or the one that it takes over from."""
@@ -95,139 +79,113 @@ class World:
         self._committed = self.group.committed
         self._promise: str | None = None
         """The incident that the group must survive."""
-        self._bad_luck = 0.0
+        self._observers: list[RepairObserver] = []
         self._accident: tuple[str, int, bool] | None = None
         """At which kind of moment the keeper fails, after how many such moments, and whether it only stalls."""
-        self.keeper = Keeper(self)
-        cluster.watchers.append(self._watch)
-        cluster.settle()
+        self.ray.watchers.append(self._watch)
+        self.ray.changed()
 
-    def _first_members(self) -> list[Directory]:
-        cluster, directories = self.cluster, []
-        shuns_head = len(cluster.machines) > 1 and self.random.random() < max(0.25, 1 / self.options.members**2)
-        reports = [cluster.report(node) for node in cluster.nodes() if not (shuns_head and node.is_head)]
-        for member_id in map(MemberId, range(self.options.members)):
-            pin = placement.first_pin(member_id, self.options.placement, reports)
-            machine = cluster.machine_for(pin)
-            assert machine is not None
-            assert machine.node is not None
-            actor = cluster.actors[member_id] = Actor(pin, machine.node, machine, machine.node.node_id)
-            directories.append(cluster.open_directory(member_id, actor, machine))
-            cluster.log(f"member {member_id} is on {machine.address}")
-        return directories
+    def __repr__(self) -> str:
+        options = self.options
+        return (
+            f"World({self.seed}, drains_with_archive={self._drains_with_archive}): "
+            f"archive={options.archive is not None} "
+            f"replace_after_s={options.replace_after_s} recover_after_s={options.recover_after_s}"
+        )
 
-    @patch.multiple(plan, **CACHED_DECODERS)
-    def run(self) -> World:
-        """Raises `Violation`, with the seed and the last events."""
-        logging.disable()
-        try:
-            self._run_keeper(1.0)
-            for _ in range(self.random.choice((1, 1, 2))):
-                self._begin_incidents()
-                if not self._heal():
-                    self.counts["the majority is lost"] += 1
-                    break
-            else:
-                self._require_rest()
-        except NewStart:
-            require(not self.group.has_quorum, "the keeper starts a running group again")
-            self.counts["the majority is lost"] += 1
-        except Violation as violation:
-            options = f"replace_after_s={self.options.replace_after_s} archive={self.options.archive is not None}"
-            trace = "\n".join(self.cluster.trace[-70:])
-            raise Violation(
-                f"World({self.seed}), {options}, at {self.cluster.now_s:.2f}: {violation}\n{trace}"
-            ) from None
-        finally:
-            logging.disable(logging.NOTSET)
-        self._count_repairs(self.keeper)
-        return self
+    def _add_machine(self, **properties: Any) -> None:
+        labels = {MARKET_TYPE_LABEL: "spot"} if self.rng.random() < 0.3 else {}
+        self.ray.add(**{"labels": labels, "has_gpu": self.rng.random() < 0.2, **properties})
+
+    def _start_group(self) -> Group:
+        ray, options = self.ray, self.options
+        shuns_head = len(ray.machines) > 1 and self.rng.random() < max(0.25, 1 / options.members**2)
+        reports = [self.model.probe(each, each.node) for each in ray.machines if not (shuns_head and each.is_head)]
+        pins = [placement.first_pin(MemberId(number), options.placement, reports) for number in range(options.members)]
+        group = self.model.add_group([ray.machine_for(pin) for pin in pins], options)
+        for number, pin in enumerate(pins):
+            actor = ray.create_actor(MemberId(number), pin, options.archive)
+            self.trace(f"member {number} is on {actor.machine.address}")
+        group.elect()
+        return group
+
+    def script(self) -> None:
+        self.ray.create_keeper(self.options)
+        self.wait(4.0)
+        for _ in range(self.rng.choice((1, 1, 2))):
+            self._begin_incidents()
+            if not self._heal():
+                self.counts["the majority is lost"] += 1
+                break
+        else:
+            self._require_rest()
+        for observer in self._observers:
+            self.counts += Counter(observer.keeper.repair_counts)
 
     # -- the keeper ---------------------------------------------------------------------------------------------------
 
-    def _run_keeper(self, timeout_s: float, until: Callable[[], bool] = bool) -> bool:
-        end_s = self.cluster.now_s + timeout_s
-        while not until():
-            if self.cluster.now_s >= end_s:
-                return False
-            keeper = self.keeper
-            try:
-                keeper.check_and_pause()
-            except Crash:
-                self._restart_keeper()
-            if keeper is not self.keeper:
-                self._count_repairs(keeper)
-        return True
+    def new_observer(self) -> RepairObserver:
+        self._observers.append(RepairObserver(self))
+        return self._observers[-1]
 
-    def moment(self, name: str) -> None:
-        """Lets the keeper crash here, or stall while Ray starts another keeper and then finish its check."""
-        if self._accident is None or self._accident[0] != name:
+    def disturb(self, keeper: SimulatedKeeper, moment: str) -> None:
+        """Lets the keeper crash at this moment, or stall while Ray starts another keeper and then finish its check."""
+        if self._accident is None or self._accident[0] != moment or keeper.is_replaced:
             return
         _, left, stalls = self._accident
-        self._accident = (name, left - 1, stalls) if left else None
+        self._accident = (moment, left - 1, stalls) if left else None
         if left:
             return
-        self.counts[f"{'stall' if stalls else 'crash'} at {name}"] += 1
-        self.cluster.log(f"the keeper {'stalls' if stalls else 'crashes'} at {name}")
-        if not stalls:
-            raise Crash
-        self._restart_keeper()
-        self._run_keeper(self.random.choice((2.0, 10.0, 40.0)))
-        self.cluster.log("the old keeper wakes")
-
-    def is_unlucky(self) -> bool:
-        """Whether the next call is late or lost."""
-        return self._bad_luck > 0 and self.random.random() < self._bad_luck
-
-    def _restart_keeper(self) -> None:
-        self.cluster.wait(self.cluster.launch_s)
-        self.keeper = Keeper(self)
-
-    def _count_repairs(self, keeper: Keeper) -> None:
-        self.counts += Counter(keeper.reconciler.repair_counts)
+        self.counts[f"{'stall' if stalls else 'crash'} at {moment}"] += 1
+        self.trace(f"the keeper fails at the moment {moment!r}")
+        if not stalls or moment == "record":  # Ray's head stores nothing for a keeper that it has replaced
+            keeper.crash()
+        self.ray.restart_keeper(keeps_running=True)
+        sleep(self.ray.launch_s + self.rng.choice((2.0, 10.0, 40.0)))
+        self.trace("the old keeper wakes")
 
     # -- incidents ----------------------------------------------------------------------------------------------------
 
     def _begin_incidents(self) -> None:
-        random, cluster = self.random, self.cluster
-        if random.random() < 0.6:
-            moment = random.choice(MOMENTS)
-            repeats = 12 if moment in MOMENTS[:4] else 8 if moment.startswith("ask") else 1
-            self._accident = moment, random.randrange(repeats), random.random() < 0.4
-        self._bad_luck = random.choice((0.0, 0.0, 0.1 if self._is_rough else 0.03))
-        self.group.slow_commits = self._bad_luck
-        at_s = random.uniform(0, 5)
-        for _ in range(random.randint(2, 4) if self._is_rough else 1):
-            cluster.after(at_s, self._incident)
-            at_s += random.uniform(0, random.choice((1, 8, 8, 45))) if self._is_rough else 0
-        self._run_keeper(at_s + 0.1)
+        rng, ray = self.rng, self.ray
+        if rng.random() < 0.6:
+            moment, repeats = rng.choice(list(MOMENTS.items()))
+            self._accident = moment, rng.randrange(repeats), rng.random() < 0.4
+        self.ray.late_rate = rng.choice((0.0, 0.0, 0.1 if self._is_rough else 0.03))
+        at_s = rng.uniform(0, 5)
+        for _ in range(rng.randint(2, 4) if self._is_rough else 1):
+            ray.after(at_s, self._incident)
+            at_s += rng.uniform(0, rng.choice((1, 8, 8, 45))) if self._is_rough else 0
+        self.wait(at_s + 0.1)
 
     def _incident(self) -> None:
-        random, cluster = self.random, self.cluster
-        used = [machine for machine in self._machines() if not machine.is_head and machine.is_up]
+        rng, ray = self.rng, self.ray
+        used = [machine for machine in self._machines() if not machine.is_head and machine.answers]
         kinds = ["drain"] * 6 + ["kill"] * 3 + ["pause"] + ["user", "user", "broken node"] * self._is_rough
-        kind = "rebalance" if not used or (self.spread < self.size and random.random() < 0.3) else random.choice(kinds)
+        kind = "rebalance" if not used or (self.spread < self.size and rng.random() < 0.3) else rng.choice(kinds)
+        if self._drains_with_archive and not self.counts["drain"]:
+            kind = "drain"
         self.counts[kind] += 1
         if kind == "drain":
-            victims = random.sample(used, min(len(used), random.choice((1, 2, 2, 9))))
-            notice_s = random.choice((3.0, 9.0, 9.0, 15.0, 30.0, 30.0, math.inf))
+            victims = rng.sample(used, min(len(used), rng.choice((1, 2, 2, 9))))
+            notice_s = rng.choice((3.0, 9.0, 9.0, 15.0, 30.0, 30.0, math.inf))
             self._expect_survival(victims, notice_s)
             for machine in victims:
-                cluster.drain(machine, notice_s)
-                cluster.after(random.uniform(0, 10), self._stop_if_idle, machine)
+                ray.drain(machine, notice_s)
+                ray.after(rng.uniform(0, 10), self._stop_if_idle, machine)
                 self._replace_later(machine, min(notice_s, 30.0))
         elif kind == "kill":
-            machine = random.choice([each for each in cluster.listed if not each.is_head] if self._is_rough else used)
+            machine = rng.choice([each for each in ray.listed if not each.is_head] if self._is_rough else used)
             self._expect_survival([machine], 0.0)
-            cluster.kill(machine)
+            ray.kill(machine)
             self._replace_later(machine, 15.0)
-        elif kind == "pause" and (actors := [actor for actor in cluster.actors.values() if actor.answers]):
-            actor = random.choice(actors)
-            cluster.log(f"a member on {actor.machine and actor.machine.address} is paused")
+        elif kind == "pause" and (actors := [actor for actor in ray.actors.values() if actor.answers]):
+            actor = rng.choice(actors)
+            self.trace(f"a member on {actor.machine and actor.machine.address} is paused")
             actor.is_paused = True
-            cluster.after(random.choice((2.0, 10.0, 45.0)), setattr, actor, "is_paused", False)
+            ray.after(rng.choice((2.0, 10.0, 45.0)), setattr, actor, "is_paused", False)
         elif kind == "broken node":
-            cluster.add(is_persistent=True, is_broken=True)
+            self._add_machine(is_persistent=True, is_broken=True)
         elif kind == "user":
             self._change_as_user()
         elif kind == "rebalance":
@@ -240,10 +198,10 @@ class World:
         members = self._members()
         staying = [each.machine for each in members if each.machine not in victims]
         needs_disk = self.options.archive is None and any(each.is_persistent for each in victims)
-        homes = [each for each in self.cluster.listed if each.is_up and each not in victims]
+        homes = [each for each in self.ray.listed if each.answers and each not in victims]
         homes = [each for each in homes if each.is_persistent or not needs_disk]
         can_move = self.options.placement is None and bool(homes)
-        is_undisturbed = self._accident is None and not self._bad_luck
+        is_undisturbed = self._accident is None and not self.ray.late_rate
         can_shrink = can_move and any(each in homes for each in staying)
         if 2 * len(staying) > len(members):
             self._promise = "the loss of a minority"
@@ -256,30 +214,30 @@ class World:
     def _stop_if_idle(self, machine: Machine) -> None:
         """Ray stops a draining node as soon as nothing runs on it."""
         if machine.node is not None and machine.is_draining:
-            if any(actor.machine is machine for actor in self.cluster.actors.values()):
-                self.cluster.after(5.0, self._stop_if_idle, machine)
+            if any(actor.machine is machine for actor in self.ray.actors.values()):
+                self.ray.after(5.0, self._stop_if_idle, machine)
             else:
-                self.cluster.remove(machine, machine.node)
+                self.ray.remove(machine)
 
     def _replace_later(self, machine: Machine, gone_s: float) -> None:
         """The machine returns with its disk, or an empty machine joins; under the old address or a new one."""
-        random, address = self.random, self.random.choice((machine.address, None))
-        if random.random() < 0.35:
-            self.cluster.after(gone_s + random.uniform(0, 40), self.cluster.boot, machine, address)
-        elif random.random() < 0.7 and self.options.placement is None:
+        rng, address = self.rng, self.rng.choice((machine.address, None))
+        if rng.random() < 0.35:
+            self.ray.after(gone_s + rng.uniform(0, 40), self.ray.boot, machine, address)
+        elif rng.random() < 0.7 and self.options.placement is None:
             is_persistent = self._is_persistent()
-            delay_s = random.uniform(0, gone_s + 30)
-            self.cluster.after(delay_s, lambda: self.cluster.add(is_persistent=is_persistent, address=address))
+            delay_s = rng.uniform(0, gone_s + 30)
+            self.ray.after(delay_s, lambda: self._add_machine(is_persistent=is_persistent, address=address))
 
     def _is_persistent(self) -> bool:
-        return self.random.random() < self._persistent_share
+        return self.rng.random() < self._persistent_share
 
     # -- users --------------------------------------------------------------------------------------------------------
 
     def _rebalance(self) -> None:
-        for _ in range(self.random.randint(1, 3)):
-            self.cluster.add(is_persistent=self._is_persistent())
-        spread = min(self.size, sum(each.is_up and not each.is_draining for each in self.cluster.listed))
+        for _ in range(self.rng.randint(1, 3)):
+            self._add_machine(is_persistent=self._is_persistent())
+        spread = min(self.size, sum(each.answers and not each.is_draining for each in self.ray.listed))
         annotations = Annotations.decode(self.group.in_force.configuration.annotations)
         if self.options.placement is None and spread > self.spread:
             is_accepted = self._ask_as_user(replace(annotations, target_spread=spread).as_change())
@@ -290,75 +248,77 @@ class World:
         """Adds, removes or replaces a member. The caller's side rejects a change of a member that is moving."""
         configuration = self.group.in_force.configuration
         moving = {member_id for move in configuration.moves for member_id in move}
-        lines = [line for line in configuration.served() if line.member_id not in moving]
+        members = [member for member in configuration.served() if member.member_id not in moving]
         member_id = next(each for each in map(MemberId, range(99)) if configuration.find(each) is None)
         change: Change = AddMember(member=Member(member_id=member_id, directory_id=EMPTY_SLOT, voter=False))
-        if lines and self.random.random() < 0.7:
-            line = self.random.choice(lines)
-            member_id = line.member_id
-            change = RemoveMember(directory_id=line.directory_id, keep_slot=self.random.random() < 0.5)
+        if members and self.rng.random() < 0.7:
+            member = self.rng.choice(members)
+            member_id = member.member_id
+            change = RemoveMember(directory_id=member.directory_id, keep_slot=self.rng.random() < 0.5)
         if self._ask_as_user(change):
             self.has_user_changes = True
-            self.keeper.reconciler.request_node(member_id, None)
+            if self.ray.keeper is not None:
+                self.ray.keeper.fill(member_id, None)
 
     def _ask_as_user(self, change: Change) -> bool:
-        self.cluster.log(f"a user asks for {type(change).__name__}")
+        self.trace(f"a user asks for {type(change).__name__}")
         return isinstance(self.group.change(self.group.leader, self.group.in_force.at, change), ChangeStarted)
 
     def _replace_by_hand(self) -> None:
         """With a placement or an infinite `replace_after_s`, a member waits for its disk until a user replaces it."""
         for each in self._members():
-            if each.machine.disk.get(each.member_id) is not each and self.group.is_confirmed:
+            if not each.exists and self.group.is_confirmed:
                 self.has_user_changes |= self._ask_as_user(RemoveMember(directory_id=each.directory_id, keep_slot=True))
 
     # -- after the incidents ------------------------------------------------------------------------------------------
 
     def _heal(self) -> bool:
         """Lets the nodes become quiet, and provides machines. Returns False if the majority is lost permanently."""
-        cluster = self.cluster
-        self._run_keeper(130.0, lambda: not any(e.is_draining or not e.is_up for e in cluster.listed))
-        self._run_keeper(self.random.choice((0.0, 0.0, 20.0, 50.0)), self._is_whole)
-        self._bad_luck = self.group.slow_commits = 0.0
-        cluster.log("machines are provided")
+        ray = self.ray
+        self.wait(130.0, lambda: not any(e.is_draining or not e.answers for e in ray.listed))
+        self.wait(self.rng.choice((0.0, 0.0, 20.0, 50.0)), self._is_whole)
+        self.ray.late_rate = 0.0
+        self.trace("machines are provided")
         self._provide_machines()
         waits_for_disks = self.options.replace_after_s == math.inf or (
             self.options.placement is not None and self.options.replace_after_s is None
         )
-        end_s = cluster.now_s + WHOLE_S
-        while not self._run_keeper(10.0, self._is_whole):
+        end_s = self.now_s + WHOLE_S
+        while not self.wait(10.0, self._is_whole):
             if waits_for_disks or not self.group.has_quorum:
-                for machine in cluster.machines:
+                for machine in ray.machines:
                     if machine.disk:
-                        cluster.boot(machine, self.random.choice((machine.address, None)))
-                cluster.settle()
+                        ray.boot(machine, self.rng.choice((machine.address, None)))
+                ray.changed()
             if waits_for_disks:
                 self._replace_by_hand()
             if not self._has_disks():
-                return False
-            require(cluster.now_s < end_s, f"the group does not become whole: {self.keeper.reconciler.notes}")
+                if self.options.archive is None or self.options.placement is not None:
+                    return False
+                self.is_start_waiting = True
+            require(self.now_s < end_s, "the group does not become whole", f"{ray.keeper and ray.keeper.progress()}")
+        self.counts["whole again after a recovery"] += self.is_recovered
         self._promise, self._accident = None, None
         self.size, self.spread = len(self._members()), len(self._machines())
-        self.has_user_changes = False
+        self.has_user_changes = self.is_recovered = self.is_start_waiting = False
         self.counts["whole again"] += 1
         return True
 
     def _provide_machines(self) -> None:
-        is_persistent = any(each.is_persistent for each in self.cluster.machines)
+        is_persistent = any(each.is_persistent for each in self.ray.machines)
         used = self._machines()
-        free = [
-            e for e in self.cluster.listed if e not in used and not e.is_broken and e.is_persistent == is_persistent
-        ]
+        free = [e for e in self.ray.listed if e not in used and not e.is_broken and e.is_persistent == is_persistent]
         healthy = {each.machine for each in self._members() if self._is_at_home(each)}
         for _ in range(len(self.group.in_force.configuration.slots()) - len(healthy) - len(free)):
-            self.cluster.add(is_persistent=is_persistent)
-        self.cluster.settle()
+            self._add_machine(is_persistent=is_persistent)
+        self.ray.changed()
 
     def _has_disks(self) -> bool:
         """Whether every configuration that may be in force has a majority whose disks exist."""
-        logs = (each.log for each in self.group.directories.values() if each.machine.disk.get(each.member_id) is each)
+        logs = (each.log for each in self.group.directories.values() if each.group is self.group and each.exists)
         for log in (self.group.committed, *(log for log in logs if log and log[:2] > self.group.committed[:2])):
-            voters = [self.group.directories[line.directory_id] for line in log.configuration.voters()]
-            if 2 * sum(each.machine.disk.get(each.member_id) is each for each in voters) <= len(voters):
+            voters = [self.group.directories[member.directory_id] for member in log.configuration.voters()]
+            if 2 * sum(each.exists for each in voters) <= len(voters):
                 return self.group.has_quorum
         return True
 
@@ -366,8 +326,8 @@ class World:
         group, configuration = self.group, self.group.in_force.configuration
         if group.leader is None or group.in_force is not group.committed or configuration.moves:
             return False
-        is_running = all(line.voter and line.directory_id in group.running for line in configuration.members)
-        if not is_running or len(self.cluster.actors) != len(configuration.members):
+        is_running = all(member.voter and member.directory_id in group.running for member in configuration.members)
+        if not is_running or len(self.ray.actors) != len(configuration.members):
             return False
         if Annotations.decode(configuration.annotations).target_spread or not all(
             map(self._is_at_home, self._members())
@@ -375,20 +335,22 @@ class World:
             return False
         if not self.has_user_changes:
             require(len(configuration.members) == self.size, "the group has changed its size")
-            require(len(self._machines()) >= self.spread, "the group is on fewer machines than before, and stays so")
+            is_spread = len(self._machines()) >= self.spread
+            require(is_spread or self.is_recovered, "the group is on fewer machines than before, and stays so")
         return True
 
     def _require_rest(self) -> None:
         """A whole group whose nodes are quiet sees no change and no probe."""
-        self._run_keeper(6.0)
+        self.wait(100.0, lambda: all(each.keeper.process.is_dead for each in self._observers[:-1]))  # stalled keepers
+        self.wait(6.0)
         before = self.group.in_force.at, self.probes
-        self._run_keeper(15.0)
+        self.wait(15.0)
         require((self.group.in_force.at, self.probes) == before or not self._is_whole(), "the keeper does not rest")
 
     # -- the true state -----------------------------------------------------------------------------------------------
 
     def _members(self) -> list[Directory]:
-        return [self.group.directories[line.directory_id] for line in self.group.in_force.configuration.served()]
+        return [self.group.directories[member.directory_id] for member in self.group.in_force.configuration.served()]
 
     def _machines(self) -> list[Machine]:
         return list(dict.fromkeys(each.machine for each in self._members()))
@@ -397,18 +359,20 @@ class World:
     def _is_at_home(directory: Directory) -> bool:
         """Whether the directory is on a node that Ray lists and does not drain."""
         machine = directory.machine
-        return (
-            machine.node is not None
-            and not machine.node.draining
-            and machine.disk.get(directory.member_id) is directory
-        )
+        return machine.node is not None and not machine.node.draining and directory.exists
 
     def _watch(self) -> None:
-        now_s, group = self.cluster.now_s, self.group
+        generations = self.model.archive.generations
+        if generations and generations[-1] != self.group.cluster_id:
+            self.group, self.is_recovered = self.model.groups[generations[-1]], True
+            self._committed, self.origins = self.group.committed, {}
+        now_s, group = self.now_s, self.group
         require(self._promise is None or group.has_quorum, f"the group loses its quorum in {self._promise}")
-        for machine in self.cluster.machines:
+        for machine in self.ray.machines:
             if machine.node is not None:
                 self.joined_s.setdefault(machine.node.node_id, now_s)
+            else:
+                self.first_loss_s = min(self.first_loss_s, now_s)
         for directory in group.directories.values():
             if not self._is_at_home(directory):
                 directory.doomed_until_s = math.inf
@@ -419,7 +383,9 @@ class World:
         if group.committed is not self._committed:
             before, after = self._committed.configuration, group.committed.configuration
             self.former_voters |= {e.directory_id for e in before.voters() if not after.is_voter(e.directory_id)}
-            origins = {target: self.origins[source] for source, target in after.moves} | self.origins
-            origins |= {line.member_id: group.directories[line.directory_id] for line in after.served()}
+            origins = {
+                target: self.origins[source] for source, target in after.moves if source in self.origins
+            } | self.origins
+            origins |= {member.member_id: group.directories[member.directory_id] for member in after.served()}
             self.origins = {member_id: each for member_id, each in origins.items() if after.find(member_id)}
             self._committed = group.committed

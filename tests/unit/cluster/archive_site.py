@@ -6,7 +6,6 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,15 +13,15 @@ import pytest
 from raft_actors.application.actor import ApplicationActor
 from raft_actors.application.machine import Succession
 from raft_actors.cluster import nodes
-from raft_actors.cluster.keeper import archive_start
+from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
 from raft_actors.cluster.keeper.observations import ActorsListed
+from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.stages.queries import has_lost_restored_member
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.restore import restorer
-from raft_actors.cluster.restore.own_archive import SESSION
+from raft_actors.cluster.restore.ports import SESSION, RestorerPorts
 from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Member
@@ -45,10 +44,14 @@ class Died(BaseException):
     """The keeper's process has ended, and its restorer with it."""
 
 
-class Site:
-    """A path that holds an ended generation, and nodes of which the first has a disk."""
+class Site(RestorerPorts):
+    """A path that holds an ended generation, and nodes of which the first has a disk.
+
+    The site is also the ports of the restorer, and the keeper's ports to the nodes and the restorers.
+    """
 
     def __init__(self, root: Path) -> None:
+        super().__init__()
         self.root, self.nodes = root, list(NODES)
         self.path = rig.Path()
         self.old = self.path.running(about={SESSION: "old"})
@@ -72,12 +75,37 @@ class Site:
         archive = ArchiveOptions(storage_path="/archive")
         return options_of(**{"members": 3, **place, "application": Application, "archive": archive, **others})
 
-    def generation(self, options: GroupOptions) -> Restorer:
-        generation = Restorer(options)
-        generation._other.bucket, generation.probe = self.source.bucket, self.probe
-        if generation._own is not None:
-            generation._own.bucket = self.path.bucket
-        return generation
+    def create(self, node: RayNode, options: GroupOptions) -> Restorer:
+        created = Restorer(options, self)
+        created._other.bucket, created.probe = self.source.bucket, self.probe
+        return created
+
+    def open_bucket(self, *_: object) -> Any:
+        return self.path.bucket
+
+    def about_this_cluster(self) -> dict[str, str]:
+        return {SESSION: self.session or self.keeper}
+
+    def wall_clock_us(self) -> int:
+        return rig.Path.now_us(self.path)
+
+    def this_node(self) -> RayNode:
+        return NODES[0]
+
+    def any_passes(self, *_: object) -> bool:
+        return False
+
+    def live(self) -> list[RayNode]:
+        return self.nodes
+
+    def request(self, pin: object) -> None:
+        """There is no autoscaler."""
+
+    def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
+        return self.reports()
+
+    def read_contents(self, held: Sequence[Any], timeout_s: float) -> list[Holds]:
+        return [inspect_directory(found.path, group="g", member_id=found.member_id) for _, found in held]
 
     def probe(self, probed: Sequence[RayNode]) -> None:
         self.probed.append(probed)
@@ -89,10 +117,10 @@ class Site:
         if self.steps_left == -1:
             raise Died
 
-    def quarantine(self, _: RayNode, group: str, found: FoundDirectory, *, permanently: bool) -> str | None:
+    def quarantine(self, _: RayNode, found: FoundDirectory, *, permanently: bool) -> str | None:
         self.step()
         return quarantine(
-            found.path, group=group, member_id=FIRST, directory_id=found.directory_id, permanently=permanently
+            found.path, group="g", member_id=FIRST, directory_id=found.directory_id, permanently=permanently
         )
 
     def start(self, maker: str = "keeper", **others: Any) -> InProcess:
@@ -128,6 +156,7 @@ class InProcess(ArchiveStart):
     def __init__(self, site: Site, options: GroupOptions, maker: str, *, is_recovery: bool = False) -> None:
         super().__init__(
             replace(options, archive=options.archive and replace(options.archive, start_id=maker)),
+            KeeperPorts(nodes=site, actors=None, records=None, clock=BlockingClock(), restorers=site),
             threading.Event(),
             is_recovery=is_recovery,
         )
@@ -154,9 +183,6 @@ class InProcess(ArchiveStart):
         )
         return has_lost_restored_member(replace(state, is_restoring=self.restored is not None))
 
-    def _new_restorer(self, node: RayNode) -> Any:
-        return self.site.generation(self._options)
-
     def _call(self, step: str, *arguments: Any) -> Any:
         self.site.step()
         return getattr(self._restorer, step)(*arguments)
@@ -178,23 +204,8 @@ class InProcess(ArchiveStart):
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Site:
-    site = Site(tmp_path)
-
-    def contents_of(held: Sequence[Any], group: str, _: float) -> list[Holds]:
-        return [inspect_directory(found.path, group=group, member_id=found.member_id) for _, found in held]
-
-    monkeypatch.setattr(archive_start, "contents_of", contents_of)
-    monkeypatch.setattr(archive_start, "quarantine_on", site.quarantine)
-    monkeypatch.setattr(archive_start, "_demand", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=object)))
-    monkeypatch.setattr(restorer, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
-    monkeypatch.setattr(archive_start, "about_this_cluster", lambda: {SESSION: site.session or site.keeper})
-    monkeypatch.setattr(restorer, "_now_us", lambda: rig.Path.now_us(site.path))
-    monkeypatch.setattr(restorer, "this_node", lambda: NODES[0])
-    monkeypatch.setattr(restorer, "any_passes", lambda *_: False)
-    monkeypatch.setattr(archive_start, "live_nodes", lambda: site.nodes)
-    monkeypatch.setattr(archive_start, "survey", lambda *_: site.reports())
-    return site
+def site(tmp_path: Path) -> Site:
+    return Site(tmp_path)
 
 
 def voters(count: int, *, joining: int = 0) -> Configuration:

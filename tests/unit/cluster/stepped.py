@@ -6,18 +6,22 @@ from dataclasses import replace
 from typing import Any
 
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.actor import Keeper
 from raft_actors.cluster.keeper.observations import Observation, Reconciled
+from raft_actors.cluster.keeper.ports import ray_ports
+from raft_actors.cluster.keeper.supervisor import Supervisor
+from raft_actors.cluster.options import GroupOptions
 
 
-class SteppedKeeper(Keeper):
-    """Changes no membership, and has no recorder."""
+class SteppedKeeper(Supervisor):
+    """Changes no membership. A test replaces those methods of the ports that its checks reach."""
 
-    def _run(self) -> None:
-        """No checks of its own."""
-
-    def _watch_other_actors(self) -> None:
-        """There are none."""
+    def __init__(self, options: GroupOptions) -> None:
+        self.ports = ray_ports(options)
+        if self.ports.restorers is not None:
+            self.ports.restorers.about_this_cluster = dict
+        self.ports.records.has_start = lambda: False
+        self.ports.nodes.read_settings = lambda held: []
+        super().__init__(options, self.ports)
 
     def _execute(self, action: do.Action) -> Observation | None:
         if isinstance(action, do.FinishCheck):

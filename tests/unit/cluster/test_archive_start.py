@@ -15,12 +15,11 @@ from raft_actors.archive.times import format_time
 from raft_actors.cluster import nodes
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import lifecycle, shutdown
-from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.archive_start import STALLED_S, DeadlineExtension, local_state, why_pending
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.nodes import FoundDirectory
 from raft_actors.cluster.options import NEWEST
-from raft_actors.cluster.restore import attempt, probing, restorer
+from raft_actors.cluster.restore import attempt, probing
 from raft_actors.cluster.restore.decision import Decision
 from raft_actors.cluster.restore.restorer import Restorer
 from raft_actors.config import UNNAMED_STARTS, ArchiveOptions
@@ -169,7 +168,7 @@ class TestARestore:
 
     def test_is_no_answer_to_directories_that_are_slow(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         site.start()
-        monkeypatch.setattr(archive_start, "contents_of", lambda *_: [f"{nodes.NOT_READ} 120 s"])
+        monkeypatch.setattr(site, "read_contents", lambda *_: [f"{nodes.NOT_READ} 120 s"])
         with pytest.raises(Undecided, match="not read"):
             site.start()
 
@@ -216,7 +215,7 @@ class TestARestore:
     def test_over_a_minority_first_waits_for_the_other_nodes(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         site.start()
         minority = replace(site.holds(), configuration=voters(3))
-        monkeypatch.setattr(archive_start, "contents_of", lambda *_: [minority])
+        monkeypatch.setattr(site, "read_contents", lambda *_: [minority])
         start = InProcess(site, site.options(), "keeper")
         with pytest.raises(Undecided, match="minority"):
             start.prepare(site.reports(), lambda *_: True)
@@ -292,7 +291,7 @@ class TestRestoreFrom:
                 site.options(restore_from=ArchiveOptions(storage_path=path))
         (tmp_path / "link").symlink_to("/archive")
         with pytest.raises(ConfigError, match="the same place"):
-            Restorer(site.options(restore_from=ArchiveOptions(storage_path=str(tmp_path / "link")))).probe(NODES)
+            Restorer(site.options(restore_from=ArchiveOptions(storage_path=str(tmp_path / "link"))), site).probe(NODES)
 
 
 class TestARejection:
@@ -346,7 +345,7 @@ class TestARejection:
     ) -> None:
         site.start()
         site.probe_failure = kind("no rights", node=probing.name_of(NODES[node]))
-        monkeypatch.setattr(restorer, "any_passes", lambda *_: others_pass)
+        monkeypatch.setattr(site, "any_passes", lambda *_: others_pass)
         with contextlib.nullcontext() if resumes else pytest.raises(kind):
             assert "no rights" in site.start().warnings[0]
 
@@ -371,7 +370,7 @@ class TestAStateFromElsewhere:
         self, site: Site, origin: str, is_backup: bool, take_over: bool, claims: bool
     ) -> None:
         ids = {"earlier": site.old.cluster_id, "newest": site.another_generation().cluster_id, "foreign": bytes(16)}
-        generation = site.generation(site.options(take_over=take_over))
+        generation = site.create(site.nodes[0], site.options(take_over=take_over))
         with contextlib.nullcontext() if claims else pytest.raises(ArchiveRejected, match="take_over"):
             acquire_for(generation, ids[origin], None if is_backup else EntryId(Term(99), LogIndex(99)))
         generation.release()
@@ -380,7 +379,7 @@ class TestAStateFromElsewhere:
 
 @pytest.mark.parametrize(("terms", "entries"), [(0, -1), (-1, 5)], ids=["short", "long, of a replaced leader"])
 def test_a_recovery_gives_up_no_flushed_write_unasked(site: Site, terms: int, entries: int) -> None:
-    end, generation = site.old.history.entries[-1].id, site.generation(site.options())
+    end, generation = site.old.history.entries[-1].id, site.create(site.nodes[0], site.options())
     with pytest.raises(RecoveryRejected, match="flushed writes"):
         acquire_for(generation, site.old.cluster_id, EntryId(Term(end.term + terms), LogIndex(end.index + entries)))
     acquire_for(generation, site.old.cluster_id, end)
@@ -405,16 +404,16 @@ def test_a_shutdown_does_not_take_data_without_members_for_flushed(site: Site, m
     assert "no member runs" in str(shutdown._flush("g", None, None, 1.0))
 
 
-def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_keeper_does_not_wait_for_a_newcomers_probe(site: Site) -> None:
     begun: list[str] = []
-    monkeypatch.setattr(probing, "begin_check", lambda *_: begun.append("probe"))
-    monkeypatch.setattr(archive_start, "wait_for_all", lambda *_: [])
+    site.begin_probe = lambda *_: begun.append("probe")
+    site.wait_for_probe = lambda *_: False
     start = InProcess(site, site.options(), "keeper")
     for _ in range(2):
         with pytest.raises(Undecided, match="checking its access"):
             start.why_unfit(NODES[1], NODES[:1])
-    monkeypatch.setattr(archive_start, "wait_for_all", lambda refs, _: refs)
-    monkeypatch.setattr(archive_start, "answer_of", lambda *_: BucketForbidden("no", node=probing.name_of(NODES[1])))
+    site.wait_for_probe = lambda *_: True
+    site.probe_failure = lambda *_: BucketForbidden("no", node=probing.name_of(NODES[1]))
     assert (start.why_unfit(NODES[1], NODES[:1]), begun) == ("no", ["probe"])
 
 
@@ -540,11 +539,11 @@ def test_members_are_pending_unless_their_start_knows_better(site: Site, monkeyp
 
 def test_only_a_step_that_advances_is_excused() -> None:
     now_s = 0.0
-    excuses = DeadlineExtension(lambda: now_s)
+    extension = DeadlineExtension(lambda: now_s)
     for state in ("a", "b", "a", "b", "a"):
         now_s += 0.6 * STALLED_S
-        excuses.note(state)
-    assert excuses.total_s == pytest.approx(3 * 0.6 * STALLED_S)
+        extension.note(state)
+    assert extension.total_s == pytest.approx(3 * 0.6 * STALLED_S)
 
 
 def test_a_start_gains_the_time_that_is_excused_while_it_waits() -> None:

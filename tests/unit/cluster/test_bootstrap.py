@@ -15,8 +15,6 @@ import pytest
 
 from raft_actors.cluster.descriptions import ALIVE, SILENT
 from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import actor as keeper
-from raft_actors.cluster.keeper import archive_start
 from raft_actors.cluster.keeper.machine import step
 from raft_actors.cluster.keeper.observations import (
     AcknowledgedKnown,
@@ -133,15 +131,9 @@ ALL = record_of_directories(directory_id(0), directory_id(1), directory_id(2))
 MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
 
 
-@pytest.fixture(autouse=True)
-def our_logger_stays_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "log_to_stderr", lambda: None)
-
-
 @pytest.fixture
-def archived(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+def archived() -> dict[str, Any]:
     """The options of a group with an archive."""
-    monkeypatch.setattr(archive_start, "about_this_cluster", dict)
     return {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
 
 
@@ -325,11 +317,6 @@ def test_a_group_runs_though_one_disk_was_lost() -> None:
 class TestWhatMustExist:
     """`must_exist`: no new group is made, whoever is there."""
 
-    @pytest.fixture(autouse=True)
-    def never_ended_by_ray(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The thread that ends a forgotten keeper would ask Ray two minutes later, in the midst of another test."""
-        monkeypatch.setattr(keeper, "end_forgotten", lambda *_: None)
-
     def test_empty_members_make_none(self) -> None:
         looking = HandDriven({number: empty(number) for number in MEMBERS}, must_exist=True)
         with pytest.raises(NotFound, match="no data"):
@@ -341,7 +328,6 @@ class TestWhatMustExist:
     def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
         """An empty directory of an earlier start is none."""
         monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=False))
-        monkeypatch.setattr(keeper, "settings_in", lambda *_: [])
         looking = HandDriven(dict.fromkeys(MEMBERS), must_exist=True)
         looking.listed = ActorsListed()
         looking.lies_there = {MEMBERS[1]: directory_id(1)}
@@ -360,7 +346,7 @@ def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
     looking = HandDriven(dict.fromkeys(MEMBERS), expected={"members": 2})
     looking.listed = ActorsListed()
     looking.lies_there = {number: directory_id(number) for number in MEMBERS}
-    monkeypatch.setattr(keeper, "contents_of", lambda *_: pytest.fail("the data is judged again"))
+    monkeypatch.setattr(looking.ports.nodes, "read_contents", lambda *_: pytest.fail("the data is judged again"))
     looking.look()
     assert looking.made == list(MEMBERS)
 

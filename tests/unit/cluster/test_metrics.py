@@ -8,12 +8,12 @@ from ray.util.metrics import Counter, Gauge
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
 from raft_actors.cluster.keeper.actions import Evacuate, Exit
+from raft_actors.cluster.keeper.actor import Keeper
 from raft_actors.cluster.keeper.metrics import METRICS, MetricsExport, samples
 from raft_actors.core.types import MemberId
 from raft_actors.failures import Failures
 from tests.support.cluster.metrics import answers, labels_by_name
 from tests.unit.cluster.options import options_of
-from tests.unit.cluster.stepped import SteppedKeeper
 
 
 def found(*rows: MemberAnswers) -> dict[tuple[str, ...], float]:
@@ -98,10 +98,10 @@ def test_repairs_before_the_first_export_are_counted(monkeypatch: pytest.MonkeyP
 
 
 def test_leaving_a_draining_node_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    for name in ("make_leave", "end_process", "log_to_stderr"):
-        monkeypatch.setattr(f"raft_actors.cluster.keeper.actor.{name}", lambda *_: None)
+    for name in ("supervisor.end_process", "actor.log_to_stderr", "actor.Keeper._run", "ports.Actors.evacuate"):
+        monkeypatch.setattr(f"raft_actors.cluster.keeper.{name}", lambda *_: None)
     monkeypatch.setattr(MetricsExport, "start", lambda _: None)
-    keeper = SteppedKeeper(options_of(3))
+    keeper = Keeper(options_of(3))
     keeper._execute(Evacuate([MemberId(1)], []))
     keeper._execute(Exit())
     keeper._begin_start(None)  # as a recovery does

@@ -15,8 +15,6 @@ import pytest
 from raft_actors.cluster import actors
 from raft_actors.cluster.caller import backup
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
-from raft_actors.cluster.keeper import actor as keeper
-from raft_actors.cluster.keeper import reconciler
 from raft_actors.cluster.keeper.stages import surveying
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.cluster.placement import is_unschedulable
@@ -119,6 +117,11 @@ class Looking(SteppedKeeper):
         super().__init__(options_of(len(MEMBERS)))
         self._played = played
         self._actors._application = played
+        nodes = self.ports.nodes
+        nodes.live, nodes.survey, nodes.own_id = lambda: played.nodes, played.survey, lambda: "id of the head"
+        nodes.read_contents = lambda held: (
+            [SimpleNamespace(last=EntryId(Term(1), LogIndex(played.last_index)))] * len(held)
+        )
 
     def look(
         self, configuration: Configuration | None = CONFIGURATION, said: Descriptions | None = None
@@ -143,13 +146,6 @@ class Looking(SteppedKeeper):
 def played(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
     """Three members run, on nodes a, b and c."""
     ray = PlayedRay()
-    monkeypatch.setattr(keeper, "log_to_stderr", lambda: None)
-    monkeypatch.setattr(keeper.records, "has_start", lambda _: False)
-    monkeypatch.setattr(keeper, "survey", ray.survey)
-    monkeypatch.setattr(keeper, "this_node_id", lambda: "id of the head")
-    monkeypatch.setattr(
-        keeper, "last_entries", lambda held, _: [EntryId(Term(1), LogIndex(ray.last_index)) for _ in held]
-    )
     monkeypatch.setattr(actors, "find_actor", lambda name: Handle(name) if name in ray.actors else None)
     monkeypatch.setattr(actors, "state_of", lambda name: ray.actors[name])
     monkeypatch.setattr(actors, "RAFT_PEER", ray)
@@ -158,8 +154,7 @@ def played(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
     monkeypatch.setattr(
         actors, "members_with_actors", lambda _: [each for each in MEMBERS if f"raft:g:peer:{each}" in ray.actors]
     )
-    for module in (actors, keeper):
-        monkeypatch.setattr(module, "live_nodes", lambda: ray.nodes)
+    monkeypatch.setattr(actors, "live_nodes", lambda: ray.nodes)
     ray.disks = {address: [member] for address, member in zip("abc", MEMBERS, strict=True)}
     assert Looking(ray).look() == {0: "a", 1: "b", 2: "c"}
     return ray
@@ -307,7 +302,7 @@ def test_nor_is_it_by_a_keeper_that_was_just_started(played: PlayedRay, monkeypa
     view = Membership(
         leader=MEMBERS[0], term=Term(1), index=LogIndex(0), committed=True, commit_index=LogIndex(8), lines=lines
     )
-    monkeypatch.setattr(reconciler, "ask_membership", lambda _: view)
+    monkeypatch.setattr(actors, "ask_membership", lambda _: view)
     assert Looking(played).look() == {0: "a", 1: "b"}
 
 

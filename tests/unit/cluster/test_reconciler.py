@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.actors import Actors
-from raft_actors.cluster.keeper.reconciler import Reconciler, ReconcilerPorts
+from raft_actors.cluster.clock import BlockingClock
+from raft_actors.cluster.keeper.ports import KeeperPorts
+from raft_actors.cluster.keeper.reconciler import Reconciler
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.core.effects import ChangeStarted
 from raft_actors.core.entries import Move
@@ -29,7 +30,7 @@ def machine(letter: str) -> RayNode:
     return RayNode(node_id=f"node-{letter}", address=f"machine-{letter}", labels={})
 
 
-class Played(Actors, ReconcilerPorts):
+class Played:
     """A group whose leader does at once what it is asked, on nodes whose disks keep what was written."""
 
     def __init__(self, nodes: Sequence[RayNode]) -> None:
@@ -46,7 +47,8 @@ class Played(Actors, ReconcilerPorts):
         self.fresh = 0
         self.annotations = b""
         self.options = options_of(len(nodes), replace_after_s=REPLACE_AFTER_S)
-        self.reconciler = Reconciler(self.options, self, Failures(), ports=self)
+        ports = KeeperPorts(nodes=self, actors=self, records=None, clock=BlockingClock(), restorers=None)
+        self.reconciler = Reconciler(self.options, ports, Failures())
 
     @staticmethod
     def voter(number: int, directory: DirectoryId) -> MemberLine:
@@ -68,7 +70,10 @@ class Played(Actors, ReconcilerPorts):
     def misplaced(self) -> dict[MemberId, Any]:
         return {}
 
-    def live_nodes(self) -> list[RayNode]:
+    def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
+        return {}
+
+    def live(self) -> list[RayNode]:
         return list(self.nodes)
 
     def state(self, member_id: MemberId) -> ActorState:
@@ -116,7 +121,7 @@ class Played(Actors, ReconcilerPorts):
             annotations=self.annotations,
         )
 
-    def ask(self, peer: object, question: Callable[..., Any]) -> None:
+    def ask(self, member_id: MemberId, question: Callable[..., Any]) -> None:
         match question(question_id=1, now_ms=0).change:
             case AddMember(member=member):
                 self.joined.add(member.directory_id)

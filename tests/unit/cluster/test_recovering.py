@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,8 +18,8 @@ from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin, spread_before_the_loss
 from raft_actors.cluster.keeper.state import Check, KeeperState, Stage
 from raft_actors.cluster.nodes import ActorState, pin_to_address
-from raft_actors.cluster.restore import attempt, own_archive
-from raft_actors.cluster.restore.own_archive import SESSION
+from raft_actors.cluster.restore import attempt
+from raft_actors.cluster.restore.ports import SESSION
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.effects import Append, HardState
 from raft_actors.core.entries import Genesis
@@ -160,7 +159,7 @@ class TestTheSteps:
             return wait(self, step)
 
         monkeypatch.setattr(attempt, "POLL_S", 0.0)
-        monkeypatch.setattr(own_archive, "time", SimpleNamespace(monotonic=lambda: site.path.now_s))
+        monkeypatch.setattr(site.clock, "now_s", lambda: site.path.now_s)
         monkeypatch.setattr(attempt.RestoreAttempt, "with_retries", while_the_owner_runs)
         with pytest.raises(error):
             self.recover(site)

@@ -6,49 +6,83 @@ The core's `after_change` computes each configuration. The rules for accepting a
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
 
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.core.effects import ChangeRejected, ChangeRejection, ChangeStarted, TransferEnd, TransferEnded
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import Change, Promote, RemoveMember
 from raft_actors.core.membership import after_change
-from raft_actors.core.types import DirectoryId, LogIndex, Term
+from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.peer.membership import MemberLine, Membership
-from raft_actors.protocol.entries import cluster_id_of, encode_genesis
-from tests.simulation.repairs.cluster import Cluster, Directory, Log
+from raft_actors.protocol.entries import encode_genesis
+from tests.simulation.cluster.ray import Machine, SimulatedRay
 
 SILENT_S = 0.6
 """The shortest election timeout."""
-FAR_BEHIND = 1_000_000
-"""The lag of a member that has not caught up."""
+COMMIT_INDEX = 1_000_000
+"""The commit index that every leader reports, and so the lag of a member that has not caught up."""
+
+
+class Log(NamedTuple):
+    """The end of a log: the term of its last entry, and its last configuration with that configuration's index."""
+
+    term: int
+    at: int
+    configuration: Configuration
+
+
+@dataclass(eq=False)
+class Directory:
+    member_id: MemberId
+    directory_id: DirectoryId
+    machine: Machine
+    group: Group | None = None
+    log: Log | None = None
+    """`group` and `log` are None while the directory is empty."""
+    has_caught_up: bool = False
+    extra_entries: int = 0
+    """Makes the log look longer or shorter than that of the member's other directory."""
+    outage_s: tuple[float, float] = (-math.inf, -math.inf)
+    """When its member last stopped running, and when the member ran again."""
+    doomed_until_s: float = -math.inf
+    """The last time at which the directory was on a draining node, or on no node that Ray lists."""
+
+    @property
+    def exists(self) -> bool:
+        return self.machine.disk.get(self.member_id) is self
 
 
 class Group:
-    def __init__(self, cluster: Cluster, directories: list[Directory]) -> None:
-        self._cluster, self._random = cluster, cluster.random
-        lines = tuple(Member(member_id=d.member_id, directory_id=d.directory_id, voter=True) for d in directories)
-        configuration = Configuration(members=lines)
-        cluster_id = cluster_id_of("g", lines, b"")
-        genesis = Genesis(cluster_id=cluster_id, group="g", configuration=configuration, settings=b"")
-        self.record = encode_genesis(genesis)
-        self._first = self.committed = Log(0, 0, configuration)
-        for directory in directories:
-            directory.log, directory.has_caught_up = self._first, True
-        self.directories = {each.directory_id: each for each in directories}
-        """Every directory that a member has ever opened."""
-        self.running = dict(self.directories)
-        """The directories of the members that run and have accepted an invitation."""
+    def __init__(self, ray: SimulatedRay, genesis: Genesis, directories: Mapping[DirectoryId, Directory]) -> None:
+        """`directories` holds all directories of the world."""
+        self._ray, self._world, self._random, self.directories = ray, ray.world, ray.world.rng, directories
+        self.genesis, self.cluster_id, self.record = genesis, genesis.cluster_id, encode_genesis(genesis)
+        self._first = self.committed = Log(0, 0, genesis.configuration)
+        self.running: dict[DirectoryId, Directory] = {}
+        """The directories of this group whose members run."""
         self.leader: Directory | None = None
         self.catch_up_s = self._random.choice((0.1, 1.0, 5.0))
-        self.slow_commits = 0.0
-        """The probability that replication takes seconds."""
         self._term = self._last_index = 0
         self._listed_s: dict[DirectoryId, float] = {}
         """Since when the leader has been sending to each member."""
         self._heard: set[DirectoryId] = set()
         self._due: set[object] = set()
-        cluster.watchers.append(self._update)
-        self._lead(self._random.choice(directories))
+        ray.watchers.insert(0, self._update)  # the other watchers read the group
+
+    def bootstrap(self, directory: Directory) -> None:
+        directory.group, directory.log, directory.has_caught_up = self, self._first, True
+
+    def annotate(self, annotations: Annotations) -> None:
+        """Commits these annotations at once, to set up a world."""
+        configuration = replace(self.in_force.configuration, annotations=annotations.as_change().annotations)
+        self._last_index += 1
+        self.committed = Log(self._term, self._last_index, configuration)
+        for member in configuration.served():
+            if (directory := self.directories[member.directory_id]).group is self:
+                directory.log = self.committed
 
     @property
     def in_force(self) -> Log:
@@ -75,8 +109,8 @@ class Group:
             term=Term(self._term),
             index=LogIndex(log.at),
             committed=log.at == self.committed.at,
-            commit_index=LogIndex(FAR_BEHIND),
-            lines=tuple(map(self._line, log.configuration.members)),
+            commit_index=LogIndex(COMMIT_INDEX),
+            lines=tuple(map(self._progress, log.configuration.members)),
             moves=log.configuration.moves,
             annotations=log.configuration.annotations,
         )
@@ -88,13 +122,13 @@ class Group:
         assert asked is not None
         self._last_index += 1
         asked.log = Log(self._term, self._last_index, following)
-        now_s, served = self._cluster.now_s, following.served()
-        self._listed_s = {line.directory_id: self._listed_s.get(line.directory_id, now_s) for line in served}
+        now_s, served = self._world.now_s, following.served()
+        self._listed_s = {member.directory_id: self._listed_s.get(member.directory_id, now_s) for member in served}
         self._heard &= self._listed_s.keys()
         slots = " ".join(f"{e.member_id}{'v' if e.voter else '_' if e.is_empty else 'l'}" for e in following.members)
         moves = [tuple(move) for move in following.moves]
-        self._cluster.log(f"  {type(change).__name__} is appended: {slots} {moves} {following.annotations.decode()}")
-        self._cluster.settle()
+        self._world.trace(f"  {type(change).__name__} is appended: {slots} {moves} {following.annotations.decode()}")
+        self._ray.changed()
         return ChangeStarted(question_id=0, index=LogIndex(self._last_index), term=Term(self._term))
 
     def transfer(self, asked: Directory | None, to: DirectoryId | None) -> TransferEnded:
@@ -103,7 +137,7 @@ class Group:
             return TransferEnded(question_id=0, done=False, why=TransferEnd.NOT_LEADER)
         target.log = asked.log
         self._lead(target)
-        self._cluster.settle()
+        self._ray.changed()
         return TransferEnded(question_id=0, done=True, why=TransferEnd.MOVED)
 
     def _judge(self, asked: Directory | None, made_for: int, change: Change) -> Configuration | ChangeRejection:
@@ -129,31 +163,27 @@ class Group:
     def _silent_s(self, directory_id: DirectoryId) -> float:
         since_s = self._listed_s[directory_id]
         if directory_id in self._heard:
-            since_s = (
-                self._cluster.now_s if directory_id in self.running else self.directories[directory_id].outage_s[0]
-            )
-        return self._cluster.now_s - since_s
+            since_s = self._world.now_s if directory_id in self.running else self.directories[directory_id].outage_s[0]
+        return self._world.now_s - since_s
 
-    def _line(self, line: Member) -> MemberLine:
-        directory = None if line.is_empty else self.directories[line.directory_id]
-        has_answered = line.directory_id in self._heard
+    def _progress(self, member: Member) -> MemberLine:
+        directory = None if member.is_empty else self.directories[member.directory_id]
+        has_answered = member.directory_id in self._heard
         return MemberLine(
-            member_id=line.member_id,
+            member_id=member.member_id,
             directory_id=None if directory is None else directory.directory_id,
-            voter=line.voter,
-            lag=None if directory is None else 0 if has_answered and directory.has_caught_up else FAR_BEHIND,
-            silent_ms=None if directory is None else int(1000 * self._silent_s(line.directory_id)),
+            voter=member.voter,
+            lag=None if directory is None else 0 if has_answered and directory.has_caught_up else COMMIT_INDEX,
+            silent_ms=None if directory is None else int(1000 * self._silent_s(member.directory_id)),
             has_answered=has_answered,
         )
 
     # -- what the members do by themselves ----------------------------------------------------------------------------
 
     def _update(self) -> None:
-        now_s = self._cluster.now_s
-        opened = {
-            a.directory.directory_id: a.directory for a in self._cluster.actors.values() if a.directory and a.answers
-        }
-        self.directories |= opened
+        now_s = self._world.now_s
+        answering = (actor.peer.directory for actor in self._ray.actors.values() if actor.peer and actor.answers)
+        opened = {each.directory_id: each for each in answering if each.group in (None, self)}
         before, self.running = self.running, {key: each for key, each in opened.items() if each.log is not None}
         for key in before.keys() ^ self.running.keys():
             directory = self.directories[key]
@@ -169,7 +199,7 @@ class Group:
                 self.leader = None
         if self.leader is None:
             if self.has_quorum:
-                self._once(self._random.uniform(SILENT_S, 2 * SILENT_S), self._elect)
+                self._once(self._random.uniform(SILENT_S, 2 * SILENT_S), self.elect)
             return
         for directory in filter(None, map(opened.get, self._listed_s)):
             if directory.log is None:
@@ -178,9 +208,7 @@ class Group:
                 self._once(self.catch_up_s, self._catch_up, directory)
             is_behind = directory.has_caught_up and (directory.log is not log or log is not self.committed)
             if is_behind or (directory.log is not None and directory.directory_id not in self._heard):
-                self._once(
-                    self._random.uniform(0.5, 3) if self._random.random() < self.slow_commits else 0.005, self._send
-                )
+                self._once(self._random.uniform(0.5, 3) if self._ray.is_call_late() else 0.005, self._send)
 
     def _once(self, delay_s: float, event: Callable[..., None], *arguments: Directory) -> None:
         """Schedules the event unless it is scheduled already."""
@@ -191,7 +219,7 @@ class Group:
 
         if (event, arguments) not in self._due:
             self._due.add((event, arguments))
-            self._cluster.after(delay_s, happen)
+            self._ray.after(delay_s, happen)
 
     def _can_win(self, candidate: Directory) -> bool:
         log = candidate.log
@@ -201,7 +229,7 @@ class Group:
         may_campaign = log.configuration.is_voter(candidate.directory_id) or is_removal_open
         return may_campaign and _is_majority(log.configuration, votes)
 
-    def _elect(self) -> None:
+    def elect(self) -> None:
         if self.leader is None and (winners := list(filter(self._can_win, self.running.values()))):
             self._lead(self._random.choice(winners))
 
@@ -210,13 +238,14 @@ class Group:
         assert leader.log.at >= self.committed.at, "the model has elected a member that lacks a committed entry"
         self._term += 1
         self.leader, leader.log = leader, leader.log._replace(term=self._term)
-        self._listed_s = {line.directory_id: self._cluster.now_s for line in leader.log.configuration.served()}
+        self._listed_s = {member.directory_id: self._world.now_s for member in leader.log.configuration.served()}
         self._heard = {leader.directory_id} & self._listed_s.keys()
-        self._cluster.log(f"  member {leader.member_id} leads")
+        self._world.trace(f"  member {leader.member_id} leads")
 
     def _invite(self, directory: Directory) -> None:
-        if any(actor.directory is directory and actor.answers for actor in self._cluster.actors.values()):
-            directory.log = self._first
+        actor = self._ray.actors.get(directory.member_id)
+        if directory.group is None and actor and actor.answers and actor.peer and actor.peer.directory is directory:
+            directory.group, directory.log = self, self._first
 
     def _catch_up(self, directory: Directory) -> None:
         directory.has_caught_up = directory.directory_id in self.running and directory.directory_id in self._listed_s

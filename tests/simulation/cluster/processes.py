@@ -7,7 +7,6 @@ the greenlet hands an awaitable to a task of the world's event loop, so the seed
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import fcntl
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -18,7 +17,7 @@ from ray.exceptions import RayActorError, RayTaskError
 from raft_actors.errors import RaftActorsError
 
 if TYPE_CHECKING:
-    from tests.simulation.archives.ray_cluster import Machine, RayCluster
+    from tests.simulation.cluster.ray import Machine, SimulatedRay
 
 T = TypeVar("T")
 
@@ -30,8 +29,8 @@ class _Greenlet(greenlet):
 class Process:
     """A process of a Ray cluster. It dies with its machine and with its `owner`."""
 
-    def __init__(self, ray: RayCluster, machine: Machine | None = None, owner: Process | None = None) -> None:
-        """`machine` is None for the head, which runs no member."""
+    def __init__(self, ray: SimulatedRay, machine: Machine | None = None, owner: Process | None = None) -> None:
+        """`machine` is None for a process whose node never fails."""
         self.ray, self.machine, self.owner = ray, machine, owner
         self.is_dead = False
         self.locked_files: set[int] = set()
@@ -39,9 +38,10 @@ class Process:
         self._calls: list[asyncio.Future[Any]] = []
         ray.processes[self] = None
 
-    def start_thread(self, function: Callable[[], object]) -> None:
+    def start_thread(self, function: Callable[[], object]) -> asyncio.Task[None]:
         """An exception of `function` fails the world."""
         self._tasks = [*(task for task in self._tasks if not task.done()), self.ray.world.spawn(self._drive(function))]
+        return self._tasks[-1]
 
     async def _drive(self, function: Callable[[], object]) -> None:
         thread = _Greenlet(function)
@@ -62,7 +62,7 @@ class Process:
             raise
 
     def call(self, function: Callable[[], object]) -> asyncio.Future[Any]:
-        """Returns what stands for an object reference: a future of the result, or of the `RayError` to raise."""
+        """Calls `function` in a new thread. Returns a future of its result, or of the `RayError` to raise."""
         reference = self.ray.world.loop.create_future()
 
         def run() -> None:
@@ -89,6 +89,9 @@ class Process:
                 call.set_result(RayActorError())
         while self.locked_files:
             fcntl.flock(self.locked_files.pop(), fcntl.LOCK_UN)
+        self.kill_owned()
+
+    def kill_owned(self) -> None:
         for process in [each for each in self.ray.processes if each.owner is self]:
             process.kill()
 
@@ -103,10 +106,14 @@ def is_in_a_process() -> bool:
     return isinstance(getcurrent(), _Greenlet)
 
 
-def block_on(function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
-    """Suspends the current thread until the awaitable that `function` returns is done."""
+def exit_if_killed() -> None:
     if current_process().is_dead:
         raise GreenletExit
+
+
+def block_on(function: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    """Suspends the current thread until the awaitable that `function` returns is done."""
+    exit_if_killed()
     loop_thread = getcurrent().parent
     assert loop_thread is not None
     result: T = loop_thread.switch(function(*arguments))
@@ -117,33 +124,58 @@ def sleep(seconds: float) -> None:
     block_on(asyncio.sleep, seconds)
 
 
-# -- what the product uses of `threading` ------------------------------------------------------------------------------
+class Condition:
+    """Lets threads wait until a predicate holds. The predicates are evaluated at each `notify`."""
 
+    def __init__(self) -> None:
+        self._waiters: dict[asyncio.Future[None], Callable[[], object]] = {}
 
-class Thread:
-    def __init__(self, target: Callable[..., object], args: tuple[Any, ...] = (), **_: object) -> None:
-        self._target, self._arguments = target, args
+    def wait_for(self, predicate: Callable[[], object], timeout_s: float) -> bool:
+        """Returns whether the predicate holds."""
+        exit_if_killed()
+        if predicate():
+            return True
+        loop = asyncio.get_running_loop()
+        self._waiters[waiter := loop.create_future()] = predicate
+        timer = loop.call_later(max(timeout_s, 0.001), self._wake, waiter)
+        block_on(lambda: waiter)
+        timer.cancel()
+        return bool(predicate())
 
-    def start(self) -> None:
-        current_process().start_thread(lambda: self._target(*self._arguments))
+    def notify(self) -> None:
+        for waiter, predicate in list(self._waiters.items()):
+            if waiter.cancelled() or predicate():
+                self._wake(waiter)
+
+    def _wake(self, waiter: asyncio.Future[None]) -> None:
+        self._waiters.pop(waiter, None)
+        if not waiter.done():
+            waiter.set_result(None)
 
 
 class Event:
+    """`threading.Event` in virtual time."""
+
     def __init__(self) -> None:
-        self._event = asyncio.Event()
-        self.set, self.clear, self.is_set = self._event.set, self._event.clear, self._event.is_set
+        self._is_set, self._condition = False, Condition()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        self._condition.notify()
+
+    def clear(self) -> None:
+        self._is_set = False
 
     def wait(self, timeout_s: float) -> bool:
-        block_on(self._wait, timeout_s)
-        return self.is_set()
-
-    async def _wait(self, timeout_s: float) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(max(timeout_s, 0.001)):
-                await self._event.wait()
+        return self._condition.wait_for(self.is_set, timeout_s)
 
 
 class Lock:
+    """`threading.Lock` in virtual time."""
+
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
 
@@ -152,3 +184,15 @@ class Lock:
 
     def __exit__(self, *_: object) -> None:
         self._lock.release()
+
+
+class VirtualClock:
+    """The product's `BlockingClock` in virtual time."""
+
+    event, lock, sleep = Event, Lock, staticmethod(sleep)
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.now_s = loop.time
+
+    def start_thread(self, name: str, function: Callable[[], object]) -> None:
+        current_process().start_thread(function)

@@ -1,0 +1,113 @@
+"""The keeper's *ports*: the objects through which it reaches the nodes, the actors, its records and the clock.
+
+The supervisor, the reconciler and the archive's start take a `KeeperPorts` as a parameter, and make no call to Ray or
+to a clock of their own. `ray_ports` connects them to Ray. tests/simulation/cluster connects them to a simulated Ray.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+from typing import Any
+
+from raft_actors.cluster import keeper
+from raft_actors.cluster.actors import Actors
+from raft_actors.cluster.clock import BlockingClock
+from raft_actors.cluster.keeper.records import KeeperRecords, RecordStore
+from raft_actors.cluster.nodes import (
+    PROBE_TIMEOUT_S,
+    TASK,
+    FoundDirectory,
+    NodeReport,
+    RayNode,
+    contents_of,
+    draining_nodes,
+    live_nodes,
+    preflight,
+    quarantine_on,
+    settings_in,
+    survey,
+)
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.placement import Held
+from raft_actors.network.actors import this_node_id
+from raft_actors.network.head import ask_head
+from raft_actors.storage.inspection import Holds
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pace:
+    """The keeper's polling intervals, in seconds."""
+
+    start_s: float = 0.2
+    """Between two checks while the group starts. Afterwards the reconciler adds its own pause."""
+    idle_s: float = 5.0
+    """The reconciler's longest pause: while it has nothing to do, or keeps repeating a step."""
+    drain_s: float = 1.0
+    """Between two questions to Ray's head about new drains."""
+    restorer_s: float = 0.1
+    """Between two questions to the restorer about its progress."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class KeeperPorts:
+    nodes: Nodes
+    actors: Actors
+    records: KeeperRecords
+    clock: BlockingClock
+    restorers: keeper.Restorers | None
+    """None for a group with neither `storage_path` nor `restore_from`."""
+    pace: Pace = field(default_factory=Pace)
+
+
+def ray_ports(options: GroupOptions) -> KeeperPorts:
+    return KeeperPorts(
+        nodes=Nodes(options),
+        actors=Actors(options),
+        records=KeeperRecords(options, RecordStore()),
+        clock=BlockingClock(),
+        restorers=keeper.Restorers() if options.archive or options.restore_from else None,
+    )
+
+
+class Nodes:
+    """Ray's nodes, and one group's data directories on them. cluster/nodes.py documents the functions called here."""
+
+    def __init__(self, options: GroupOptions) -> None:
+        self._options = options
+
+    def live(self) -> list[RayNode]:
+        return live_nodes()
+
+    def draining(self) -> Set[str]:
+        """Returns the ids of the nodes that Ray is about to stop."""
+        return draining_nodes().keys()
+
+    def own_id(self) -> str | None:
+        return this_node_id()
+
+    def request(self, pin: Mapping[str, Any]) -> object:
+        """Submits an empty task with this pin. The pending task tells Ray's autoscaler that a node is needed."""
+        return ask_head(lambda: _demand.options(**pin).remote(), once=True)
+
+    def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
+        return survey(nodes, self._options.data_dir, self._options.group)
+
+    def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
+        options = self._options
+        unsafe, files = options.allow_unsafe_data_dir, options.uses_files
+        return preflight(nodes, options.data_dir, options.group, allow_unsafe_data_dir=unsafe, uses_files=files)
+
+    def read_contents(self, held: Sequence[Held], timeout_s: float = PROBE_TIMEOUT_S) -> list[Holds | str]:
+        return contents_of(held, self._options.group, timeout_s)
+
+    def read_settings(self, held: Sequence[Held]) -> list[bytes]:
+        return settings_in(held, self._options.group, PROBE_TIMEOUT_S)
+
+    def quarantine(self, node: RayNode, found: FoundDirectory, *, permanently: bool = False) -> str | None:
+        return quarantine_on(node, self._options.group, found, permanently=permanently)
+
+
+@TASK
+def _demand() -> None:
+    """Does nothing."""

@@ -1,0 +1,75 @@
+"""Connects one process of the keeper to a world of repairs: checks each call, and lets the keeper crash or stall."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from raft_actors.cluster.keeper import actions as do
+from raft_actors.cluster.keeper.observations import Observation
+from raft_actors.core.events import ChangeRequested
+from tests.simulation.cluster.model.world import ModelObserver
+from tests.simulation.cluster.simulation import require
+from tests.simulation.repairs.checks import Checks
+
+if TYPE_CHECKING:
+    from tests.simulation.repairs.world import World
+
+
+class RepairObserver(ModelObserver):
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._checks = Checks(world)
+        self._is_reconciling = False
+
+    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
+        self._is_reconciling = isinstance(action, do.Reconcile)
+        match action:
+            case do.ListActors():
+                self._checks.began_s = self.world.now_s
+            case do.RecordGeneration() | do.SendGenesis():
+                require(self.keeper.state.configuration, "the keeper creates a new, empty group")
+            case do.ReviewArchive() if not self.keeper.is_replaced:
+                require(not self.world.group.has_quorum, "the keeper starts a running group again")
+            case _:
+                pass
+        return super().on_action(action, execute)
+
+    def on_call(self, moment: str, *details: Any) -> None:
+        self._note_answer(moment, *details)
+        self.world.disturb(self.keeper, moment)
+        self._check_call(moment, *details)
+
+    def _note_answer(self, *call: Any) -> None:
+        checks, world = self._checks, self.world
+        match call:
+            case ("nodes listed",):
+                checks.listed_s = world.now_s
+            case "described", descriptions:
+                ids = (each["directory_id"] for each in descriptions.values() if each and each["directory_id"])
+                checks.described.update(world.model.directories[each] for each in ids)
+            case "viewed", leader:
+                checks.log = leader.directory.group.in_force
+            case _:
+                pass
+
+    def _check_call(self, *call: Any) -> None:
+        checks, world, is_current = self._checks, self.world, not self.keeper.is_replaced
+        match call:
+            case "survey", nodes:
+                world.probes += 1
+                checks.before_probing(nodes if self._is_reconciling else ())
+            case "create", member_id, pin:
+                world.trace(f"keeper: creates member {member_id} with {pin}")
+                if is_current and self._is_reconciling:
+                    checks.before_filling(member_id, pin)
+            case "end", member_id:
+                world.trace(f"keeper: ends member {member_id}")
+                if is_current and (actor := self.keeper.actors.handles[member_id]) not in world.old_actors:
+                    checks.before_ending(actor)
+            case "quarantine", _, found if self._is_reconciling:
+                checks.before_quarantine(world.model.directories[found.directory_id])
+            case "ask", ChangeRequested(made_for=made_for, change=change):
+                checks.before_change(made_for, change)
+            case _:
+                pass
