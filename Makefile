@@ -14,7 +14,7 @@ BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 RUN    := $(BIN)/python -m
 PYTEST := $(RUN) pytest
-SIMULATE := $(PYTEST) -n 2 --dist worksteal -o timeout=1800
+SIMULATE := $(PYTEST) -n 2 --dist worksteal -o timeout=1800 -o faulthandler_timeout=0
 PIP    := $(BIN)/python -m pip --disable-pip-version-check --quiet
 
 # With NAME=chaos, `$(call command,campaign)` is the value of the variable `campaign.chaos`.
@@ -82,18 +82,19 @@ test: $(STAMP) ## Run the quick tests, which cover every public call, also on a 
 	$(MAKE) --no-print-directory --jobs --keep-going part-quick part-quick-on-ray
 
 test-all: $(STAMP) ## Run the quick tests and the long tests.
-	$(MAKE) --no-print-directory --jobs --keep-going part-without-ray part-ray-1 part-ray-2 part-simulation
+	$(MAKE) --no-print-directory --jobs --keep-going part-without-ray part-ray-1 part-ray-2 part-cpu-only
 
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-ray-1` runs one part.
 # The tests that start a cluster of their own are all in one part, so that two such clusters never compete for the CPU.
-# The simulations use simulated time, so they run at the lowest priority on whatever CPU the other parts leave.
+# The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
+CPU_ONLY := tests/simulation tests/unit/core/test_random_worlds.py tests/unit/analysis/test_figures.py
 ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster' $(ON_RAY)
-part.without-ray  = $(PYTEST) -m 'not cluster' --ignore=tests/integration/cluster --ignore=tests/simulation
+part.without-ray  = $(PYTEST) -m 'not cluster' --ignore=tests/integration/cluster $(addprefix --ignore=,$(CPU_ONLY))
 part.ray-1        = $(PYTEST) -m 'cluster and not catalogue and (quick or own_cluster)' $(ON_RAY)
 part.ray-2        = $(PYTEST) -m 'cluster and not catalogue and not (quick or own_cluster)' $(ON_RAY)
-part.simulation   = nice -n 19 $(SIMULATE) -m 'not catalogue' tests/simulation
+part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not catalogue' $(CPU_ONLY)
 
 part-%: $(STAMP)
 	$(or $(part.$*),$(error There is no part '$*'. The Makefile lists the parts)) --durations=15

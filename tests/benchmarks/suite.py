@@ -21,7 +21,7 @@ import psutil
 
 from tests.benchmarks.against import checkout
 
-PARTS: Final = ("part-without-ray", "part-ray-1", "part-ray-2", "part-simulation")
+PARTS: Final = ("part-without-ray", "part-ray-1", "part-ray-2", "part-cpu-only")
 COLUMNS: Final = ("part", "CPU s", "wall s", "exit code")
 PART_TIMEOUT_S: Final = 90 * 60
 LOGS: Final = Path("build/bench")

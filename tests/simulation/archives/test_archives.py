@@ -32,7 +32,7 @@ def played(kind: str, number: int) -> World:
     return world
 
 
-@pytest.mark.timeout(900)  # the worlds use simulated time, and share the cores with the tests on Ray
+@pytest.mark.timeout(1800)  # the worlds use simulated time, and share the cores with the tests on Ray
 def test_every_restore_is_a_prefix_that_holds_all_flushes() -> None:
     counts: Counter[str] = Counter()
     for kind, number in SAMPLE:
