@@ -64,7 +64,7 @@ def is_pure(path: str) -> bool:
 def import_cycles(sources: Sources) -> Iterator[str]:
     """No modules import each other in a cycle, not even for types. A package's lazy exports do not count.
 
-    import-linter's cycle contract compares whole folders, and the folders of kv/durable_actors depend on each other.
+    import-linter's cycle contract compares only siblings, and treats a whole folder as one module.
     """
     graph = {
         file.module: {
