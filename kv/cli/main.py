@@ -567,7 +567,7 @@ def _rows(common: Common, members: Members) -> list[dict[str, Any]]:
     known = {
         own.id: {"node": own.node, "state": own.state, "error": own.error} for own in kv.status(common.name).members
     }
-    return [{**line.row(), **known.get(line.id, {})} for line in members.list(timeout_s=common.timeout or TIMEOUT_S)]
+    return [{**each.row(), **known.get(each.id, {})} for each in members.list(timeout_s=common.timeout or TIMEOUT_S)]
 
 
 # -- diagnosis --------------------------------------------------------------------------------------------------------

@@ -25,8 +25,8 @@ from raft_actors.protocol.codec import Codec
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class MemberLine:
-    """One slot of the group."""
+class MemberView:
+    """One member, or an empty slot, as the leader sees it."""
 
     member_id: MemberId
     directory_id: DirectoryId | None
@@ -51,7 +51,7 @@ class Membership:
     committed: bool
     """Whether that configuration is committed; until then the leader accepts no other change."""
     commit_index: LogIndex
-    lines: tuple[MemberLine, ...]
+    members: tuple[MemberView, ...]
     moves: tuple[Move, ...] = ()
     annotations: bytes = b""
     """`moves` and `annotations` are those of the configuration."""
@@ -59,11 +59,11 @@ class Membership:
     @property
     def size(self) -> int:
         """The number of members that the group should have. The two slots of a move count as one."""
-        return len(self.lines) - len(self.moves)
+        return len(self.members) - len(self.moves)
 
-    def line(self, member_id: int) -> MemberLine | None:
+    def member(self, member_id: int) -> MemberView | None:
         """Returns the member in this slot, or None."""
-        return next((member for member in self.lines if member.member_id == member_id), None)
+        return next((member for member in self.members if member.member_id == member_id), None)
 
 
 def membership_of(state: State, now_ms: int) -> Membership | None:
@@ -83,7 +83,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
     for member in configurations.in_force.members:
         lag, silent_ms, has_answered = (None, None, False) if member.is_empty else progress_of(member.directory_id)
         members.append(
-            MemberLine(
+            MemberView(
                 member_id=member.member_id,
                 directory_id=None if member.is_empty else member.directory_id,
                 voter=member.voter,
@@ -98,7 +98,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
         index=configurations.in_force_index,
         committed=configurations.in_force_index <= state.commit_index,
         commit_index=state.commit_index,
-        lines=tuple(members),
+        members=tuple(members),
         moves=configurations.in_force.moves,
         annotations=configurations.in_force.annotations,
     )

@@ -46,7 +46,7 @@ from raft_actors.errors import MembershipError, NoLeader, StartTimeout, Transfer
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, keeper_name, peer_name
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerRow
 from raft_actors.protocol.application_messages import NotLeader
 
@@ -166,7 +166,7 @@ class Members:
             MembershipError: No leader answered in time.
         """
         view = self._view(time.monotonic() + limit_s(timeout_s))
-        return [_row(view, member) for member in view.lines]
+        return [_row(view, member) for member in view.members]
 
     @_within_timeout
     def add(
@@ -197,7 +197,7 @@ class Members:
         wanted: list[int] = []
 
         def change(view: Membership, may_be_done: bool) -> Change | None:
-            taken = {int(member.member_id): member for member in view.lines}
+            taken = {int(member.member_id): member for member in view.members}
             if may_be_done and wanted and wanted[0] in taken:
                 return None
             new = member_id if member_id is not None else min(set(range(MEMBERS_MAX + 1)) - taken.keys())
@@ -237,7 +237,7 @@ class Members:
             view = self._view(deadline_s)
             moving = {member_id for move in view.moves for member_id in move}
             unfilled = [
-                member.member_id for member in view.lines if not member.voter and member.member_id not in moving
+                member.member_id for member in view.members if not member.voter and member.member_id not in moving
             ]
             if not unfilled:
                 return
@@ -275,7 +275,7 @@ class Members:
                 view = self._view(deadline_s)
             if not view.moves and len({peer["node"] for peer in self._voting_peers(view)}) >= spread:
                 return spread
-            joining = next((member for member in view.lines if not member.voter), None)
+            joining = next((member for member in view.members if not member.voter), None)
             keeper = find_actor(keeper_name(self._group))
             sentence = "waiting for the keeper" if joining is None else self._describe_progress(joining, keeper, None)
             if sentence != reported and on_progress is not None:
@@ -333,7 +333,7 @@ class Members:
         directory_id = member.directory_id
 
         def change(view: Membership, _: bool) -> Change | None:
-            now = view.line(member_id)
+            now = view.member(member_id)
             voting = now is not None and now.voter and now.directory_id == directory_id
             return None if voting else Promote(directory_id=directory_id)
 
@@ -474,7 +474,7 @@ class Members:
 
     def _voting_peers(self, view: Membership) -> Sequence[PeerRow]:
         """Returns the status of each voter that answers."""
-        rows = ask_members(self._group, [member.member_id for member in view.lines if member.voter], ASK_TIMEOUT_S)
+        rows = ask_members(self._group, [member.member_id for member in view.members if member.voter], ASK_TIMEOUT_S)
         return [row.peer for row in rows if row.peer is not None]
 
     def _annotate(self, update: Callable[[Annotations], Annotations], deadline_s: float) -> None:
@@ -502,8 +502,8 @@ class Members:
                 )
             time.sleep(POLL_S)
 
-    def _find_member(self, member_id: int, deadline_s: float) -> MemberLine:
-        member = self._view(deadline_s).line(member_id)
+    def _find_member(self, member_id: int, deadline_s: float) -> MemberView:
+        member = self._view(deadline_s).member(member_id)
         if member is None:
             raise MembershipError(
                 f"group {self._group!r} has no member {member_id}: see `raft-kv member list` for the valid ids"
@@ -561,9 +561,9 @@ class Members:
                 )
             time.sleep(POLL_S)
 
-    def _removal(self, view: Membership, wanted: MemberLine, *, keep_slot: bool) -> Change | None:
+    def _removal(self, view: Membership, wanted: MemberView, *, keep_slot: bool) -> Change | None:
         """Returns the change that removes `wanted`, or None if it is already gone."""
-        now = view.line(wanted.member_id)
+        now = view.member(wanted.member_id)
         if now is None:
             return None
         for source, target in view.moves:
@@ -628,7 +628,7 @@ class Members:
                     retryable=True,
                 )
 
-    def _describe_progress(self, member: MemberLine, keeper: Any, problem: str | None) -> str:
+    def _describe_progress(self, member: MemberView, keeper: Any, problem: str | None) -> str:
         if member.directory_id is None:
             if keeper is None:
                 problem = "the keeper, which creates members, is not running; call kv.start to restart the keeper"
@@ -653,7 +653,7 @@ def change_settings(group: str, settings: Mapping[str, float], deadline_s: float
     ask(keeper_name(group), "wake", timeout_s=ASK_TIMEOUT_S)
 
 
-def _row(view: Membership, member: MemberLine) -> MemberRow:
+def _row(view: Membership, member: MemberView) -> MemberRow:
     return MemberRow(
         id=int(member.member_id),
         is_="empty" if member.directory_id is None else "voter" if member.voter else "learner",
@@ -664,11 +664,11 @@ def _row(view: Membership, member: MemberLine) -> MemberRow:
     )
 
 
-def _require_others(view: Membership, replaced: MemberLine) -> None:
+def _require_others(view: Membership, replaced: MemberView) -> None:
     """Rejects overlapping replacements that would leave acknowledged writes on fewer than a majority of the disks."""
-    joining_ids = [int(member.member_id) for member in view.lines if not member.voter]
-    left = sum(member.voter for member in view.lines if member.member_id != replaced.member_id)
-    if joining_ids and left < majority(len(view.lines)):
+    joining_ids = [int(member.member_id) for member in view.members if not member.voter]
+    left = sum(member.voter for member in view.members if member.member_id != replaced.member_id)
+    if joining_ids and left < majority(len(view.members)):
         raise MembershipError(
             f"cannot replace member {replaced.member_id} now, because member {joining_ids[0]} does not vote yet and "
             f"too few voters would remain: wait until member {joining_ids[0]} votes (see `raft-kv member list`), or "

@@ -31,7 +31,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerDescription, PeerState
 from raft_actors.protocol.entries import cluster_id_of, decode_configuration, decode_genesis, supersedes
 
@@ -327,9 +327,9 @@ class LivenessTracker:
         `now_ms` must always come from the same clock. Call this at every check; it forgets unlisted directories.
         """
         before, self._since_ms = self._since_ms, {}
-        return replace(view, lines=tuple(self._with_total_silence(member, before, now_ms) for member in view.lines))
+        return replace(view, members=tuple(self._with_total_silence(member, before, now_ms) for member in view.members))
 
-    def _with_total_silence(self, member: MemberLine, before: dict[DirectoryId, int], now_ms: int) -> MemberLine:
+    def _with_total_silence(self, member: MemberView, before: dict[DirectoryId, int], now_ms: int) -> MemberView:
         if member.directory_id is None or member.silent_ms is None:
             return member
         since_ms = now_ms - member.silent_ms
@@ -389,12 +389,12 @@ def next_steps(
     """
     if not view.committed:
         return []
-    listed = {member.member_id for member in view.lines}
+    listed = {member.member_id for member in view.members}
     steps: list[Step] = [
         End(member_id, "the member was removed") for member_id in sorted(seen) if member_id not in listed
     ]
     changes: list[Change] = []
-    for member in view.lines:
+    for member in view.members:
         if member.directory_id is None:
             step = _for_empty_slot(member.member_id, seen.get(member.member_id))
             if isinstance(step, AddMember):
@@ -411,7 +411,7 @@ def next_steps(
     return steps + changes[:1]
 
 
-def _has_caught_up(member: MemberLine, promotion_lag_max: int) -> bool:
+def _has_caught_up(member: MemberView, promotion_lag_max: int) -> bool:
     if member.voter or member.lag is None or member.silent_ms is None:
         return False
     return member.lag <= promotion_lag_max and member.silent_ms < ANSWERING_MS_MAX
@@ -438,20 +438,20 @@ def _for_empty_slot(member_id: MemberId, seen: Seen | None) -> AddMember | Fill 
 
 def lost_learners(view: Membership) -> list[DirectoryId]:
     """Returns the directories of the learners that have been silent for `NEWCOMER_S_MAX`."""
-    silent = (member for member in view.lines if not member.voter and _is_silent(member, NEWCOMER_S_MAX))
+    silent = (member for member in view.members if not member.voter and _is_silent(member, NEWCOMER_S_MAX))
     return [member.directory_id for member in silent if member.directory_id is not None]
 
 
-def lost_voters(view: Membership, silent_s: float) -> list[MemberLine]:
+def lost_voters(view: Membership, silent_s: float) -> list[MemberView]:
     """Returns the voters that have been silent for `silent_s`, if the slots without an answering voter are a minority.
     The target of a move is an additional slot, and is not counted."""
-    voters = [member for member in view.lines if member.voter and _is_silent(member, silent_s)]
+    voters = [member for member in view.members if member.voter and _is_silent(member, silent_s)]
     targets = {move.target for move in view.moves}
-    missing = len(voters) + sum(not member.voter and member.member_id not in targets for member in view.lines)
+    missing = len(voters) + sum(not member.voter and member.member_id not in targets for member in view.members)
     return [] if missing > (view.size - 1) // 2 else voters
 
 
-def _is_silent(member: MemberLine, for_s: float) -> bool:
+def _is_silent(member: MemberView, for_s: float) -> bool:
     return member.silent_ms is not None and member.silent_ms >= for_s * 1000
 
 

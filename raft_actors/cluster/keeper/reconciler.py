@@ -37,7 +37,7 @@ from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnde
 from raft_actors.core.events import Change, ChangeRequested, RemoveMember, TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.failures import Failures
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerDescription, PeerState
 
 LOG: Final = logging.getLogger("raft_actors.keeper")
@@ -147,7 +147,7 @@ class Reconciler:
                 return frozenset()
             view = self._liveness.across_leaders(view, int(self._ports.clock.now_s() * 1000))
             self._note_disks(view, descriptions)
-            by_slot = {member.member_id: self._site_of_member(member, sites, seen, gone) for member in view.lines}
+            by_slot = {member.member_id: self._site_of_member(member, sites, seen, gone) for member in view.members}
             decision = self._decide(view, {**sites, **by_slot}, spread_before_recovery)
             steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
             if not self._change_next(decision, steps, view):
@@ -176,7 +176,7 @@ class Reconciler:
         return repairs.decide(situation)
 
     def _pace(self, steps: Sequence[plan.Step], view: Membership, *, is_urgent: bool) -> None:
-        is_settled = view.committed and all(member.voter for member in view.lines) and not view.moves
+        is_settled = view.committed and all(member.voter for member in view.members) and not view.moves
         if is_urgent or (not is_settled and (view.index, steps) != self._before):
             self.pause_s = BUSY_S
         elif steps:
@@ -196,7 +196,7 @@ class Reconciler:
             self.leader = view.leader
             self.held = {
                 member.directory_id: max(view.commit_index - (member.lag or 0), self.held.get(member.directory_id, 0))
-                for member in view.lines
+                for member in view.members
                 if member.directory_id is not None
             }
         return view
@@ -220,18 +220,18 @@ class Reconciler:
         """Remembers each member's kind of disk for the time when the member is dead. The target of a move inherits the
         kind from the source. A slot that is no longer listed is forgotten, because its id is reused."""
         known = self._is_persistent
-        for member in view.lines:
+        for member in view.members:
             description = descriptions.get(member.member_id)
             if description is not None and member.directory_id and description["directory_id"] == member.directory_id:
                 known[member.member_id] = description["goes_with"] is None
         known = {target: known[source] for source, target in view.moves if source in known} | known
         self._is_persistent = {
-            member.member_id: known[member.member_id] for member in view.lines if member.member_id in known
+            member.member_id: known[member.member_id] for member in view.members if member.member_id in known
         }
 
     def _site_of_member(
         self,
-        member: MemberLine,
+        member: MemberView,
         sites: Mapping[MemberId, repairs.Site],
         seen: Mapping[MemberId, plan.Seen],
         gone: Collection[MemberId],
@@ -342,7 +342,7 @@ class Reconciler:
             return not view.committed
         has_started = isinstance(self._change(change, view), ChangeStarted)
         if has_started and isinstance(change, RemoveMember):  # the other steps only fill a slot that is already empty
-            member = next(member for member in view.lines if member.directory_id == change.directory_id)
+            member = next(member for member in view.members if member.directory_id == change.directory_id)
             why = f"it is a learner that has not answered for {(member.silent_ms or 0) / 1000:.0f} s"
             self.report("replace", f"member {member.member_id} is removed, because {why}")
         return has_started
@@ -350,10 +350,10 @@ class Reconciler:
     def _start_and_stop_actors(
         self, steps: Sequence[plan.Step], view: Membership, decision: repairs.RepairPlan, descriptions: Descriptions
     ) -> None:
-        for member in view.lines:
+        for member in view.members:
             if member.voter:  # the node that was tried has worked
                 self._where.pop(member.member_id, None)
-        empty = (member.member_id for member in view.lines if member.directory_id is None)
+        empty = (member.member_id for member in view.members if member.directory_id is None)
         self.notes = {member_id: self._why_empty(member_id, descriptions.get(member_id)) for member_id in empty}
         has_failed = False
         # Stopping a silent member takes seconds, so new members are started first.
@@ -438,7 +438,7 @@ class Reconciler:
         """Quarantines `found` if the leader confirms, after the survey, that its slot is empty. Returns True on
         success."""
         view = self.learn(descriptions)
-        member = None if view is None or not view.committed else view.line(found.member_id)
+        member = None if view is None or not view.committed else view.member(found.member_id)
         if member is None or member.directory_id is not None:
             return False
         new_path = self._ports.nodes.quarantine(node, found)

@@ -35,7 +35,7 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Move
 from raft_actors.core.events import BeginMove, Change, RemoveMember, RemoveSlot
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 
 GRACE_S: Final = 30.0
 """The default of `replace_after_s` for a member whose node is gone. A node that only restarts is usually back by then,
@@ -107,7 +107,7 @@ class RepairPlan:
     """What the keeper does in this check, in addition to `plan.next_steps`."""
 
     repair: Repair | None = None
-    next_leader: MemberLine | None = None
+    next_leader: MemberView | None = None
     """The voter to transfer leadership to, because the leader is about to be removed."""
     homes: Mapping[MemberId, RayNode] = field(default_factory=dict)
     """The node for each empty slot that has no new member yet. A slot that is missing here must wait."""
@@ -135,8 +135,8 @@ class _Planner:
         self._situation = situation
         self._options, self._view = situation.options, situation.view
         self._annotations = Annotations.decode(self._view.annotations)
-        self._members = {member.member_id: member for member in self._view.lines}
-        self._voters = [member for member in self._view.lines if member.voter]
+        self._members = {member.member_id: member for member in self._view.members}
+        self._voters = [member for member in self._view.members if member.voter]
         self._targets = dict(self._view.moves)
         """The target of each move in progress, by source."""
         self._may_move = self._options.placement is None
@@ -208,7 +208,7 @@ class _Planner:
             reason = "a drain is about to take the majority of the voters"
             yield from self._removal("shrink", member, reason, keep_slot=member.member_id not in self._targets)
 
-    def _expendable(self) -> list[MemberLine]:
+    def _expendable(self) -> list[MemberView]:
         """Returns the voters that `_shrink` may remove; none if the staying voters would still be no majority."""
         keeps_a_disk = any(self._site(member.member_id).is_persistent for member in self._staying)
         doomed = (member for member in self._voters if self._may_move and self._is_doomed(member.member_id))
@@ -221,7 +221,7 @@ class _Planner:
                 yield self._move("move", source, f"Ray is draining its node {self._site(source).address}")
 
     def _replace(self) -> Iterator[Repair]:
-        for member in self._view.lines:
+        for member in self._view.members:
             member_id, site = member.member_id, self._site(member.member_id)
             if member.directory_id is None:
                 continue
@@ -237,7 +237,7 @@ class _Planner:
                 yield from self._removal("replace", member, reason, keep_slot=True)
 
     def _restore_spread(self) -> Iterator[Repair]:
-        if len(self._staying) < len(self._view.lines) or self._view.moves:
+        if len(self._staying) < len(self._view.members) or self._view.moves:
             return
         if not self._annotations.target_spread:
             # Recorded only now, because the recovered group must first become whole, if necessary on one machine.
@@ -263,7 +263,7 @@ class _Planner:
         return Repair(kind, change, f"member {source} moves, and will become member {target}, because {reason}")
 
     def _removal(
-        self, kind: RepairKind, member: MemberLine, reason: str, *, keep_slot: bool = False
+        self, kind: RepairKind, member: MemberView, reason: str, *, keep_slot: bool = False
     ) -> Iterator[Repair]:
         """Yields the removal unless the leader would reject it, so that the keeper tries the next repair instead."""
         others = [voter for voter in self._voters if voter is not member]
@@ -279,7 +279,7 @@ class _Planner:
 
     # -- leadership, and leaving a draining node ----------------------------------------------------------------------
 
-    def _next_leader(self, repair: Repair | None) -> MemberLine | None:
+    def _next_leader(self, repair: Repair | None) -> MemberView | None:
         leader = self._members.get(self._view.leader)
         is_draining = self._may_move and leader in self._draining
         if not is_draining and (repair is None or not self._removes_leader(repair)):
@@ -337,7 +337,7 @@ class _Planner:
             return self._best_node(member_id, self._situation.reports, may_share=True)
         return self._replacement_home(member_id, self._target_spread())
 
-    def _can_replace(self, member: MemberLine) -> bool:
+    def _can_replace(self, member: MemberView) -> bool:
         if member.member_id in self._targets:
             return False
         return self._replacement_home(member.member_id, max(self._spread(), self._target_spread())) is not None
@@ -396,17 +396,17 @@ class _Planner:
     def _is_doomed(self, member_id: MemberId) -> bool:
         return self._site(member_id).is_draining or self._site(member_id).is_gone
 
-    def _answers(self, member: MemberLine) -> bool:
+    def _answers(self, member: MemberView) -> bool:
         """A new leader counts silence from its election, so at first even a dead member has hardly been silent."""
         is_recent = member.silent_ms is not None and member.silent_ms < plan.ANSWERING_MS_MAX
         return is_recent and (member.has_answered or self._site(member.member_id).is_running)
 
-    def _has_stopped(self, member: MemberLine) -> bool:
+    def _has_stopped(self, member: MemberView) -> bool:
         """Whether the member is certain not to return soon, although its grace time may not be over."""
         is_silent = not self._answers(member) and not self._site(member.member_id).is_running
         return member.directory_id is None or (is_silent and self._is_doomed(member.member_id))
 
-    def _find_lost(self) -> list[MemberLine]:
+    def _find_lost(self) -> list[MemberView]:
         """Returns the voters that have been silent for too long, if they and the unfilled slots are a minority."""
         after_s = self._options.replace_after_s
         lost = plan.lost_voters(self._view, GRACE_S if after_s is None else after_s)
@@ -416,7 +416,7 @@ class _Planner:
 
     def _unfilled(self) -> list[MemberId]:
         """Returns the empty slots for which no new member is being started on a node that stays."""
-        empty = (member.member_id for member in self._view.lines if member.directory_id is None)
+        empty = (member.member_id for member in self._view.members if member.directory_id is None)
         return [member_id for member_id in empty if self._site(member_id).node is None or self._is_doomed(member_id)]
 
     def _unmoved(self) -> list[MemberId]:
@@ -446,7 +446,7 @@ class _Planner:
         """Whether the drains would take the majority, even after the new members that have a node so far have
         joined."""
         outcomes = []
-        for member in self._view.lines:
+        for member in self._view.members:
             member_id = member.member_id
             if member_id in self._targets.values():
                 continue
@@ -460,7 +460,7 @@ class _Planner:
         node = self._site(member_id).node
         return math.inf if node is None else node.stops_in_s
 
-    def _is_urgent(self, member: MemberLine) -> bool:
+    def _is_urgent(self, member: MemberView) -> bool:
         return self._stops_in_s(member.member_id) < URGENT_S
 
     def _shares_its_machine(self, member_id: MemberId) -> bool:
@@ -470,7 +470,7 @@ class _Planner:
 
     def _spread(self) -> int:
         """Returns the number of machines that the members are on. An unknown machine is taken to be another one."""
-        members = (member.member_id for member in self._view.lines if member.directory_id is not None)
+        members = (member.member_id for member in self._view.members if member.directory_id is not None)
         machines = {self._site(member_id).address or member_id for member_id in members}
         return min(len(machines), self._view.size)
 

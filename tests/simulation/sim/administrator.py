@@ -115,7 +115,7 @@ class Administrator:
                 self._end(step.member_id, seen[step.member_id])
         changes: list[Change] = [step for step in steps if not isinstance(step, End | Fill)]
         if not steps and not self._world.resting:
-            listed = {member.member_id for member in view.lines}
+            listed = {member.member_id for member in view.members}
             changes = [_add_slot(number) for number in self._world.members if number not in listed]  # more members
         return self._rng.choice(changes) if changes else None
 

@@ -175,7 +175,9 @@ class InProcess(ArchiveStart):
     def has_lost_restored_member(self, configuration: Configuration, is_gone: Callable[[Member], bool]) -> bool:
         """Asks the state machine of a keeper that has taken these steps."""
         waiting = ActorState(state="RESTARTING", node_id="gone", pin={})
-        actors = ActorsListed(misplaced={line.member_id: [waiting] for line in configuration.members if is_gone(line)})
+        actors = ActorsListed(
+            misplaced={member.member_id: [waiting] for member in configuration.members if is_gone(member)}
+        )
         archive = self.for_peers()
         actors = replace(actors, is_restorable=archive is not None and archive.pending_id is None)
         state = KeeperState(
@@ -209,7 +211,7 @@ def site(tmp_path: Path) -> Site:
 
 
 def voters(count: int, *, joining: int = 0) -> Configuration:
-    lines = (
+    members = (
         Member(member_id=MemberId(at), directory_id=directory_id(at), voter=at < count) for at in range(count + joining)
     )
-    return Configuration(members=tuple(lines))
+    return Configuration(members=tuple(members))

@@ -16,12 +16,14 @@ from tests.unit.cluster.options import options_of
 
 
 def holds(members: int, index: int = 9, cluster: str = "c") -> Holds:
-    lines = (Member(member_id=MemberId(each), directory_id=directory_id(each), voter=True) for each in range(members))
+    listed_members = (
+        Member(member_id=MemberId(each), directory_id=directory_id(each), voter=True) for each in range(members)
+    )
     return Holds(
         cluster=cluster,
         last=EntryId(Term(1), LogIndex(index)),
         snapshot_index=LogIndex(0),
-        configuration=Configuration(members=tuple(lines)),
+        configuration=Configuration(members=tuple(listed_members)),
         settings=b"\x01",
         stopped=None,
     )

@@ -82,12 +82,12 @@ class HandDriven(SteppedKeeper):
         return self.handed
 
     def survey(self) -> list[NodeReport]:
-        lines = tuple(
+        found_here = tuple(
             FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.holds)
             for number, directory in self.lies_there.items()
         )
         node = RayNode(node_id="n", address="ten", labels={})
-        return [NodeReport(node=node, found=lines, problem=None, group_path="/d")]
+        return [NodeReport(node=node, found=found_here, problem=None, group_path="/d")]
 
 
 def empty(number: int, wipes: int = 0) -> dict[str, Any]:
@@ -251,7 +251,7 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
                     return super()._execute(action)
 
     looking = Reading({MEMBERS[0]: holding(0, ALL)})
-    looking.lies_there = {line.member_id: line.directory_id for line in moved.members}
+    looking.lies_there = {member.member_id: member.directory_id for member in moved.members}
     looking.look()
     assert looking.made == ([3, 4, 5] if is_same_cluster else [])
     looking.look()
@@ -415,11 +415,13 @@ class TestTwoClusters:
 
     def test_a_majority_of_the_old_one_is_no_start(self) -> None:
         """Two nodes came back with disks that were given up for lost; those of the new cluster are yet to come."""
-        lines = tuple(Member(member_id=member, directory_id=directory_id(member, 1), voter=True) for member in MEMBERS)
+        members = tuple(
+            Member(member_id=member, directory_id=directory_id(member, 1), voter=True) for member in MEMBERS
+        )
         new = Genesis(
-            cluster_id=successor_cluster_id(self.OLD.cluster_id, "g", lines, SETTINGS),
+            cluster_id=successor_cluster_id(self.OLD.cluster_id, "g", members, SETTINGS),
             group="g",
-            configuration=Configuration(members=lines),
+            configuration=Configuration(members=members),
             settings=SETTINGS,
         )
         said = {number: holding(number, ALL) for number in MEMBERS[1:]} | {MEMBERS[0]: holding(0, encode_genesis(new))}

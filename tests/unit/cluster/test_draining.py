@@ -24,8 +24,8 @@ MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
 
 
 def configuration(voters: Collection[int] = MEMBERS) -> Configuration:
-    lines = (Member(member_id=each, directory_id=directory_id(each), voter=each in voters) for each in MEMBERS)
-    return Configuration(members=tuple(lines))
+    members = (Member(member_id=each, directory_id=directory_id(each), voter=each in voters) for each in MEMBERS)
+    return Configuration(members=tuple(members))
 
 
 def nodes(*draining: int) -> list[RayNode]:

@@ -26,7 +26,7 @@ from raft_actors.core.events import (
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import LogIndex, MemberId, Term
 from raft_actors.errors import MembershipError, NoLeader, TransferFailed, UnknownGroup
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.protocol.application_messages import NotLeader
 from tests.support import error_cases
 from tests.support.core.builders import configuration, directory
@@ -56,16 +56,16 @@ class Leader(Members):
 
     def _view(self, deadline_s: float) -> Membership:
         self.looks += 1
-        lines = tuple(
-            MemberLine(
-                member_id=line.member_id,
-                directory_id=None if line.is_empty else line.directory_id,
-                voter=line.voter,
-                lag=None if line.is_empty else 0,
-                silent_ms=None if line.is_empty else self.looks,
-                has_answered=not line.is_empty,
+        members = tuple(
+            MemberView(
+                member_id=member.member_id,
+                directory_id=None if member.is_empty else member.directory_id,
+                voter=member.voter,
+                lag=None if member.is_empty else 0,
+                silent_ms=None if member.is_empty else self.looks,
+                has_answered=not member.is_empty,
             )
-            for line in self.members.members
+            for member in self.members.members
         )
         return Membership(
             leader=MemberId(0),
@@ -73,7 +73,7 @@ class Leader(Members):
             index=LogIndex(self.index),
             committed=True,
             commit_index=LogIndex(self.index),
-            lines=lines,
+            members=members,
             moves=self.members.moves,
             annotations=self.members.annotations,
         )
@@ -148,7 +148,7 @@ class TestOnceAndOnlyOnce:
         leader = three()
         leader.going_wrong = [wrong]
         assert leader.add() == 3
-        assert [line.member_id for line in leader.members.members] == [0, 1, 2, 3]
+        assert [member.member_id for member in leader.members.members] == [0, 1, 2, 3]
         assert leader.filled == [3]
 
     @pytest.mark.parametrize("wrong", ["lost", "never", "ended", ChangeRejection.CHANGE_NOT_COMMITTED])

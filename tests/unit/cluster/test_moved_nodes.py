@@ -22,7 +22,7 @@ from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
 from raft_actors.errors import RecoveryRejected
 from raft_actors.network.names import member_of, recorder_name
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
 from tests.unit.cluster.stepped import SteppedKeeper
@@ -293,14 +293,14 @@ def test_nor_is_it_by_a_keeper_that_was_just_started(played: PlayedRay, monkeypa
     played.disks["d"] = played.disks.pop("c")
     played.place()
     played.last_index = 7
-    lines = tuple(
-        MemberLine(
+    members = tuple(
+        MemberView(
             member_id=member, directory_id=directory_id(member), voter=True, lag=0, silent_ms=0, has_answered=True
         )
         for member in MEMBERS
     )
     view = Membership(
-        leader=MEMBERS[0], term=Term(1), index=LogIndex(0), committed=True, commit_index=LogIndex(8), lines=lines
+        leader=MEMBERS[0], term=Term(1), index=LogIndex(0), committed=True, commit_index=LogIndex(8), members=members
     )
     monkeypatch.setattr(actors, "ask_membership", lambda _: view)
     assert Looking(played).look() == {0: "a", 1: "b"}

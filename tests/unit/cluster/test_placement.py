@@ -40,11 +40,11 @@ def node(letter: str, address: str | None = None) -> RayNode:
 
 
 def report(of: RayNode, *found: tuple[int, DirectoryId | None]) -> NodeReport:
-    lines = tuple(
+    found_here = tuple(
         FoundDirectory(member_id=MemberId(number), directory_id=each, path="/data", empty=False)
         for number, each in found
     )
-    return NodeReport(node=of, found=lines, problem=None)
+    return NodeReport(node=of, found=found_here, problem=None)
 
 
 A, B, C = (node(letter) for letter in "abc")

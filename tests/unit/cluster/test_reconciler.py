@@ -17,7 +17,7 @@ from raft_actors.core.entries import Move
 from raft_actors.core.events import AddMember, Annotate, Promote, RemoveMember
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
 from raft_actors.failures import Failures
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
 
@@ -40,7 +40,7 @@ class Played:
         self.silent: set[MemberId] = set()
         self.ill: list[RayNode] = []
         """Of the nodes, those that cannot run a member."""
-        self.lines = [self.voter(number, directory_id(number)) for number in range(len(nodes))]
+        self.member_views = [self.voter(number, directory_id(number)) for number in range(len(nodes))]
         self.disks = {(node.node_id, member): directory_id(member) for member, node in self.where.items()}
         self.joined = set(self.disks.values())
         """Directories that belong to the group, or did."""
@@ -51,8 +51,8 @@ class Played:
         self.reconciler = Reconciler(self.options, ports, Failures())
 
     @staticmethod
-    def voter(number: int, directory: DirectoryId) -> MemberLine:
-        return MemberLine(
+    def voter(number: int, directory: DirectoryId) -> MemberView:
+        return MemberView(
             member_id=MemberId(number), directory_id=directory, voter=True, lag=0, silent_ms=0, has_answered=True
         )
 
@@ -107,9 +107,9 @@ class Played:
         ]
 
     def membership(self, *_: object) -> Membership:
-        lines = tuple(
-            replace(line, silent_ms=60_000) if line.member_id in self.silent and line.voter else line
-            for line in self.lines
+        members = tuple(
+            replace(member, silent_ms=60_000) if member.member_id in self.silent and member.voter else member
+            for member in self.member_views
         )
         return Membership(
             leader=MemberId(0),
@@ -117,7 +117,7 @@ class Played:
             index=LogIndex(1),
             committed=True,
             commit_index=LogIndex(1),
-            lines=lines,
+            members=members,
             annotations=self.annotations,
         )
 
@@ -125,23 +125,25 @@ class Played:
         match question(question_id=1, now_ms=0).change:
             case AddMember(member=member):
                 self.joined.add(member.directory_id)
-                self.lines[member.member_id] = replace(self.voter(member.member_id, member.directory_id), voter=False)
+                self.member_views[member.member_id] = replace(
+                    self.voter(member.member_id, member.directory_id), voter=False
+                )
             case Promote(directory_id=directory):
-                self.lines = [
-                    replace(each, voter=True) if each.directory_id == directory else each for each in self.lines
+                self.member_views = [
+                    replace(each, voter=True) if each.directory_id == directory else each for each in self.member_views
                 ]
             case Annotate(annotations=annotations):
                 self.annotations = annotations
             case RemoveMember(directory_id=directory):
-                (gone,) = (each for each in self.lines if each.directory_id == directory)
+                (gone,) = (each for each in self.member_views if each.directory_id == directory)
                 self.empty_the_slot(gone.member_id)
 
     # -- the story ----------------------------------------------------------------------------------------------------
 
     def empty_the_slot(self, member_id: int) -> None:
         """As somebody asked for it: `raft-kv member replace`."""
-        self.lines[member_id] = replace(
-            self.lines[member_id], directory_id=None, voter=False, lag=None, silent_ms=None, has_answered=False
+        self.member_views[member_id] = replace(
+            self.member_views[member_id], directory_id=None, voter=False, lag=None, silent_ms=None, has_answered=False
         )
 
     def lose(self, member_id: int) -> None:
@@ -154,8 +156,8 @@ class Played:
         for _ in range(LOOKS):
             said = {member: None if member in self.silent else self.says(member) for member in self.where}
             self.reconciler.reconcile(self.options, said, gone=())
-            self.silent -= {line.member_id for line in self.lines if line.directory_id is None}
-        return {line.member_id: self.where[line.member_id].address for line in self.lines if line.voter}
+            self.silent -= {listed.member_id for listed in self.member_views if listed.directory_id is None}
+        return {listed.member_id: self.where[listed.member_id].address for listed in self.member_views if listed.voter}
 
     def says(self, member: MemberId) -> dict[str, Any]:
         node = self.where[member]
@@ -249,7 +251,7 @@ class TestUnasked:
         group = play(A, B, C)
         group.lose(2)
         group.look()
-        assert group.lines[2].directory_id == directory_id(2), "it waits for its machine, or another one"
+        assert group.member_views[2].directory_id == directory_id(2), "it waits for its machine, or another one"
         group.nodes = [*group.nodes, D]
         assert group.look() == {0: A.address, 1: B.address, 2: D.address}
 
@@ -258,25 +260,25 @@ class TestUnasked:
         group.silent.add(MemberId(2))
         group.ill.append(C)
         group.look()
-        assert group.lines[2].directory_id == directory_id(2)
+        assert group.member_views[2].directory_id == directory_id(2)
 
     def test_nor_beside_members_that_share_a_machine_already(self, play: Any) -> None:
         group = play(A, A, B)
         group.lose(2)
         group.look()
-        assert group.lines[2].directory_id == directory_id(2)
+        assert group.member_views[2].directory_id == directory_id(2)
 
     def test_on_a_single_machine_a_silent_voter_is_replaced_where_it_is(self, play: Any) -> None:
         group = play(A, A, A)
         group.nodes = [A]
         group.silent.add(MemberId(2))
         assert group.look() == {0: A.address, 1: A.address, 2: A.address}
-        assert group.lines[2].directory_id != directory_id(2)
+        assert group.member_views[2].directory_id != directory_id(2)
 
 
 def test_the_removal_of_a_silent_learner_is_logged_and_counted(play: Any, caplog: pytest.LogCaptureFixture) -> None:
     group = play(A, B, C)
-    group.lines[2] = replace(group.lines[2], voter=False, silent_ms=70_000)
+    group.member_views[2] = replace(group.member_views[2], voter=False, silent_ms=70_000)
     apply = group.ask
     group.ask = lambda *arguments: apply(*arguments) or ChangeStarted(question_id=1, term=Term(1), index=LogIndex(1))
     group.look()

@@ -22,7 +22,7 @@ from raft_actors.cluster.keeper.plan import (
 from raft_actors.core.entries import Member
 from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerState
 from tests.simulation.rig.disks import directory_id
 
@@ -30,8 +30,8 @@ LAG_MAX = 100
 OLD, NEW = directory_id(2), directory_id(2, 1)
 
 
-def voter(number: int, *, silent_ms: int = 0) -> MemberLine:
-    return MemberLine(
+def voter(number: int, *, silent_ms: int = 0) -> MemberView:
+    return MemberView(
         member_id=MemberId(number),
         directory_id=directory_id(number),
         voter=True,
@@ -41,24 +41,24 @@ def voter(number: int, *, silent_ms: int = 0) -> MemberLine:
     )
 
 
-def learner(number: int, *, lag: int = 0, silent_ms: int = 0) -> MemberLine:
+def learner(number: int, *, lag: int = 0, silent_ms: int = 0) -> MemberView:
     return replace(voter(number, silent_ms=silent_ms), voter=False, lag=lag)
 
 
-def empty(number: int) -> MemberLine:
-    return MemberLine(
+def empty(number: int) -> MemberView:
+    return MemberView(
         member_id=MemberId(number), directory_id=None, voter=False, lag=None, silent_ms=None, has_answered=False
     )
 
 
-def view(*lines: MemberLine, committed: bool = True) -> Membership:
+def view(*members: MemberView, committed: bool = True) -> Membership:
     return Membership(
         leader=MemberId(0),
         term=Term(3),
         index=LogIndex(7),
         committed=committed,
         commit_index=LogIndex(1000),
-        lines=lines,
+        members=members,
     )
 
 
@@ -75,9 +75,9 @@ def silent(seconds: float, *, answered: bool = True) -> Seen:
 def steps(membership: Membership, **seen: Seen) -> list[Step]:
     """`seen`: what the actor of a member says, as m2=...; the others run. What the second look in a row wants."""
     actors = {MemberId(int(name[1:])): each for name, each in seen.items()}
-    for line in membership.lines:
-        if line.directory_id is not None:
-            actors.setdefault(line.member_id, says(PeerState.RUNNING, line.directory_id))
+    for member in membership.members:
+        if member.directory_id is not None:
+            actors.setdefault(member.member_id, says(PeerState.RUNNING, member.directory_id))
     return next_steps(membership, actors, promotion_lag_max=LAG_MAX, lost_before=lost_learners(membership))
 
 
@@ -161,11 +161,11 @@ def test_one_change_at_a_time() -> None:
 class TestLostVoters:
     def test_a_voter_is_lost_after_the_given_silence(self) -> None:
         gone = view(voter(0), voter(1), voter(2, silent_ms=10_000))
-        assert [line.member_id for line in lost_voters(gone, 10)] == [2]
+        assert [member.member_id for member in lost_voters(gone, 10)] == [2]
         assert lost_voters(gone, 10.1) == []
 
     @pytest.mark.parametrize(
-        "lines",
+        "members",
         [
             (voter(0), voter(1, silent_ms=10_000)),
             (voter(0), voter(1, silent_ms=10_000), voter(2, silent_ms=10_000)),
@@ -174,12 +174,12 @@ class TestLostVoters:
             (voter(0), voter(1), learner(2, lag=10**6), empty(3), voter(4, silent_ms=10_000)),
         ],
     )
-    def test_more_than_a_minority_is_left_alone(self, lines: tuple[MemberLine, ...]) -> None:
-        assert lost_voters(view(*lines), 10) == []
+    def test_more_than_a_minority_is_left_alone(self, members: tuple[MemberView, ...]) -> None:
+        assert lost_voters(view(*members), 10) == []
 
     def test_of_five_two_may_be_missing(self) -> None:
-        lines = (voter(0), voter(1), voter(2), empty(3), voter(4, silent_ms=10_000))
-        assert [line.member_id for line in lost_voters(view(*lines), 10)] == [4]
+        members = (voter(0), voter(1), voter(2), empty(3), voter(4, silent_ms=10_000))
+        assert [member.member_id for member in lost_voters(view(*members), 10)] == [4]
 
 
 @pytest.mark.parametrize(

@@ -21,7 +21,7 @@ from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Move
 from raft_actors.core.events import Annotate, BeginMove, RemoveMember, RemoveSlot
 from raft_actors.core.types import LogIndex, MemberId, Term
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
@@ -118,11 +118,11 @@ def situation(nodes: str, members: str, others: dict[str, Any] | None = None) ->
         )
         for letter, traits in machines.items()
     }
-    lines, sites, moves = [], {}, []
+    listed_members, sites, moves = [], {}, []
     for number, (letter, traits) in enumerate(parse(members)):
         member_id, node, is_empty = MemberId(number), live.get(letter), "empty" in traits
-        lines.append(
-            MemberLine(
+        listed_members.append(
+            MemberView(
                 member_id=member_id,
                 directory_id=None if is_empty else directory_id(number),
                 voter=not is_empty and "learner" not in traits,
@@ -146,7 +146,7 @@ def situation(nodes: str, members: str, others: dict[str, Any] | None = None) ->
         index=LogIndex(1),
         committed=True,
         commit_index=LogIndex(1),
-        lines=tuple(lines),
+        members=tuple(listed_members),
         moves=tuple(moves),
         annotations=annotations.as_change().annotations,
     )
@@ -156,7 +156,7 @@ def situation(nodes: str, members: str, others: dict[str, Any] | None = None) ->
         sites=sites,
         nodes=list(live.values()),
         failures={letter: int(traits.get("failures", 0)) for letter, traits in machines.items()},
-        lost_before=[line.directory_id for line in lines if line.directory_id],
+        lost_before=[member.directory_id for member in listed_members if member.directory_id],
     )
     reports = [
         NodeReport(

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from raft_actors.peer.membership import MemberLine, membership_of
+from raft_actors.peer.membership import MemberView, membership_of
 from tests.support.core.builders import Peer, follower, leader
 
 
-def members_by_id(peer: Peer) -> dict[int, MemberLine]:
+def members_by_id(peer: Peer) -> dict[int, MemberView]:
     view = membership_of(peer.state, peer.now_ms)
     assert view is not None
-    return {int(member.member_id): member for member in view.lines}
+    return {int(member.member_id): member for member in view.members}
 
 
 def test_a_follower_has_no_view() -> None:

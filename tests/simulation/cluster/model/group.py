@@ -16,7 +16,7 @@ from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.events import Change, Promote, RemoveMember
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Term
-from raft_actors.peer.membership import MemberLine, Membership
+from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.protocol.entries import encode_genesis
 from tests.simulation.cluster.ray import Machine, SimulatedRay
 
@@ -110,7 +110,7 @@ class Group:
             index=LogIndex(log.at),
             committed=log.at == self.committed.at,
             commit_index=LogIndex(COMMIT_INDEX),
-            lines=tuple(map(self._progress, log.configuration.members)),
+            members=tuple(map(self._progress, log.configuration.members)),
             moves=log.configuration.moves,
             annotations=log.configuration.annotations,
         )
@@ -166,10 +166,10 @@ class Group:
             since_s = self._world.now_s if directory_id in self.running else self.directories[directory_id].outage_s[0]
         return self._world.now_s - since_s
 
-    def _progress(self, member: Member) -> MemberLine:
+    def _progress(self, member: Member) -> MemberView:
         directory = None if member.is_empty else self.directories[member.directory_id]
         has_answered = member.directory_id in self._heard
-        return MemberLine(
+        return MemberView(
             member_id=member.member_id,
             directory_id=None if directory is None else directory.directory_id,
             voter=member.voter,
