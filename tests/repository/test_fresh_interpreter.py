@@ -60,7 +60,7 @@ def test_pure_modules_and_storage_load_without_ray_and_pandas(ours: Sources) -> 
         if rules.matches(file.module, WITHOUT_RAY) and not rules.matches(file.path, WITH_RAY)
     ]
     assert "raft_actors.core.types" in pure
-    assert loaded_with(pure, ["ray", "pandas"]) == []
+    assert loaded_with(pure, ["ray", "pandas", "pyarrow"]) == []
 
 
 def test_worlds_load_without_ray_and_pandas() -> None:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -322,10 +320,3 @@ class TestFramesAreCheckedWhenLoaded:
     def test_rows_made_by_hand_are_checked_like_those_of_a_file(self) -> None:
         with pytest.raises(RunError, match="ops, row 1: column 'op_id' is missing"):
             frame_from_rows("ops", [{}])
-
-
-@pytest.mark.slow
-def test_the_analysis_needs_no_ray() -> None:
-    code = "import sys, raft_actors.analysis.__main__, raft_actors.analysis.load; print('ray' in sys.modules)"
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert ran.stdout.strip() == "False"

@@ -9,8 +9,6 @@ from __future__ import annotations
 import json
 import pickle
 import random
-import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
@@ -267,10 +265,3 @@ class TestOneClockPerHost:
         here = RunClock.start()
         monkeypatch.setattr(Path, "read_text", lambda *_, **__: pytest.fail("twice per operation"))
         assert here.now_ns() >= 0
-
-
-@pytest.mark.slow
-def test_recording_needs_neither_ray_nor_pandas() -> None:
-    code = "import sys, raft_actors.recording; print([m for m in ('ray', 'pandas', 'pyarrow') if m in sys.modules])"
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
-    assert ran.stdout.strip() == "[]"

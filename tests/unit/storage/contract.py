@@ -331,7 +331,7 @@ class StorageContract:
             [reset(1, 2)],
             [vote(1)],
             [vote(2)],
-            [vote(2, DIRECTORY_A := CONFIGURATION.members[0].directory_id)],
+            [vote(2, CONFIGURATION.members[0].directory_id)],
             [],
         ],
         ids=[
