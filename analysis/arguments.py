@@ -18,7 +18,7 @@ from raft_actors.recording.schema import FRAMES
 def frame_of(source: object, name: str, *columns: str) -> pd.DataFrame:
     """Returns the frame `name` of a run, or `source` itself if it is a frame.
 
-    Raises `ConfigError` if `source` is neither, or if the frame lacks one of `columns`."""
+    Raises `WrongArgumentType` if `source` is neither, and `ConfigError` if the frame lacks one of `columns`."""
     frame = getattr(source, name) if isinstance(source, Run) else source
     if not isinstance(frame, pd.DataFrame):
         raise WrongArgumentType(
@@ -30,14 +30,14 @@ def frame_of(source: object, name: str, *columns: str) -> pd.DataFrame:
 
 
 def require_run(source: object) -> Run:
-    """Returns `source`. Raises `ConfigError` if it is not a run."""
+    """Returns `source`. Raises `WrongArgumentType` if it is not a run."""
     if not isinstance(source, Run):
         raise WrongArgumentType(f"pass the whole run, as `analysis.load_run(path)` returns it, not {_kind(source)}")
     return source
 
 
 def clock_bound(source: object, *frames: str) -> int:
-    """Returns by how many ns the clocks of these frames may be off together; 0 unless `source` is a run."""
+    """Returns the sum of these frames' largest possible clock errors, in ns; 0 unless `source` is a run."""
     bounds = source.meta.get("clock_bounds_ns", {}) if isinstance(source, Run) else {}
     return sum(bounds.get(name, 0) for name in frames)
 

@@ -29,7 +29,7 @@ class StandIn(Protocol):
     def make_client(self) -> GroupClient: ...
 
 
-_APART: Final = "\0in memory"
+_SHARING_KEY: Final = "\0in memory"
 """Not a valid label, so a stand-in never shares a `SharedClient` with a real store of the same name."""
 _stand_ins: Final[dict[str | None, StandIn]] = {}
 """The stand-ins by name. The one under None is used for all other names."""
@@ -42,7 +42,7 @@ def find(name: str) -> StandIn | None:
 
 def shared_caller(name: str) -> SharedClient:
     """Returns the stand-in's `SharedClient`. A client that outlives one test continues with the next test's store."""
-    return SharedClient(name, lambda: _require(name).make_client(), apart=_APART)
+    return SharedClient(name, lambda: _require(name).make_client(), sharing_key=_SHARING_KEY)
 
 
 def renewer_of(name: str) -> Callable[[], Renewer]:

@@ -29,6 +29,9 @@ SHADE: Final = 0.11
 OPAQUE_MARKS_MAX: Final = 20
 """The lines of more faults than this are pale, or they would cover the picture."""
 LABEL_PT: Final = 8
+CHARACTER_WIDTH_EM: Final = 0.6
+"""The estimated width of a character, as a share of the font size."""
+PT_PER_INCH: Final = 72
 LABEL_CHARACTERS: Final = 32
 ROW_PT: Final = 23
 """Height of a row of labels, each of two lines."""
@@ -73,25 +76,29 @@ def name_faults(axes: Axes, run: Run) -> int:
         shorten(fault_name(*row), LABEL_CHARACTERS, placeholder=" ...")
         for row in zip(faults["kind"], faults["target"], faults["params"], strict=True)
     ]
-    character_ns = end * 0.6 * LABEL_PT / (AXES_SHARE * axes.bbox.width * 72 / axes.figure.dpi)
-    free_from, rows = [-math.inf] * ROWS_MAX, []
+    character_ns = end * CHARACTER_WIDTH_EM * LABEL_PT / (AXES_SHARE * axes.bbox.width * PT_PER_INCH / axes.figure.dpi)
+    # `leftmost_ns` holds where the leftmost label of each row begins; -inf while the row is empty.
+    leftmost_ns, rows = [-math.inf] * ROWS_MAX, []
     # From right to left, so that a label in a higher row passes above the later ones, and its line crosses none.
     for start, name in reversed(list(zip(faults["t_start"], names, strict=True))):
-        reach = start + character_ns * (max(len(name), len("gap 1,000 ms")) + 1)
-        row = max((row + 1 for row, taken in enumerate(free_from) if -math.inf < taken < reach), default=0)
+        right_ns = start + character_ns * (max(len(name), len("gap 1,000 ms")) + 1)
+        # One row above the highest label that this label would overlap.
+        row = max((row + 1 for row, left_ns in enumerate(leftmost_ns) if -math.inf < left_ns < right_ns), default=0)
         if row == ROWS_MAX:
             return 0
-        free_from[row] = start
+        leftmost_ns[row] = start
         rows.append(row)
     if not rows:
         return 0
-    colours, costs = _colours(run), unavailability(run)
+    colours, outages = _colours(run), unavailability(run)
     ends = faults["t_end"].fillna(faults["t_start"])
-    for name, row, over, cost in zip(names, reversed(rows), ends, costs.to_dict("records"), strict=True):
-        # A gap that began after the fault does not stand where the label does.
-        is_here = cost["gap_ms"] > 0 and (cost["last_ok_before"] or 0) <= max(over, cost["t_start"] + NEARBY_NS)
-        text = f"{name}\ngap {number(cost['gap_ms'])} ms" if is_here else f"{name}\n"
-        colour, top = colours[cost["kind"]], (cost["t_start"] / 1e9, 1)
+    for name, row, fault_end, outage in zip(names, reversed(rows), ends, outages.to_dict("records"), strict=True):
+        # A gap that began well after the fault is left out, because the label would show it at the wrong time.
+        shows_gap = outage["gap_ms"] > 0 and (outage["last_ok_before"] or 0) <= max(
+            fault_end, outage["t_start"] + NEARBY_NS
+        )
+        text = f"{name}\ngap {number(outage['gap_ms'])} ms" if shows_gap else f"{name}\n"
+        colour, top = colours[outage["kind"]], (outage["t_start"] / 1e9, 1)
         annotate = partial(axes.annotate, xy=top, xycoords=("data", "axes fraction"), textcoords="offset points")
         annotate(text, xytext=(3, row * ROW_PT + 2), color=colour, fontsize=LABEL_PT, va="bottom", parse_math=False)
         line = {"arrowstyle": "-", "color": colour, "linewidth": 0.9, "shrinkA": 0, "shrinkB": 0}

@@ -113,7 +113,7 @@ def play(store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, s
             latencies_ms[operation].append((time.perf_counter() - since_s) * 1000)
         else:
             failed[operation] += 1
-            failures[:] = failures or [failure]
+            failures[:] = failures or [failure]  # keeps only the first failure
         slots.release()
 
     first_s = time.perf_counter()
@@ -124,6 +124,7 @@ def play(store: kv.Client, calls: Iterable[PlannedCall], outstanding_max: int, s
         time.sleep(max(0.0, due_s - time.perf_counter()))
         slots.acquire()
         since_s = time.perf_counter() if call.due_s is None else due_s
+        # If the run is recorded, the client stores this scheduled time with the operation.
         due = DUE_NS.set(None if call.due_s is None else round(due_s * 1e9))
         try:
             future = begin[call.operation](call)

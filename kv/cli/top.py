@@ -16,7 +16,7 @@ from typing import IO, Any, Final, NamedTuple, Self
 import click
 
 from raft_actors.cluster.actors import MemberAnswers
-from raft_actors.cluster.caller.group import status_of, with_the_missing
+from raft_actors.cluster.caller.group import status_of, with_missing_members
 from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
@@ -35,8 +35,8 @@ except ImportError:  # optional: without rich the output is plain lines
 
 QUANTILES: Final = {0.5: 1, 0.99: 100}
 """The quantiles shown, each with the number of requests that it needs: with fewer, a p99 is a guess."""
-STATE_FROM: Final = 9
-"""Index in a headline at which the state machine's gauges begin."""
+FIRST_GAUGE_INDEX: Final = 9
+"""How many fields `headline` puts before the state machine's gauges: three each for the group, writes and reads."""
 WORDS: Final = ("node", "state", "role")
 """Columns whose text may wrap onto several lines."""
 HEAD_EVERY: Final = 20
@@ -58,7 +58,7 @@ class Sample(NamedTuple):
 def with_absent_voters(rows: Sequence[MemberAnswers]) -> list[MemberAnswers]:
     """Adds a row for each voter that has no actor. Otherwise two running members of three would be shown as 2/2."""
     present = {int(row.member_id): row for row in rows}
-    ids = (MemberId(status.id) for status in with_the_missing(list(map(status_of, rows)), {}))
+    ids = (MemberId(status.id) for status in with_missing_members(list(map(status_of, rows)), {}))
     return [present.get(member_id) or MemberAnswers(member_id=member_id, peer=None, server=None) for member_id in ids]
 
 
@@ -73,7 +73,7 @@ def headline(before: Sample, now: Sample) -> dict[str, Any]:
         "running": f"{len(running)}/{len(now.rows)}",
     }
     for name, kinds in (("writes", ("submit",)), ("reads", ("query", "lease_read"))):
-        counts, operations = _done(before, now, kinds)
+        counts, operations = _answered_between(before, now, kinds)
         shown[f"{name}_per_s"] = round(operations / (now.at_s - before.at_s))
         for share, count_min in QUANTILES.items():
             found = quantile(counts, share) if sum(counts) >= count_min else None
@@ -109,7 +109,7 @@ def _member(row: MemberAnswers, before: Mapping[str, Any] | None, seconds: float
     return shown
 
 
-def _done(before: Sample, now: Sample, kinds: Sequence[str]) -> tuple[list[int], int]:
+def _answered_between(before: Sample, now: Sample, kinds: Sequence[str]) -> tuple[list[int], int]:
     """Returns the requests per bucket (`BOUNDS_S`) and the operations that all members answered between two polls."""
     earlier = {row.member_id: row.server for row in before.rows}
     counts, operations = [0] * (len(BOUNDS_S) + 1), 0
@@ -194,7 +194,7 @@ def _screen(name: str, head: Mapping[str, Any], rows: Sequence[Mapping[str, Any]
         {"operations": kind, **{column: head[f"{kind}_{column}"] for column in ("per_s", "p50_ms", "p99_ms")}}
         for kind in ("writes", "reads")
     ]
-    state = "   ".join(f"{what.replace('_', ' ')} {head[what]:,}" for what in list(head)[STATE_FROM:])
+    state = "   ".join(f"{what.replace('_', ' ')} {head[what]:,}" for what in list(head)[FIRST_GAUGE_INDEX:])
     title = f"store {name}   {leads}, term {head['term']}, {head['running']} members running"
     return screen(title, done, rows, state)
 

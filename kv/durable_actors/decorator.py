@@ -1,4 +1,8 @@
-"""What the author of a durable class writes. See also: how its methods become calls (wrappers.py)."""
+"""The public API for writing a durable actor: a Ray actor whose attributes survive a restart.
+
+`durable` makes a class save its attributes in a store. `once`, `stale` and `exclusive` mark its methods, and `atomic`
+and `enqueue` are used inside them. calls/wrappers.py turns the methods into calls that commit their changes.
+"""
 
 from __future__ import annotations
 

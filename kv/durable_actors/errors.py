@@ -1,4 +1,4 @@
-"""The errors of durable actors. See also: the root of the tree (raft_actors/errors.py)."""
+"""The errors of durable actors. All derive from `OperationError` (raft_actors/errors.py)."""
 
 from __future__ import annotations
 

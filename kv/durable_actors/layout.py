@@ -1,5 +1,9 @@
 """The keys of a durable actor, and their values (docs/internals/formats.md#durable-actors).
 
+- The *head* is the key that names the one process which may write the state.
+- The *manifest* is the key that names the state's class, version and generations.
+- A *generation* is a key prefix. One holds the attributes, and one the *records*: how recent calls have ended.
+
 These formats only grow: a reader ignores what it does not know, and rejects a manifest with a higher format number.
 """
 

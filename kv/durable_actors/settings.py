@@ -1,4 +1,4 @@
-"""The arguments of `kv.durable`, and the marks of a method."""
+"""The validated arguments of `kv.durable`, and a method's *marks*: `kv.once`, `kv.stale` and `kv.exclusive`."""
 
 from __future__ import annotations
 

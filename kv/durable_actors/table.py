@@ -1,4 +1,8 @@
-"""`kv.Table`, a mapping that notes which entries are used. See also: how these are saved (entries.py)."""
+"""`kv.Table`, a mapping in a durable actor whose entries are saved one by one.
+
+A table notes which entries the code uses, so that a call need not pickle the whole table to find its changes
+(state/entries.py).
+"""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ _MODULES: Final = {
     _DURABLE + "wrappers": _DURABLE + "calls.wrappers",
     _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
 }
-"""A pickle that holds the definition of a durable class names these modules, in the wrappers of the class's methods."""
+"""`kv.durable` wraps a class's methods with code from these modules, so a pickle of the class itself names them."""
 
 
 def current_module(module: str) -> str:

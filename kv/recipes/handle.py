@@ -37,7 +37,7 @@ class Handle:
 class NamedHandle(Handle):
     """A handle to a named object whose settings the store keeps (hazards.md#changed-settings).
 
-    Each of the handle's commands carries its settings, from `_declared()`. Until `_mark_compared` is called, the store
+    Each of the handle's commands carries its settings, from `_declared()`. Until `_note_settings_ok` runs, the store
     rejects a command whose settings differ from the stored ones. After that the stored settings take precedence, and
     the handle's own values apply only where the store has none.
     """
@@ -80,9 +80,9 @@ class NamedHandle(Handle):
         if required not in self._settings and required not in self._adopted:
             stored = self._adopted = await self._stored_settings(timeout_s)
             if required in stored and all(stored.get(each, value) == value for each, value in self._settings.items()):
-                self._mark_compared()
+                self._note_settings_ok()
 
-    def _mark_compared(self) -> None:
+    def _note_settings_ok(self) -> None:
         """Records that the store gave an answer that it gives only if the settings agree."""
         self._is_compared = True
 

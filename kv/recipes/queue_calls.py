@@ -126,7 +126,7 @@ class QueueCalls(NamedHandle):
                 outcome=late,
             )
             raise self._calls.shared.explained(silence) from None
-        self._mark_compared()
+        self._note_settings_ok()
         contender.mark_waiter_gone()
         if granted is None:
             lease.mark_gone()
@@ -285,7 +285,7 @@ class QueueCalls(NamedHandle):
                             full.message, outcome="not_done", count=full.count, count_max=full.count_max
                         ) from None
                 else:
-                    self._mark_compared()
+                    self._note_settings_ok()
                     contender.mark_waiter_gone()
                     return added
         except BaseException:
@@ -310,7 +310,7 @@ class QueueCalls(NamedHandle):
         """Has the store check the handle's settings, unless it has already done so, by enqueuing zero items."""
         if self._settings and not self._is_compared:
             await self._waiter.call(self._requests.enqueue(self._enqueue(())), self._answer_s(until_s))
-            self._mark_compared()
+            self._note_settings_ok()
 
     async def _state(self, items_max: int = 0, until_s: float = NO_WAIT) -> QueueState:
         await self._compare_settings(until_s)

@@ -112,7 +112,7 @@ class _RateLimiter(NamedHandle):
             try:
                 return await self._ask(taker)
             except RateExceeded as rejection:
-                self._mark_compared()
+                self._note_settings_ok()
                 takers.record_rejection(taker, rejection.wait_ms)
                 wait_s = rejection.wait_ms / 1000
                 if time.monotonic() + wait_s > taker.until_s:
@@ -143,7 +143,7 @@ class _RateLimiter(NamedHandle):
             tokens_left = await self._result(taker, self._calls.submit(request, answer_s), math.inf)
         else:  # a cancellation withdraws this command, unless it was sent
             tokens_left = await self._waiter.call(request, answer_s)
-        self._mark_compared()
+        self._note_settings_ok()
         return tokens_left
 
     async def _result(self, taker: _Taker, asking: Future[int], until_s: float) -> int:

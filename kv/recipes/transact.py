@@ -125,8 +125,8 @@ class _Attempts:
     async def before_retry(self, transaction: Transaction | AsyncTransaction) -> None:
         """Waits to be first in the wait queue, or pauses after a repeated conflict. Raises `Conflict` on timeout."""
         latest_s = self._until_s - (time.monotonic() - self._began_s)  # a retry cut short might end as unknown
-        if self._conflicts == 1 and transaction._changed is not None:
-            await self._wait_until_first(transaction._changed, latest_s)
+        if self._conflicts == 1 and transaction._conflict_key is not None:
+            await self._wait_until_first(transaction._conflict_key, latest_s)
         else:
             pause_s = random.Random().uniform(0, self._backoff.next_pause())
             if time.monotonic() + pause_s >= latest_s:

@@ -80,7 +80,7 @@ class _Transaction:
         """What each read or scanned key held at `_point`."""
         self._read_by_name: dict[str, None] = {}
         """Keys that were read by name, in that order."""
-        self._named: set[str] = set()
+        self._counted_keys: set[str] = set()
         """Keys that were read by name or written: those that the commit carries."""
         self._scanned: list[tuple[ConditionKind, str, Scanned]] = []
         self._scanned_count = 0
@@ -88,7 +88,7 @@ class _Transaction:
         """The write number at which all reads hold; None: there was no read."""
         self._read_count = 0
         """Number of reads from the store that were accepted."""
-        self._changed: str | None = None
+        self._conflict_key: str | None = None
         """The key, or the prefix of the range, whose change has ended the transaction as a conflict."""
         self._has_begun = False
         self.versions: dict[str, int] = {}
@@ -119,7 +119,7 @@ class _Transaction:
         lease_id = 0 if lease is None else self._requests.lease_id(lease)
         ttl_ms = 0 if ttl_s is None else key_ttl_ms(ttl_s)
         encoded = self._requests.encode(value)
-        self._name_written(key, if_version)
+        self._count_written_key(key, if_version)
         self._changes[key] = encoded
         self._adds.pop(key, None)
         self._leases.pop(key, None)
@@ -138,7 +138,7 @@ class _Transaction:
         """
         self._require_open()
         key = self._requests.key(key)
-        self._name_written(key, if_version)
+        self._count_written_key(key, if_version)
         self._changes[key] = None
         self._adds.pop(key, None)
         self._leases.pop(key, None)
@@ -156,7 +156,7 @@ class _Transaction:
         self._require_own(counter, (Counter, AsyncCounter), "add takes a result of store.counter(key)")
         key, amount = self._requests.key(counter._key), plain(amount)
         self._requests.add(key, amount)  # raises what the counter's own `add` would
-        self._name((key,))
+        self._count_keys((key,))
         if key in self._changes:
             self._changes[key] = Encoded(int_value(_sum(_count_in(self._changes[key]), amount)))
         else:
@@ -238,17 +238,17 @@ class _Transaction:
                 f"done: pass such an object instead of this {type(given).__name__}"
             )
 
-    def _name(self, keys: Iterable[str]) -> None:
+    def _count_keys(self, keys: Iterable[str]) -> None:
         """Counts the keys towards the limit. Raises `InvalidArgument` here rather than at the commit, so that the
         traceback shows the cause."""
-        new = {key for key in keys if key not in self._named}
-        check_count(len(self._named) + len(new) + self._item_count, "keys")
-        self._named |= new
+        new = {key for key in keys if key not in self._counted_keys}
+        check_count(len(self._counted_keys) + len(new) + self._item_count, "keys")
+        self._counted_keys |= new
 
-    def _name_written(self, key: str, if_version: int | None) -> None:
+    def _count_written_key(self, key: str, if_version: int | None) -> None:
         """Counts the key, and records its condition, which no later write of the key lifts."""
         version = None if if_version is None else check_version(plain(if_version))
-        self._name((key,))
+        self._count_keys((key,))
         if version is not None and self._expected.setdefault(key, version) != version:
             raise InvalidArgument(
                 "the transaction writes one key with different values of if_version, but a key has one version "
@@ -256,7 +256,7 @@ class _Transaction:
             )
 
     def _count_items(self, count: int) -> None:
-        check_count(len(self._named) + self._item_count + count, "keys and items")
+        check_count(len(self._counted_keys) + self._item_count + count, "keys and items")
         self._item_count += count
 
     def _begin(self) -> None:
@@ -273,7 +273,7 @@ class _Transaction:
     async def _end(self, failure: BaseException | None) -> None:
         """Commits or aborts at the block's end. A conflict that the block has caught or replaced is raised again."""
         self._scope.close()
-        if self._changed is not None and _yields_to_a_conflict(failure):
+        if self._conflict_key is not None and _yields_to_a_conflict(failure):
             raise _conflict()
         if failure is None:
             self.versions = await self._commit()
@@ -329,10 +329,10 @@ class _Transaction:
             if committed.failed is not None and committed.failed >= len(conditions):
                 raise await self._mismatch(expected[committed.failed - len(conditions)][1])
             if committed.failed is not None:
-                self._changed = conditions[committed.failed][1]
+                self._conflict_key = conditions[committed.failed][1]
                 raise _conflict()
         for queue, _ in self._enqueues:
-            queue._mark_compared()
+            queue._note_settings_ok()
         return committed.versions
 
     async def _mismatch(self, key: str) -> VersionMismatch:
@@ -354,6 +354,8 @@ class _Transaction:
     async def _read_at_the_point(self, request: StoreRequest[T]) -> T:
         """Returns a read's result that is consistent with all earlier reads. The caller must record the result before
         it waits again. Raises `Conflict`."""
+        # `point` is what this request asks for. None asks for the current state, provided that all earlier reads still
+        # hold there; the answer's point then becomes the whole transaction's `_point`.
         point = self._point
         while True:
             read_count, conditions = self._read_count, self._conditions() if point is None else []
@@ -363,7 +365,7 @@ class _Transaction:
                 point = None
                 continue
             if answer.failed is not None:
-                self._changed = conditions[answer.failed][1]
+                self._conflict_key = conditions[answer.failed][1]
             self._require_open()
             # Another task's read may have been accepted meanwhile, and was not among the conditions.
             if point is None and read_count == self._read_count:
@@ -379,7 +381,7 @@ class _Transaction:
         names = each_once(keys)
         if unread := [key for key in names if key not in self._changes and key not in self._found]:
             request = self._requests.get_encoded(unread)
-            self._name(unread)
+            self._count_keys(unread)
             answer = await self._read_at_the_point(request)
             self._found.update(answer)
             self._read_by_name.update(dict.fromkeys(unread))
@@ -420,7 +422,7 @@ class _Transaction:
                 "this transaction is over, because its block or function has ended, and nothing was done: begin "
                 "another one with store.transaction() or store.transact"
             )
-        if self._changed is not None:
+        if self._conflict_key is not None:
             raise _conflict()
         self._require_time()
 

@@ -170,7 +170,7 @@ class WaitQueue(NamedHandle):
         except GrantsPaused:
             self._leases.renewer().renew_soon()
             raise
-        self._mark_compared()
+        self._note_settings_ok()
         if position is None:
             attempt.lease.mark_withdrawn()
             return None

@@ -1,6 +1,15 @@
 """The upload loop, which keeps the archive up to date while a member is the Raft leader.
 
-The caller runs `Uploader.step` repeatedly. Each step runs at most one short task, and never sleeps.
+The *archive* is the group's log and snapshots in a bucket. Its terms (__init__.py has them all):
+
+- The *owner* is the one start of the group that may write to the archive. Owners are numbered.
+- A *generation* is all that one owner writes. The generation's *record* is the object that declares it.
+- A *successor* is an owner with a higher number, such as the group restored on another cluster. It ends our uploads.
+- A *restore point* is a snapshot, plus the *segments* (ranges of log entries) that follow it without a gap.
+- A *flush* is a client's wait until its writes are certain to be part of every later restore.
+
+The caller runs `Uploader.step` repeatedly. Each step runs at most one short task, and never sleeps. Each task has
+a method `_<task>_due_s`, which returns when to run the task: `-inf` means now, and `inf` means not at all.
 
     task       what it does                                              when it is due
     survey     finds the generation and its end; plans the clean-up      at first, after a snapshot, every 5 min
@@ -88,7 +97,7 @@ class Uploader:
         self._change: ArchiveSettings | None = None
         self.status = UploadStatus(current_at_s=clock())
         self._demand = Demand(committed=source.committed())
-        self._ownership = LateOwnership(context)
+        self._ownership = LateOwnership(context)  # acquires ownership if the keeper has not done so at the start
         self._rounds = Rounds(context)
         self._reset_generation_state()
         tasks = (
@@ -307,7 +316,7 @@ class Uploader:
     async def _give_way_to(self, number: int) -> None:
         """Handles an ownership marker with a higher number: stops, or switches to the group's own new generation."""
         if (successor := await read_successor(self._context, number)) is None:
-            self._forget_generation()
+            self._forget_generation()  # the higher owner is this same start: the next survey finds its generation
         else:
             self.close()
             self.status = replace(self.status, successor=successor)
@@ -346,11 +355,12 @@ class Uploader:
     def _plan_clean_up(self, found: Survey, now_us: int) -> None:
         limits = self._context.limits
         self._garbage = [] if self._integrity.loss or self._is_changing() else garbage(found, now_us, limits)
-        if self.status.thinned is None:
+        if self.status.thinned is None:  # the warning that a clean-up deletes states younger than `retain_s`
             self.status = replace(self.status, thinned=why_thinned(found, self._garbage, now_us, limits))
         self._heartbeats.note_clean_up(found, self._garbage)
 
     def _clean_due_s(self) -> float:
+        """Nothing is deleted until a heartbeat has announced the *horizon*: how far back a restore can still go."""
         return -inf if self._garbage and self._heartbeats.is_horizon_announced else inf
 
     async def _clean(self) -> None:

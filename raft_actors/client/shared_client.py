@@ -55,8 +55,8 @@ class _Process:
         """Reentrant, for the same reason as the lock of a `GroupClient`."""
         self.entries: dict[tuple[str, str | None], _Entry] = {}
         self.unflushed: dict[tuple[str, str | None], Generations] = {}
-        """The unflushed writes that a new caller inherits from its predecessor (see `keep_unflushed` in
-        `end_clients`)."""
+        """The archive generations in which a closed caller has unflushed writes. Its replacement inherits them, so that
+        the next flush covers those writes (`keep_unflushed` in `end_clients`)."""
 
 
 _process = _Process()
@@ -66,13 +66,13 @@ _exit_hooks: Final[list[Callable[[], None]]] = []
 class SharedClient:
     """A reference to this process's caller of one group, which is created on first use. Thread-safe and fork-safe."""
 
-    def __init__(self, group: str, make: Callable[[], GroupClient], apart: str | None = None) -> None:
+    def __init__(self, group: str, make: Callable[[], GroupClient], sharing_key: str | None = None) -> None:
         """`make` is called if this process has no caller of the group yet; `get` passes on its exceptions.
 
-        apart: with fault injection, the client's label. Only clients with the same label share a caller, and the fault
-        injector treats them as one node. None without fault injection.
+        sharing_key: only clients with the same key share a caller. Usually None. With fault injection it is the
+        client's label, and the fault injector treats the clients with one label as one node.
         """
-        self._key = group, apart
+        self._key = group, sharing_key
         self._make = make
         self._held: tuple[_Process, GroupClient] | None = None
         self._closed = False
@@ -135,7 +135,7 @@ def shared_caller(group: str, *, faults: bool, records: Records, likely_leader: 
     return SharedClient(
         group,
         lambda: GroupClient(group, RayServers(group, calls, network.subscribe(group, name), likely_leader)),
-        apart=records.label or "",
+        sharing_key=records.label or "",
     )
 
 
@@ -155,13 +155,13 @@ class Requester:
     def submit(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> Future[T]:
         """Send the request; its result is decoded in the thread that asks for it. Raises `ConfigError`, `ClientClosed`,
         and any error from connecting."""
-        client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.begin(request, timeout_s, record)
+        caller, timeout_s, record = self._prepare(request, timeout_s)
+        return caller.begin(request, timeout_s, record)
 
     def submit_direct(self, request: Request[T], timeout_s: float | UseDefault | None) -> DecodedFuture[T]:
         """Like `submit`, for a thread that calls the future's `attempt` next, and then blocks for its result."""
-        client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.begin_direct(request, timeout_s, record)
+        caller, timeout_s, record = self._prepare(request, timeout_s)
+        return caller.begin_direct(request, timeout_s, record)
 
     def wait(self, request: Request[T], timeout_s: float | UseDefault | None = USE_DEFAULT) -> T:
         """Like `submit`, but blocks for the result."""
@@ -174,8 +174,8 @@ class Requester:
 
     def perform(self, request: Request[T], timeout_s: float | UseDefault | None) -> Coroutine[Any, Any, T]:
         """Like `submit`, to be awaited at once; the coroutine decodes the result."""
-        client, timeout_s, record = self._prepare(request, timeout_s)
-        return client.perform(request, timeout_s, record)
+        caller, timeout_s, record = self._prepare(request, timeout_s)
+        return caller.perform(request, timeout_s, record)
 
     def close(self) -> None:
         self.shared.close()
@@ -188,11 +188,11 @@ class Requester:
             timeout_s = self.timeout_s
         elif timeout_s is None:
             timeout_s = math.inf
-        client = self.shared.get()
+        caller = self.shared.get()
         if not self.records.recorder.enabled:
-            return client, timeout_s, None
-        check_timeout(timeout_s)  # before numbering the record: a gap in the numbers makes the run undecided
-        return client, timeout_s, self.records.begin(request.op, request.asked, request.measure)
+            return caller, timeout_s, None
+        check_timeout(timeout_s)  # before numbering the record: a gap in the numbers would look like a lost record
+        return caller, timeout_s, self.records.begin(request.op, request.asked, request.measure)
 
 
 def end_clients(group: str, *, keep_unflushed: bool = False) -> None:

@@ -66,7 +66,7 @@ class Move(NamedTuple):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Configuration:
-    """Members of the group, from the entry that carries them on (dissertation §4.1). Sorted by member id."""
+    """The group's members, sorted by id. In force as soon as its entry is in the log (dissertation §4.1)."""
 
     members: tuple[Member, ...]
     moves: tuple[Move, ...] = ()
@@ -114,12 +114,12 @@ class Configuration:
         return next((member for member in self.served() if member.directory_id == directory_id), None)
 
     def served(self) -> tuple[Member, ...]:
-        """The members that have a directory."""
+        """The members that a leader serves with its log: voters and learners, but no empty slots."""
         return self._served
 
     def slots(self, preferred: MemberId | None = None) -> list[MemberId]:
         """The slots that make up the group's size. Of a move's two slots, only the source is included, unless the
-        target is `preferred`."""
+        target is `preferred`: a restore from the target's directory must keep that slot."""
         extra = {move.source if move.target == preferred else move.target for move in self.moves}
         return [member.member_id for member in self.members if member.member_id not in extra]
 

@@ -66,6 +66,7 @@ class Transfer:
     """A leadership transfer in progress (dissertation §3.10)."""
 
     question_id: int
+    """Identifies the request for this transfer, so that the answer reaches its caller."""
     to: DirectoryId
     since_ms: int | None = None
     """When the log stopped growing; None until the read leases have ended."""
@@ -163,7 +164,7 @@ class State:
     """Highest index up to which the current log is durable on this peer's disk."""
     pending_writes: deque[PendingWrite] = field(default_factory=deque)
     free_space: FreeSpace | None = None
-    """What the shell measured last, less what was appended since; None: plenty (free_space.py)."""
+    """Free space as last measured, less what was appended since; None: plenty (free_space.py)."""
     declined_bytes: int = 0
     """Size of the entry that this member declined last; 0 once its log has grown since."""
 
@@ -184,7 +185,8 @@ class State:
     last_heard_ms: int | None = None
     """When a leader of the present term was last heard; None when none was, or when it is known to be gone."""
     ended_starts: dict[DirectoryId, int] = field(default_factory=dict)
-    """Per directory, the highest start counter of a leader's process that was reported to have exited."""
+    """Per directory, the newest process of a leader that was reported to have exited. A process is identified by its
+    *start counter*, which rises each time that the directory is opened."""
     start_counts: dict[DirectoryId, int] = field(default_factory=dict)
     """Highest start counter seen of each listed directory; older incarnations are not listened to."""
     campaign: int = 0

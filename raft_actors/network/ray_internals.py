@@ -121,6 +121,7 @@ def _sample_actor_class() -> Any:
             """Has an option and no parameters."""
 
     factory = ray.remote(concurrency_groups={"sample": 1})(Sample)
+    # Ray derives two classes from `Sample`: the factory's own class, and the one that runs in the actor.
     return next((each for each in Sample.__subclasses__() if each is not type(factory)), Sample)
 
 
@@ -143,7 +144,7 @@ HEAD_NODE: Final = Ability(
 
 
 def is_head_node(resources: Mapping[str, float]) -> bool:
-    HEAD_NODE.find()
+    HEAD_NODE.find()  # only to warn if Ray has dropped a name that is used below
     return "node:__internal_head__" in resources
 
 
@@ -173,7 +174,7 @@ JOB_VARIABLES: Final = Ability(
 def without_runtime_env(variables: Mapping[str, str]) -> dict[str, str]:
     """Returns these environment variables, changed so that a new driver gets no runtime environment: neither from its
     parent's job, nor from a hook, nor because it runs under `uv run`."""
-    JOB_VARIABLES.find()
+    JOB_VARIABLES.find()  # only to warn if Ray has dropped a name that is used below
     dropped = ("RAY_JOB_CONFIG_JSON_ENV_VAR", "RAY_RUNTIME_ENV_HOOK")
     kept = {name: value for name, value in variables.items() if name not in dropped}
     return kept | {"RAY_ENABLE_UV_RUN_RUNTIME_ENV": "0"}
@@ -349,7 +350,7 @@ METHOD_OPTIONS: Final = Ability(
 
 def method_options(method: object) -> dict[str, Any]:
     """Returns the attributes in which `ray.method` has stored a method's options."""
-    METHOD_OPTIONS.find()
+    METHOD_OPTIONS.find()  # only to warn if Ray has dropped a name that is used below
     return {name: value for name, value in vars(method).items() if name.startswith("__ray_")}
 
 
@@ -398,7 +399,7 @@ LIBRARY_ACTORS: Final = Ability(
 
 def library_role(actor_name: str) -> str | None:
     """Returns "data worker", "serve replica" or "serve deployment actor" if this process's actor is one, else None."""
-    LIBRARY_ACTORS.find()
+    LIBRARY_ACTORS.find()  # only to warn if Ray has dropped a name that is used below
     if getattr(sys.modules.get("ray.data"), "_map_actor_context", None) is not None:
         return "data worker"
     roles = {"SERVE_REPLICA": "serve replica", "SERVE_DEPLOYMENT_ACTOR": "serve deployment actor"}
@@ -413,7 +414,7 @@ TASK_CONSUMERS: Final = Ability(
 
 def is_task_consumer(instance: object) -> bool:
     """Whether the instance's class has Serve's `@task_consumer` decorator."""
-    TASK_CONSUMERS.find()
+    TASK_CONSUMERS.find()  # only to warn if Ray has dropped a name that is used below
     return hasattr(instance, "initialize_callable")
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from raft_actors.config import MIB, RaftConfig
 from raft_actors.core.types import FreeSpace, MemberId
 from raft_actors.storage.interface import DiskUsage
-from raft_actors.storage.reserve import SNAPSHOT_LEAVES_SHARE, reserve_of
+from raft_actors.storage.reserve import SNAPSHOT_LEAVES_DIVISOR, reserve_of
 
 GROWTH_RESERVES: Final = 3
 """Growth leaves free space for a snapshot and this many reserves: deletes continue while that snapshot is written."""
@@ -79,7 +79,7 @@ class DiskBudget:
 
     @property
     def for_snapshot(self) -> int:
-        return self.free + self.unfinished - self.reserve // SNAPSHOT_LEAVES_SHARE
+        return self.free + self.unfinished - self.reserve // SNAPSHOT_LEAVES_DIVISOR
 
     @property
     def growth_between_snapshots(self) -> int:

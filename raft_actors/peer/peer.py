@@ -241,7 +241,7 @@ class Peer:
             genesis = decode_genesis(data)
         except CodecError as malformed:
             return f"no genesis record: {malformed}"
-        rejection = self._initialise(genesis, lambda: self._status.why_not_restored(genesis))
+        rejection = self._initialise(genesis, lambda: self._status.why_not_bootstrapped(genesis))
         if rejection is None and (runtime := self.runtime) is not None:
             runtime.run(lambda engine: engine.schedule_first_election())
         return rejection
@@ -317,7 +317,7 @@ class Peer:
             if self._status.state in (PeerState.FAILED, PeerState.KILLED):
                 return
             self._status.error = why
-            self._status.returns = isinstance(cause, StorageFailed)
+            self._status.will_restart = isinstance(cause, StorageFailed)
             self._enter(PeerState.FAILED)
             self.journal.note("error", {"why": why}, level=logging.ERROR)
             self._stopping = threading.Thread(
@@ -326,7 +326,7 @@ class Peer:
             self._stopping.start()
 
     def _stop_after_failure(self, why: str, cause: BaseException | None) -> None:
-        if self._status.returns:
+        if self._status.will_restart:
             self._environment.end_process(why)
             return
         ran = self.runtime is not None

@@ -3,6 +3,11 @@
 peer.py keeps a `PeerStatus` and answers `describe` and `status` with the dictionaries defined here; `kv.status` shows
 them. `EventJournal` logs events such as role changes, and keeps them for the recorder actor (cluster/recorder.py).
 
+The answers are built from three parts. The Ray actor (actor.py) adds `ProcessRow` to what the peer itself knows:
+
+    describe  PeerDescription = OwnDescription + ProcessRow
+    status    PeerRow         = OwnDescription + RunningRow (together: OwnRow) + ProcessRow
+
 Logging: INFO is quiet (roles, states, configuration, errors), DEBUG traces messages and writes. Every line carries
 group, member and term.
 """
@@ -126,7 +131,7 @@ class ProcessRow(TypedDict):
     node: str
     """Address of the node."""
     goes_with: str | None
-    """Either "container" or "pod" if the member's data is lost when the container or pod stops; otherwise None."""
+    """What the member's data is lost with when that stops: "container" or "pod". None: the disk outlives both."""
     pid: int
     rss_bytes: int
     cpu_s: float
@@ -214,7 +219,7 @@ class PeerStatus:
     state: PeerState = PeerState.STARTING
     error: str | None = None
     """What the peer waits for, or why it failed."""
-    returns: bool = False
+    will_restart: bool = False
     """Whether the failure was a disk error: the process then ends, and Ray restarts it to retry."""
     genesis: Genesis | None = None
     """None until it is read, or if the directory belongs to no cluster."""
@@ -239,7 +244,7 @@ class PeerStatus:
             "genesis": encode_genesis(self.genesis) if self.genesis else None,
             "configuration": None if configurations is None else encode_configuration(configurations.in_force),
             "configuration_index": None if configurations is None else configurations.in_force_index,
-            "permanently": self.state is PeerState.FAILED and not self.returns,
+            "permanently": self.state is PeerState.FAILED and not self.will_restart,
         }
 
     def snapshot_header(self, meta: SnapshotMeta) -> bytes | None:
@@ -251,7 +256,7 @@ class PeerStatus:
         )
         return encode_header(SnapshotHeader(identity=identity, genesis=self.genesis, meta=meta))[0]
 
-    def why_not_restored(self, genesis: Genesis) -> str | None:
+    def why_not_bootstrapped(self, genesis: Genesis) -> str | None:
         """Returns why this directory cannot be bootstrapped with `genesis`, or None if it can
         (hazards.md#bootstrap)."""
         member = f"member {self.options.member_id}"

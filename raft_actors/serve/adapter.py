@@ -1,4 +1,8 @@
-"""Implements Serve's `TaskProcessorAdapter`. Only this module imports Serve; the logic is in the other modules."""
+"""Implements Serve's `TaskProcessorAdapter`. Only this module imports Serve; the logic is in the other modules.
+
+A producer uses the adapter to enqueue, inspect and cancel tasks (tasks.py). In a replica, Serve also registers the
+handlers with the adapter, and starts and stops the loop that runs the tasks (consumer.py).
+"""
 
 from __future__ import annotations
 

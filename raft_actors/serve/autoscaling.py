@@ -1,4 +1,8 @@
-"""Autoscaling by the length of a task queue. This code runs in Serve's controller, and must never block its loop."""
+"""Autoscaling by the length of a task queue. This code runs in Serve's controller, and must never block its loop.
+
+Serve calls `QueueLengthPolicy` repeatedly. Each call answers from the latest known length of the queue, and starts the
+next poll of the store if one is due.
+"""
 
 from __future__ import annotations
 

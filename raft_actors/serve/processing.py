@@ -3,6 +3,13 @@
 The consumer in a Ray Serve replica (consumer.py) creates one `ClaimedTask` per task. A task is a queue *item* with the
 arguments, plus a *record*, a key with the status and result. A *claim* is the replica's expiring hold on the item.
 
+One claim may hold the items of several tasks, and is then *shared* (batches.py). *Revoking* (cancelling) a task removes
+its item. That ends a claim with no other item, but a shared claim continues. A write that carries the claim's *fence*
+fails once the claim has ended.
+
+`process` waits until the replica may run another handler, reads the record, and runs the handler. The task then
+succeeds, returns to the queue for a retry, or fails. A *dead letter* reports a failed task to another queue.
+
 A single commit finishes a task: it stores the result, removes the queue item, and enqueues the dead letter if
 there is one. Until that commit the item stays in the queue, so a consumer may crash at any line without losing the task
 (hazards.md#task-that-kills).
@@ -118,7 +125,7 @@ class ClaimedTask:
             await self._item.release()  # the last task of a batch returns the items that the others have released
 
     async def _report_loss(self, loss: Exception) -> None:
-        """Logs that the claim was lost. Revoking a task also ends its claim, which needs no warning."""
+        """Logs that the claim was lost. A claim that ended because its task was revoked needs no warning."""
         with contextlib.suppress(RaftActorsError):
             await self._read()
         if self._record.status == "REVOKED":
@@ -130,12 +137,15 @@ class ClaimedTask:
         """Waits for a slot, then runs, rejects or fails the task. Returns False if the task has to run alone."""
         async with self._context.handlers.slot(is_alone=is_alone):
             record = await self._retrying(self._read)
+            # A first run that crashed is not in the record, so an earlier claim of the item counts as one run.
             runs = record.runs if self._item.tries == 1 else max(record.runs, 1)
-            # If the record is newer than the claim, it may belong to a new task that reuses the id of a revoked task.
+            # Versions and fence ids come from one counter, so a higher version was written after the claim began. Such
+            # a record may belong to a new task that reuses the id of a revoked task.
             if record.status != "PENDING" or self._version > self._item.fence.id:
                 await self._abandon()
             elif not self._version and self._item.is_shared:
-                # The task may have been revoked and have expired. Only in a claim of its own does the store tell.
+                # Either the item never had a record, or the task was revoked and its record has expired. A shared claim
+                # continues in both cases, so release the item: it is claimed again only if it still exists.
                 await self._item.release(error="the item has no task record")
             elif self._context.is_stopping():
                 await self._requeue(0)
@@ -323,7 +333,8 @@ class ClaimedTask:
             add_tasks(t, self._store, letter.queue_name, new_record(ended.name), {new_task_id(): [letter.args, {}]})
 
     def _require_own_record(self) -> None:
-        """The claim outlives the item of a revoked task, so the fence does not protect a new task of the same id."""
+        """Raises `ClaimLost` if the record has expired or been replaced. A shared claim continues after a task is
+        revoked, so its fence would not keep this run from overwriting a new task with the same id."""
         if len(self._creation_times) > 1:
             raise kv.ClaimLost(
                 "the task was revoked and has expired, so the result of this run is dropped: nothing needs to be done",

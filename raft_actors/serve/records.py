@@ -3,6 +3,9 @@
 A task consists of a queue item, which holds the arguments, and a record, whose key contains the queue's name and the
 task's id. The record itself is never pickled, so a task's status can be read even if its arguments or its result
 cannot. The record does not expire while the item exists.
+
+A task must be able to finish in a full store, or the queue would never drain. So a finished record has a *shortened*
+form, which fits in the space that removing the task's item frees.
 """
 
 from __future__ import annotations
@@ -62,7 +65,8 @@ class TaskRecord:
     """Seconds since 1970, by the producer's clock."""
     status: TaskStatus = "PENDING"
     runs: int = 0
-    """How many runs have begun. The first run is recorded only if it raises; otherwise the item's claim implies it."""
+    """How many runs have begun. To save a write, the first run is recorded only if it raises. After a crash, the
+    queue's count of the item's claims shows that there was a first run."""
     has_raised: bool = False
     """Whether the latest run has ended in an exception."""
     error: str | None = None

@@ -1,6 +1,8 @@
 """Starts and stops a consumer with its Serve replica, by wrapping two of its methods (docs/internals/adr/0042).
 
-Serve's adapter interface is not enough for this. Serve starts an adapter before `reconfigure` has run, and never checks
+The *consumer* is the thread that takes tasks from the store's queue and runs them (consumer.py).
+
+Serve's adapter interface is not enough here. Serve starts an adapter before `reconfigure` has run, and never checks
 the adapter's health. It stops the adapter with a call that blocks the event loop on which the async handlers run.
 
 However, Serve calls `check_health` once the replica is configured, and then every few seconds. It also awaits `__del__`
@@ -46,7 +48,7 @@ def attach(instance: Any, consumer: Consumer, loop: asyncio.AbstractEventLoop | 
         check_consumer()
 
     def check_health() -> Awaitable[None] | None:
-        if not inspect.isawaitable(checking := own_check()):
+        if not inspect.isawaitable(checking := own_check()):  # an ordinary sync method, which has now passed
             check_consumer()
         elif loop is None or threading.current_thread() is loop_thread:  # `async def` behind a plain decorator
             return finish_check(checking)

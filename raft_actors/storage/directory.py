@@ -95,11 +95,11 @@ class DataDirectory:
 
     def create(self, name: str) -> int:
         """Creates a file, from the reserve if the disk is full. Raises OSError."""
-        return self.reserve.backing(lambda: self.open(name, CREATE_NEW), 0)
+        return self.reserve.retry_if_full(lambda: self.open(name, CREATE_NEW), 0)
 
     def write(self, descriptor: int, data: bytes | memoryview, offset: int) -> None:
         """Writes all of `data` without a sync, from the reserve if the disk is full. Raises OSError."""
-        self.reserve.backing(lambda: write_all(self.files, descriptor, data, offset), len(data))
+        self.reserve.retry_if_full(lambda: write_all(self.files, descriptor, data, offset), len(data))
 
     def is_in_place(self) -> bool:
         """Whether the directory is still at its path: it may have been removed or replaced. Raises OSError."""

@@ -69,7 +69,7 @@ def member_path(data_dir: str | None, group: str, member_id: MemberId) -> str:
     return os.path.join(os.path.abspath(os.path.expandvars(os.path.expanduser(root))), group, str(member_id))
 
 
-def root_without(variables: Mapping[str, str], data_dir: str | None) -> str | None:
+def expand_root(variables: Mapping[str, str], data_dir: str | None) -> str | None:
     """Returns the data root with `variables` expanded, for processes that lack them. Each node expands the rest."""
     root = variables.get(HOME_VARIABLE) if data_dir is None else data_dir
     return root and _VARIABLE.sub(lambda found: variables.get(found[1].strip("{}"), found[0]), root)

@@ -17,10 +17,11 @@ from raft_actors.storage.files import Files
 T = TypeVar("T")
 
 RESERVE_BYTES_MAX: Final = 32 * 1024 * 1024
-RESERVE_SHARE: Final = 16
-SNAPSHOT_LEAVES_SHARE: Final = 8
+RESERVE_DIVISOR: Final = 16
+"""The reserve takes at most 1/16 of the disk."""
+SNAPSHOT_LEAVES_DIVISOR: Final = 8
 """A snapshot leaves an eighth of the reserve to the log."""
-MARGIN_SHARE: Final = 64
+MARGIN_DIVISOR: Final = 64
 """A refill leaves 1/64 of a reserve free: the file system needs some blocks for its own records."""
 STEP_BYTES: Final = 1024
 """The least space that a write frees from the reserve. It is small, because the other program takes any excess."""
@@ -29,7 +30,7 @@ _NO_SPACE: Final = (errno.ENOSPC, errno.EDQUOT)
 
 def reserve_of(total_bytes: int) -> int:
     """Returns the size of the reserve on a disk of this size."""
-    return min(RESERVE_BYTES_MAX, total_bytes // RESERVE_SHARE)
+    return min(RESERVE_BYTES_MAX, total_bytes // RESERVE_DIVISOR)
 
 
 class Reserve:
@@ -48,7 +49,7 @@ class Reserve:
         with self._lock:
             space = self._files.space(self._directory)
             full_bytes = reserve_of(space.total)
-            size_bytes = min(full_bytes, self.held_bytes + space.free - full_bytes // MARGIN_SHARE)
+            size_bytes = min(full_bytes, self.held_bytes + space.free - full_bytes // MARGIN_DIVISOR)
             if size_bytes <= self.held_bytes:
                 return True
             try:
@@ -57,11 +58,12 @@ class Reserve:
                 self._files.allocate(self._descriptor, size_bytes)
             except (AttributeError, OSError) as rejection:  # where Python or the file system lacks a call: no reserve
                 self._shrink(self.held_bytes)
+                # Any failure other than a lack of space returns True, because the disk may still take writes.
                 return not (isinstance(rejection, OSError) and rejection.errno in _NO_SPACE)
             self.held_bytes = size_bytes
             return True
 
-    def backing(self, write: Callable[[], T], size_bytes: int) -> T:
+    def retry_if_full(self, write: Callable[[], T], size_bytes: int) -> T:
         """Calls `write`. While it finds the disk full, frees `size_bytes` of the reserve and calls it again.
 
         `write` must be safe to repeat, so it must not sync (hazards.md#readable-not-durable). Raises its OSError.

@@ -56,7 +56,7 @@ from raft_actors.storage.records import (
     read_name,
     reject_other_format,
 )
-from raft_actors.storage.reserve import SNAPSHOT_LEAVES_SHARE, reserve_of
+from raft_actors.storage.reserve import SNAPSHOT_LEAVES_DIVISOR, reserve_of
 
 HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
 """Longest header: two configurations of at most 65,535 members of 21 bytes, the genesis's and its own, and settings."""
@@ -277,7 +277,7 @@ class SnapshotWriter(RecordsWriter):
         assert self._descriptor is not None, "this snapshot is written, abandoned or failed"
         space = self._files.space(self._descriptor)
         left_bytes = space.free + self._directory.reserve.held_bytes - sum(map(len, parts))
-        if left_bytes < reserve_of(space.total) // SNAPSHOT_LEAVES_SHARE:
+        if left_bytes < reserve_of(space.total) // SNAPSHOT_LEAVES_DIVISOR:
             raise OSError(errno.ENOSPC, "the disk is nearly full, and the log needs the rest")
         super()._append(*parts)
 

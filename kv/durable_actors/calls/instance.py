@@ -225,7 +225,7 @@ class DurableInstance:
         """Whether a commit may hold this call, which must then not fail as not done."""
         if self.live is None:
             return self._host.is_restarted()
-        return call.was_sent or (call.id is not None and self.live.committer.find(call.id)[1])
+        return call.may_have_committed_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
     async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
         try:
@@ -303,8 +303,8 @@ def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
     """A call without an id has no record that could show what became of its earlier run."""
     if call.id is None and call.had_committed_part:
         raise interrupted(call.name)
-    if arguments is None or (call.id is None and call.was_sent):
-        raise undone(is_in_doubt=call.was_sent)
+    if arguments is None or (call.id is None and call.may_have_committed_part):
+        raise undone(is_in_doubt=call.may_have_committed_part)
 
 
 def _own_copy(failure: Exception) -> Exception:

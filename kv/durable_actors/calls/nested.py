@@ -1,6 +1,7 @@
 """Code that runs inside a call or as background work: nested methods, `kv.atomic` blocks and `kv.enqueue`.
 
-A nested method is part of whatever has invoked it, and has no commit of its own. Its marks still apply.
+A nested method is part of whatever has invoked it, and has no commit of its own. Its *marks*, such as
+`kv.exclusive`, still apply. *Background work* is code that belongs to no open call, such as a task that outlives one.
 """
 
 from __future__ import annotations

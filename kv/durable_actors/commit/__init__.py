@@ -1,5 +1,7 @@
 """From the changed bytes of a durable object to the store.
 
+A *checkpoint* is all that must be committed before a call may answer. An *instance* is one process of the actor.
+
 - live.py: collects the object's changes, and the calls that made them, into checkpoints.
 - committer.py: the queue of checkpoints, and their commits.
 - records.py: which calls are remembered, so that a repeated call does not run twice.

@@ -3,7 +3,7 @@
 A *checkpoint* holds the changes, call records and queue items that must be committed before a call may answer.
 The safety argument is in docs/internals/adr/0041, rules 4 and 7, and 0053, rules 9 and 10.
 
-The next body does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes
+The next call does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes
 leaves the queue without a commit, all later ones do too, and the committer is closed.
 """
 

@@ -1,5 +1,8 @@
 """The calls that an instance remembers, and when it forgets them or their results.
 
+An *instance* is one process of a durable actor. It stores a *record* of how a call has ended, so that a repeat of the
+call gets the same answer and does not run again.
+
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
 actor's *age*: for how long its instances have run, each up to its last record. So no wall clock is compared, and time
 in which the actor was down does not count.

@@ -2,11 +2,14 @@
 
 1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
 2. One commit writes a marker, with the queue items. From here on the change has taken effect.
-3. Each value moves to its place, the listed keys are removed, and then the marker is. None of these steps grows the
-   store, so a full store cannot reject one.
+3. Each value moves to its place, the listed keys are removed, and the marker is removed last. None of this grows the
+   store, so a full store cannot reject it.
 
 A start that finds the marker does step 3 before anything else, and otherwise removes what step 1 has left. A reader
 from outside does the same to its own copy of the keys.
+
+The *head* is the key that names the one process which may write the state; `HeadChanged` makes this process load the
+state again. The *manifest* is the key that names the state's class and its key prefixes, or *generations* (layout.py).
 """
 
 from __future__ import annotations
@@ -126,19 +129,21 @@ def _commit_staged(
 ) -> Changes:
     """Steps 1 and 2. Returns the staged keys."""
     removals = [key for key, value in changes.items() if value is MISSING]
-    results = {key: value for key, value in changes.items() if type(value) is Expiring}  # unused until their record is
+    # The results of calls need no staging: nobody reads a result until the record of its call is committed.
+    results = {key: value for key, value in changes.items() if type(value) is Expiring}
+    # The manifest is not staged either: it is written in the same commit as the marker.
     manifest = {key: value for key, value in changes.items() if key == current.keys.manifest}
     values = {key: x for key, x in changes.items() if x is not MISSING and key not in results and key not in manifest}
     staged = area.stage(values, removals)
     *steps, last = list(in_steps({**results, **staged}.items())) or [{}]
-    # In a full store these first removals pay for the lists.
-    freed = dict.fromkeys(islice(removals, max(0, COMMIT_KEYS_MAX - len(last) - len(items))), MISSING)
+    # The marker's commit also removes as many keys as fit. In a full store, that frees space for the lists of removals.
+    early_removals = dict.fromkeys(islice(removals, max(0, COMMIT_KEYS_MAX - len(last) - len(items))), MISSING)
     written: list[str] = []
     try:
         for step in steps:
             current.write(step)
             written += step
-        current.write({**last, **freed, **manifest, area.marker: True}, items)
+        current.write({**last, **early_removals, **manifest, area.marker: True}, items)
     except OUTAGES:  # nothing more is written before the next load, which removes the staged keys
         raise
     except OperationError:
@@ -159,7 +164,7 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
 
 
 def _try_write(current: CurrentInstance, step: Changes, outage: OutageWait) -> bool:
-    """Makes one commit of step 3. The change has taken effect, so no failure may call it not done."""
+    """Makes one commit of step 3. The change has already taken effect, so no error may report "not done"."""
     try:
         current.write(step)
     except OUTAGES as failure:

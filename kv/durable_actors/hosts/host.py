@@ -1,4 +1,4 @@
-"""What an instance needs of the process that it runs in, and the answers for an object that is no Ray actor."""
+"""`Host`: what a durable object needs from its process. Also the implementation for an object outside Ray."""
 
 from __future__ import annotations
 

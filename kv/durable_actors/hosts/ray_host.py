@@ -1,4 +1,8 @@
-"""All that durable actors know of Ray: an actor's identity, a call's id, references, and two ways to end."""
+"""Everything that durable actors need from Ray, including the `Host` (host.py) of a Ray actor.
+
+It provides the actor's identity and each call's id, resolves object references and actor handles, and restarts or ends
+the actor.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,16 @@
 """A call of a durable actor (`ActorCall`), and its *ending*: the result or exception of the method's body.
 
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots. The flags of a
+call follow its lifecycle:
+
+1. The call arrives (`is_open`), and its body begins (`has_run`).
+2. A snapshot finds changes that the call has made (`has_changed`).
+3. Their commit succeeds (`is_committed`), is rejected (`failure`), or has an unknown outcome (`is_in_doubt`).
+4. After a failed commit, the user's object is rebuilt from the store. A call that was not at fault starts over on the
+   new object (`next_run`, `is_rerun`).
+
+An async call can pass through steps 2 and 3 several times, so a commit may hold only a *part* of its changes.
+
 An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
 with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
 """
@@ -33,7 +44,7 @@ class ActorCall:
 
     name: str
     id: str | None = None
-    """None: the call cannot be repeated, so it needs no record."""
+    """Identifies the repeats of this call. None: the call cannot be repeated, so its ending is not stored."""
     arguments: str | None = None
     """The fingerprint of the arguments of a `once` call."""
     is_background: bool = False
@@ -44,7 +55,7 @@ class ActorCall:
     has_changed: bool = False
     """Whether a snapshot or a queue item holds a part of the call."""
     is_committed: bool = False
-    """Whether a commit holds a part of the call, or the record that it has found."""
+    """Whether a part of the call is committed. For a repeat: whether the first run's stored ending is committed."""
     is_in_doubt: bool = False
     """Whether a commit with a part of the call has an unknown outcome."""
     failure: Exception | None = None
@@ -52,17 +63,17 @@ class ActorCall:
     is_duplicate: bool = False
     """Whether it arrived while a call with its id was open."""
     may_share: bool = False
-    """Whether the call may share a snapshot with other calls. Such a call can run again, and then does not share."""
+    """Whether one snapshot may cover both this call and others (sharing.py). Never true for a rerun."""
     has_shared: bool = False
     """Whether no snapshot divides the call's changes from those of another call."""
     is_rerun: bool = False
     had_committed_part: bool = False
     """Whether a commit has held a part of an earlier run."""
-    was_sent: bool = False
+    may_have_committed_part: bool = False
     """Whether a commit may have held a part of an earlier run."""
 
     def next_run(self) -> ActorCall:
-        """Returns the same call for the next object, after this run's object was discarded."""
+        """Returns a new run of this call, for the object that was rebuilt from the store."""
         return ActorCall(
             self.name,
             self.id,
@@ -70,7 +81,7 @@ class ActorCall:
             is_duplicate=self.is_duplicate,
             is_rerun=True,
             had_committed_part=self.had_committed_part or self.is_committed,
-            was_sent=self.was_sent or self.is_committed or self.is_in_doubt,
+            may_have_committed_part=self.may_have_committed_part or self.is_committed or self.is_in_doubt,
         )
 
 

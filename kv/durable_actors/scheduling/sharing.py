@@ -1,5 +1,7 @@
 """Which overlapping calls share one snapshot (docs/internals/adr/0054).
 
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
+
 A snapshot of 2,000 dataclasses takes longer than all the rest of a call. But a call that ends while a commit is in
 flight has to wait for the next commit anyway. So such a call leaves its snapshot for later, and one snapshot serves all
 calls that have ended by then.

@@ -1,4 +1,8 @@
-"""Makes a stored state fit the class that starts with it: its version, its migration, and new attributes."""
+"""Makes a stored state fit the class that starts with it: its version, its migration, and new attributes.
+
+`require_compatible` first checks the *manifest*, the key that names the state's class and version. `fit` then migrates
+the saved attributes if necessary, and combines them with those that `__init__` has just created.
+"""
 
 from __future__ import annotations
 

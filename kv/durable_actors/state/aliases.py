@@ -10,6 +10,8 @@ is treated as an alias, which is correct but costs time at every snapshot.
 
 Code has to use an entry in order to share anything with that entry. So only the entries that the snapshot compares
 anyway are examined, and no table is scanned.
+
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
 """
 
 from __future__ import annotations

@@ -1,5 +1,7 @@
 """Which entries of a table have changed since the last snapshot (hazards.md#unseen-change).
 
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
+
 No call may scan a table, so a snapshot compares only the entries that code can have changed:
 
 - those that were taken from the table or assigned since the last snapshot;

@@ -1,5 +1,7 @@
 """What has changed in an object's attributes since the last snapshot, and the attributes of a stored snapshot.
 
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
+
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
 pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
 first, so that a change of a small one does not shift these numbers in a large one.

@@ -25,7 +25,8 @@ class Rounds:
             self._goal_index, self._began_s = commit_index, self._context.clock()
 
     def current_at_s(self, status: UploadStatus, commit_index: int, now_s: float) -> float:
-        """Returns the new `UploadStatus.current_at_s`. `commit_index` was read at `now_s`."""
+        """Returns the latest time up to which all commits are known to be flushed. `commit_index` was read at
+        `now_s`."""
         if status.flushed_index >= commit_index:
             return now_s
         if status.flushed_index >= self._goal_index > 0:

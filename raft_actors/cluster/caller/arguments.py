@@ -2,6 +2,14 @@
 
 For example, `record_dir="runs"` becomes an absolute path, and a `restore_point` in local time becomes UTC. An argument
 that needs no conversion is not named here: it goes to the field of its name (cluster/options.py).
+
+The code selects arguments by these lists of names:
+
+    PARAMETERS          all that `start` passes on to the options
+    ARCHIVE_PARAMETERS  those that become `GroupOptions.archive`, such as `storage_path`
+    ARCHIVE_SETTINGS    those of them that the archive itself stores, such as `retain_s`
+    ONE_START           the options that affect only the call of `start` that gives them
+    LASTING             the options that a running group keeps
 """
 
 from __future__ import annotations
@@ -18,7 +26,7 @@ from raft_actors.cluster.options import ARCHIVE_PARAMETERS, LASTING, ONE_START, 
 from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import inherited_environment
-from raft_actors.storage.inspection import root_without
+from raft_actors.storage.inspection import expand_root
 
 
 def shared_arguments(variables: Mapping[str, Any]) -> dict[str, Any]:
@@ -55,7 +63,8 @@ def binding_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def options_of_running(running: Mapping[str, Any], **others: Any) -> GroupOptions:
-    """Reverses `GroupOptions.public`, to start a group again with its options. `others` are its name and its code."""
+    """Reverses `GroupOptions.public`, to start a group again with its options. `others` are the remaining fields, such
+    as the group's name and its state machine."""
     placement = running["placement"]
     if placement is not None and len(placement) != running["members"]:
         placement = None  # the membership changed since the start, so the placement no longer fits
@@ -107,7 +116,9 @@ def _storage_options_of_each(arguments: Mapping[str, Any]) -> tuple[Mapping[str,
         for path in (arguments.get("storage_path"), arguments.get("restore_from"))
     )
     options = arguments.get("storage_options")
-    return options if own_is_bucket or not source_is_bucket else None, options if source_is_bucket else None
+    own_options = options if own_is_bucket or not source_is_bucket else None
+    source_options = options if source_is_bucket else None
+    return own_options, source_options
 
 
 def _point_text(point: RestorePoint | None) -> str | None:
@@ -139,4 +150,4 @@ def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None
         for environment in (inherited_environment(), runtime_env or {})
         for name, value in (environment.get("env_vars") or {}).items()
     }
-    return root_without(variables, data_dir)
+    return expand_root(variables, data_dir)

@@ -27,7 +27,7 @@ ROUND_S: Final = 30.0
 expires soon and the members accept writes again, however long the shutdown's timeout was."""
 CLOSED_S: Final = 60.0
 """Seconds after the end of a round for which the members still reject writes. A shutdown stops them much sooner."""
-ANSWER_S: Final = 1.0
+ERROR_GRACE_S: Final = 1.0
 """Extra seconds to wait after the deadline for the leader's error, which explains why the flush failed."""
 POLL_S: Final = 0.05
 
@@ -59,9 +59,11 @@ def end_archive(
 
 
 def _round(peers: Mapping[MemberId, Any], timeout_s: float, verifies: bool) -> None:
+    """Asks every peer, since any may be the leader, and asks again until one has ended the archive. After the deadline
+    no request is sent, and those in flight (`asked`) get `ERROR_GRACE_S` to answer."""
     deadline_s = time.monotonic() + timeout_s
     asked: dict[Any, MemberId] = {}
-    while (left_s := deadline_s - time.monotonic()) > -ANSWER_S and (asked or left_s > 0):
+    while (left_s := deadline_s - time.monotonic()) > -ERROR_GRACE_S and (asked or left_s > 0):
         for member_id in set(peers).difference(asked.values()) if left_s > 0 else ():
             if (ref := begin(peers[member_id], "end_archive", left_s, left_s + CLOSED_S, verifies)) is not None:
                 asked[ref] = member_id

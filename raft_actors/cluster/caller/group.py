@@ -663,7 +663,7 @@ def _with_memory_kills(group: str, rows: Sequence[MemberStatus]) -> tuple[Member
 
 
 def _status_rows(answers: Sequence[MemberAnswers], progress: StartProgress | None) -> tuple[MemberStatus, ...]:
-    rows = with_the_missing([status_of(row) for row in answers], {} if progress is None else waited_for(progress))
+    rows = with_missing_members([status_of(row) for row in answers], {} if progress is None else waited_for(progress))
     if progress is None:
         return rows
     serving = {row.member_id for row in answers if row.server is not None and row.server["attached"]}
@@ -707,7 +707,7 @@ def status_of(row: MemberAnswers) -> MemberStatus:
     )
 
 
-def with_the_missing(statuses: Sequence[MemberStatus], waited_for: Mapping[int, str]) -> tuple[MemberStatus, ...]:
+def with_missing_members(statuses: Sequence[MemberStatus], waited_for: Mapping[int, str]) -> tuple[MemberStatus, ...]:
     """Adds a row for each expected member that has no actor, and returns all rows sorted by member id.
 
     A member is expected if it is a voter or if the keeper waits for it. It can lack actors because its node is gone,

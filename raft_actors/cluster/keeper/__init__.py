@@ -1,7 +1,13 @@
 """Runs in the keeper, the one actor per group that bootstraps the group, and creates and replaces its members.
 
-Never:  imports from caller/.
-See also: its rules and decisions (machine.py, plan.py), the loop that executes them (supervisor.py).
+The keeper repeats one *check*: it lists the members' actors, asks each member for its state, and corrects what differs
+from the configuration in the Raft log. Read the files in this order:
+
+- actor.py is the Ray actor, and supervisor.py is its loop.
+- machine.py and stages/ decide how to start the group, and where to recreate a member that still has its data.
+- reconciler.py adds and removes members, as plan.py and repairs.py decide.
+
+This folder imports nothing from caller/, which runs in the user's process.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
-"""What the keeper's state machine asks its shell to do.
+"""The *actions* that the keeper can take, such as creating a member's actors or searching the nodes for data.
 
-See also: the function that returns the actions (machine.py), the shell that executes them (supervisor.py).
+The state machine (machine.py) does no I/O. It returns these values, and the keeper's loop (supervisor.py) executes
+them.
 
 Each docstring names the observation that the action results in (observations.py). All other actions result in
 `ActionsDone`.

@@ -1,8 +1,12 @@
 """The keeper is the actor that supervises a group. It bootstraps a new group exactly once, creates each member on the
 node that has the member's data, and recreates members whose actors are gone.
 
-Never:  durable state of its own, except its records (records.py). The members' logs are the source of truth, so
-        the keeper may crash and restart at any time. Nor a decision: machine.py decides, and supervisor.py executes.
+This file makes the keeper's loop (supervisor.py) a Ray actor. The constructor starts the loop in a thread, `stop` ends
+the loop, and the group's shutdown then kills the actor. On request the keeper also creates *relays*: actors that
+forward the requests of one node's clients (relays.py).
+
+The keeper may crash and restart at any time, because the members' logs are the source of truth. It stores only a few
+facts of its own, on Ray's head node (records.py).
 
 The keeper also serves as the mutex for starting a group. If several processes call `start` at once, each tries to
 create the keeper as a named actor, and Ray gives the name to only one actor. That actor's arguments become the group's
@@ -76,6 +80,7 @@ class Keeper(Supervisor):
         public["settings"] = None if state.settings is None else state.settings.hex()
         public["has_own_packages"] = bool(inherited_environment().keys() - {"env_vars"})
         public["likely_leader"] = self._reconciler.leader
+        # True means that nobody should wait for the recorder any longer: it exists, or is no longer expected.
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s
         return public
 

@@ -1,6 +1,7 @@
 """Checks a start before any member is created, so that a rejected start leaves no member running. Does no I/O.
 
-See also: inspecting nodes (nodes.py), creating members (machine.py), failures of existing members (plan.py).
+For example, a start is rejected if its options contradict the stored data, or if its nodes cannot run a member.
+stages/admitting.py gathers the facts, and these functions judge them and word the errors.
 """
 
 from __future__ import annotations

@@ -1,12 +1,14 @@
 """The keeper's part in starting a group that has a `storage_path` or `restore_from` (docs/internals/adr/0039).
 
+The *archive* is the group's log and snapshots in a bucket. A *generation* is all that one owner writes to the archive.
+
 Before any member exists, the keeper compares the data directories on the nodes with the archive. It then resumes the
 local data, restores the archive, or creates an empty group. To write to the archive, the start acquires ownership of
 it, which begins a new generation.
 
-Never:  a call to the bucket, because the keeper's node may lack the credentials or the mount. The restorer makes
-        those calls on a member's node. Nor a decision while any member has an actor: the group is running then, and its
-        own keeper would supersede it.
+The keeper never calls the bucket, because its node may lack the credentials or the mount. The *restorer*, an actor on a
+member's node, makes those calls (cluster/restore). Nothing is decided while any member has an actor: the group is
+running then, and its own keeper would take the archive away from it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The keeper's decisions, as one function from a state and an observation to the next state and actions.
 
-Never:  I/O, a clock or a call to Ray. The shell (supervisor.py) executes the actions and reports what it has observed.
-        Adding and removing members is in reconciler.py.
-See also: the phases, the transitions and the safety argument (docs/internals/adr/0049).
+The keeper's loop (supervisor.py) calls `step`, executes the returned actions, and passes their result to `step` as the
+next observation. So this code needs no I/O, clock or Ray. docs/internals/adr/0049 has the transitions and the safety
+argument. Adding and removing members is left to reconciler.py.
 
 The keeper works in *checks*. A check begins by listing the actors and asking the members, and derives everything else
 from their answers, so the keeper may crash before or after any action. The keeper follows these rules:

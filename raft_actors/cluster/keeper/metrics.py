@@ -1,6 +1,6 @@
 """Exports a group's metrics, which Prometheus scrapes from Ray's nodes.
 
-See also: the members take the measurements, for `status`; alert rules and dashboards are in docs/monitoring.
+The members take the measurements, and report them in `status`. docs/monitoring has alert rules and dashboards.
 
 The keeper exports the metrics of all members. So a restarted member continues its time series, and a member only has to
 answer an occasional status request. A restarted keeper begins new series, so queries should sum by group and member.

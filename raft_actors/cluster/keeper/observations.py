@@ -1,6 +1,7 @@
 """What the keeper's state machine learns about the world. Each observation is the result of one action.
 
-See also: the actions that cause them (actions.py), the function that consumes them (machine.py).
+The keeper's loop (supervisor.py) executes an action (actions.py), and passes the result to `machine.step` as one of
+these values. For example, listing the members' actors results in `ActorsListed`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Decides the keeper's next steps: how to create a group, and how to make the running members match the log.
 
-Never:  side effects or Ray calls. Other modules take the steps (supervisor.py, reconciler.py), request changes
-        (caller/membership.py) and choose nodes (placement.py).
+These functions have no side effects: supervisor.py and reconciler.py take the steps. A *check* is one pass of the
+keeper's loop (machine.py). A *slot* is a member's number in the configuration, and is *empty* while it has no data
+directory. A *learner* receives the log, but does not vote yet.
 
 The log is the source of truth (docs/internals/adr/0013). An empty slot needs a member, a learner should become a voter,
 and no member should run on a directory that the configuration does not list.

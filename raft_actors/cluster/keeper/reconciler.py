@@ -1,8 +1,17 @@
 """The part of the keeper that adds and removes members, following the configuration that the leader confirms.
 
-Never:  creating a new group, or recreating the actors of existing members (machine.py); state that matters for safety,
-        because the keeper may restart and forget it.
-See also: which steps are due (plan.py), which members move and where they go (repairs.py).
+A *slot* is a member's number in the configuration, and is *empty* while it has no data directory. A *peer* is the actor
+that runs Raft for a member. Each pass of the keeper's loop (a *check*) ends with `reconcile`, which does this:
+
+1. From the peers' answers (`descriptions`), it derives where each peer runs (`sites`) and in which state (`seen`).
+2. It asks the leader for the membership (`view`).
+3. repairs.py decides which member moves or is replaced, and on which node. plan.py lists the routine steps, such as
+   filling an empty slot or promoting a learner.
+4. It asks the leader for the most urgent change, and returns to step 2 until no change is due.
+5. It creates and kills actors to match the membership, and chooses the pause before the next check.
+
+Safety depends on nothing that the reconciler remembers, because the keeper may restart at any time. To *quarantine* a
+directory is to rename it, so that its data is kept but no member uses it.
 
 **An empty slot gets an empty directory, and a directory that is in the configuration is never quarantined**
 (docs/internals/adr/0013). To fill a slot on a node, the reconciler takes these steps in order:
@@ -78,7 +87,7 @@ class Reconciler:
         self._actors = ports.actors
         self._ports = ports
         self._nodes: Sequence[RayNode] = ()
-        self._explained: set[int] = set()
+        self._known_indexes: set[int] = set()
         """The indexes of the configurations that this check has observed or created. After anybody else's change, its
         observations are outdated: if this keeper has stalled, a member's id may belong to another member by now."""
         self._node_requests: dict[MemberId, tuple[str | None, float]] = {}
@@ -87,9 +96,9 @@ class Reconciler:
         self._answered: set[MemberId] = set()
         self._is_persistent: dict[MemberId, bool] = {}
         """By slot: whether the disk of its last member that answered outlives its container."""
-        self._where: dict[MemberId, str] = {}
+        self._tried_nodes: dict[MemberId, str] = {}
         """Id of the node last tried for each slot that has no voter yet."""
-        self._rejected: Counter[str] = Counter()
+        self._failures_by_node: Counter[str] = Counter()
         self._liveness = plan.LivenessTracker()
         self._lost: frozenset[DirectoryId] = frozenset()
         self._reports: dict[str, tuple[NodeReport, float]] = {}
@@ -114,7 +123,7 @@ class Reconciler:
 
     def expect(self, member_id: MemberId, node: RayNode) -> None:
         """Notes that the actors for an empty slot are being created on this node."""
-        self._where[member_id] = node.node_id
+        self._tried_nodes[member_id] = node.node_id
 
     def reconcile(
         self,
@@ -136,19 +145,21 @@ class Reconciler:
         }
         is_urgent = any(site.is_draining and descriptions.get(member_id) for member_id, site in sites.items())
         lag_max = options.config.core().promotion_lag_max
-        self._explained = {each["configuration_index"] or 0 for each in descriptions.values() if each is not None}
+        self._known_indexes = {each["configuration_index"] or 0 for each in descriptions.values() if each is not None}
         # One change follows the other at once, because a check takes seconds while a new member starts.
         for _ in range(CHANGES_MAX):
             if (view := self.learn(descriptions)) is None:
                 self.pause_s = BUSY_S if is_urgent else self.pause_s
                 return frozenset()
-            if view.index not in self._explained:
+            if view.index not in self._known_indexes:
                 self.pause_s = BUSY_S
                 return frozenset()
             view = self._liveness.across_leaders(view, int(self._ports.clock.now_s() * 1000))
             self._note_disks(view, descriptions)
-            by_slot = {member.member_id: self._site_of_member(member, sites, seen, gone) for member in view.members}
-            decision = self._decide(view, {**sites, **by_slot}, spread_before_recovery)
+            member_sites = {
+                member.member_id: self._site_of_member(member, sites, seen, gone) for member in view.members
+            }
+            decision = self._decide(view, {**sites, **member_sites}, spread_before_recovery)
             steps = plan.next_steps(view, seen, promotion_lag_max=lag_max, lost_before=self._lost)
             if not self._change_next(decision, steps, view):
                 break
@@ -166,7 +177,7 @@ class Reconciler:
             view=view,
             sites=sites,
             nodes=self._nodes,
-            failures=self._rejected,
+            failures=self._failures_by_node,
             requests=self._requests(),
             lost_before=self._lost,
             spread_before_recovery=spread_before_recovery,
@@ -210,7 +221,7 @@ class Reconciler:
             node = next((each for each in self._nodes if each.node_id == description["node_id"]), None)
             address = description["node"]
         elif actor := self._actors.state(member_id) or next(iter(self._actors.misplaced.get(member_id, ())), None):
-            matching = [each for each in self._nodes if takes(each, actor.pin)]
+            matching = [each for each in self._nodes if takes(each, actor.pin)]  # where Ray may place the actor
             node = min(matching, key=lambda each: (each.node_id != actor.node_id, each.draining), default=None)
             address = node_of(actor, {})
         address = address if node is None else node.address
@@ -223,7 +234,7 @@ class Reconciler:
         for member in view.members:
             description = descriptions.get(member.member_id)
             if description is not None and member.directory_id and description["directory_id"] == member.directory_id:
-                known[member.member_id] = description["goes_with"] is None
+                known[member.member_id] = description["goes_with"] is None  # no container or pod takes the data with it
         known = {target: known[source] for source, target in view.moves if source in known} | known
         self._is_persistent = {
             member.member_id: known[member.member_id] for member in view.members if member.member_id in known
@@ -265,7 +276,8 @@ class Reconciler:
             state=state,
             directory_id=None if description is None else description["directory_id"],
             for_s=now_s - since_s,
-            answered=member_id in self._answered or member_id not in self._where,
+            # Only a peer that this keeper is starting counts as one that has yet to give its first answer.
+            answered=member_id in self._answered or member_id not in self._tried_nodes,
             in_the_way=site.is_draining or self._is_in_the_way(member_id, description),
         )
 
@@ -284,7 +296,7 @@ class Reconciler:
         """Whether Ray has moved the peer to a node that took over a dead node's address. The keeper has not chosen that
         node: it may have another member, or the wrong kind of disk."""
         actor = self._actors.state(member_id)
-        earlier = {self._where.get(member_id), *(() if actor is None else actor.ran_on)}
+        earlier = {self._tried_nodes.get(member_id), *(() if actor is None else actor.ran_on)}
         return not earlier <= {None, *(node.node_id for node in self._nodes)}
 
     def _requests(self) -> dict[MemberId, str | None]:
@@ -352,7 +364,7 @@ class Reconciler:
     ) -> None:
         for member in view.members:
             if member.voter:  # the node that was tried has worked
-                self._where.pop(member.member_id, None)
+                self._tried_nodes.pop(member.member_id, None)
         empty = (member.member_id for member in view.members if member.directory_id is None)
         self.notes = {member_id: self._why_empty(member_id, descriptions.get(member_id)) for member_id in empty}
         has_failed = False
@@ -385,7 +397,7 @@ class Reconciler:
         LOG.info("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
         answer = self._actors.ask(view.leader, partial(ChangeRequested, made_for=view.index, change=change))
         if isinstance(answer, ChangeStarted):
-            self._explained.add(answer.index)
+            self._known_indexes.add(answer.index)
         elif isinstance(answer, ChangeRejected):
             LOG.info("group=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
         return answer
@@ -394,9 +406,9 @@ class Reconciler:
         LOG.warning("group=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
         state, _ = self._states.pop(member_id, (None, 0.0))
         self._answered.discard(member_id)
-        node_id = self._where.pop(member_id, None)
+        node_id = self._tried_nodes.pop(member_id, None)
         if node_id is not None and state is not PeerState.UNINITIALISED:
-            self._rejected[node_id] += 1
+            self._failures_by_node[node_id] += 1
         self._actors.end(member_id)
 
     def _why_homeless(self, member_id: MemberId) -> str:
@@ -421,14 +433,14 @@ class Reconciler:
             (report,) = self._survey([node])
             why, found = report.problem, report.found
         if why is not None:
-            self._rejected[node.node_id] += 1
+            self._failures_by_node[node.node_id] += 1
             self.notes[member_id] = why
             return
         existing = next((each for each in found if each.member_id == member_id), None)
         try:
             is_free = existing is None or existing.empty or self._quarantine(node, existing, descriptions)
         except (RayError, OSError):  # for example, the disk has become read-only: try another node next time
-            self._rejected[node.node_id] += 1
+            self._failures_by_node[node.node_id] += 1
             raise
         if is_free:
             self.expect(member_id, node)

@@ -1,6 +1,5 @@
-"""What Ray's head stores for a keeper: that its start is complete, its recovery, cluster and settings (ADR 51).
-
-See also: when a recovery begins (recovery.py).
+"""The few facts that a keeper stores on Ray's head node: whether its start is complete, the progress of a recovery,
+and the group's cluster id and settings (docs/internals/adr/0051).
 
 Ray restarts a keeper with its original arguments. The records add what a restarted keeper cannot learn from the members
 if none of them is running. They are stored where Ray stores the arguments, and they name the keeper or its start, so a

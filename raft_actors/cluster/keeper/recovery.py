@@ -1,6 +1,8 @@
 """Decides when the keeper recovers a group whose majority is lost (docs/internals/adr/0051). Does no I/O.
 
-See also: the steps of a recovery (stages/recovering.py), the choice of its source (archive/starting.py).
+A *recovery* kills what is left of a group that has lost its majority, and starts the group again. For example, the
+nodes of two of three members die. `lost_majority` names the two voters, and `reason_to_begin` says when to stop waiting
+for their nodes. stages/recovering.py then takes the steps, and archive/starting.py chooses the data to continue from.
 """
 
 from __future__ import annotations

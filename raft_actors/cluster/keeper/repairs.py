@@ -1,10 +1,25 @@
 """Decides how a running group follows its nodes: which member moves or is replaced, and where a new member goes.
 
-Never:  side effects, a clock or Ray calls. reconciler.py gathers the `Situation`, and executes the `RepairPlan`.
-See also: filling an empty slot and promoting its learner (plan.py), the reasons (docs/internals/adr/0050).
+In each pass of the keeper's loop (a *check*), reconciler.py gathers a `Situation`, calls `decide`, and executes the
+`RepairPlan`. `decide` has no side effects. It chooses a node (a *home*) for each new member, and then picks the first
+repair that `_repairs` yields. docs/internals/adr/0050 gives the reasons for the rules.
 
 For example, Ray drains the node of member 2. The keeper adds the empty slot 3 as the *target* of a *move* whose
 *source* is slot 2. It fills slot 3 on a free machine, promotes the learner there, and then removes member 2.
+
+A member can be several of these at once:
+
+    draining    Ray has announced that the member's machine will stop
+    gone        its node is dead, and its directory is on no live node
+    doomed      draining or gone
+    stopped     doomed, and already silent
+    staying     a voter that answers and is not doomed
+    lost        a voter that has been silent for long enough to be replaced
+    expendable  a doomed voter that may be removed at once, so that the staying voters become a majority
+    leaving     a draining voter that should stop now, without waiting for a successor
+
+The *spread* is the number of machines that the members are on. `target_spread` in the log is the spread to restore. It
+is 0 while there is none to restore: before the first repair, and again once the group is whole.
 
 Every repair is one ordinary membership change. A majority commits it, and the leader accepts it only under the
 configuration that it was decided for. So no repair can lose an acknowledged write, even if the `Situation` is outdated.
@@ -301,7 +316,8 @@ class _Planner:
             return is_late or not self._has_successor(member_id)
         if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
             return True
-        # The group needs this vote to commit the moves and removals of all members on draining nodes.
+        # While a removal or a move off a draining node is possible, the group needs this vote to commit it. So the
+        # member leaves only if neither is possible.
         return not self._expendable() and not any(self._has_successor(member.member_id) for member in self._draining)
 
     # -- choosing nodes -----------------------------------------------------------------------------------------------

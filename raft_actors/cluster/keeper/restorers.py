@@ -1,4 +1,9 @@
-"""The keeper's port (ports.py) to the processes that use the bucket on its behalf: restorers and probes."""
+"""The Ray calls with which the keeper starts restorers and probes, and waits for their results.
+
+A *restorer* is an actor that reads the archive and writes a member's data directory. A *probe* is a task that tests a
+node's access to the bucket. Both run on members' nodes (cluster/restore). The simulation replaces this class
+(ports.py).
+"""
 
 from __future__ import annotations
 

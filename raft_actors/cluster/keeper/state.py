@@ -1,6 +1,9 @@
 """The immutable state of the keeper's state machine (docs/internals/adr/0049).
 
-Never:  anything that must survive a crash. A keeper that Ray has restarted begins with `KeeperState(options=options)`.
+`machine.step` takes a `KeeperState` and returns the next one. A *check* is one pass of the keeper's loop (machine.py).
+The `Stage` says which result the current check is waiting for.
+
+Nothing here survives a crash: a keeper that Ray has restarted begins with `KeeperState(options=options)`.
 """
 
 from __future__ import annotations

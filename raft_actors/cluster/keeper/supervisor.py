@@ -1,7 +1,10 @@
 """The keeper's loop: runs one check after the other, and executes the actions of the state machine (machine.py).
 
-Never:  a decision, or a call to Ray or to a clock except through the ports (ports.py). So the simulation runs this
-        file unchanged. actor.py makes it a Ray actor.
+In one *check*, the supervisor calls `machine.step`, executes the returned actions, and passes their result back, until
+the state machine is idle. It then pauses until the next check is due, or Ray begins to drain a node.
+
+The state machine makes the decisions. Ray and the clock are reached only through replaceable objects (ports.py), so the
+simulation runs this file unchanged. actor.py makes it a Ray actor.
 """
 
 from __future__ import annotations

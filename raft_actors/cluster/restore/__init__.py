@@ -1,9 +1,9 @@
 """Runs in the restorer, the short-lived actor that writes a new cluster's first data directory on that member's node.
 
-Never:  imports from keeper/ or caller/.
-
 The keeper creates a restorer (restorer.py) for a start with an archive. A caller creates one for a backup or a member's
 old data. The probes of a `storage_path` (probing.py) run as tasks on the members' nodes.
+
+This folder imports nothing from keeper/ or caller/, which run in other processes.
 """
 
 from __future__ import annotations

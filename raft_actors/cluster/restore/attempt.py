@@ -1,4 +1,8 @@
-"""One attempt at a restore: what it is doing now, whether it was abandoned, and its retries during a bucket outage."""
+"""One attempt at a restore: what it is doing now, whether it was abandoned, and its retries during a bucket outage.
+
+A step of the restorer (restorer.py) can block for long, for example in a download. Through `RestoreAttempt`, another
+thread reads the step's progress, or tells the step to give up.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 In a recovery, the member's old directory is the source and occupies that place, so it is quarantined before the rename.
 raft_actors/storage/restoring.py writes the files.
+
+To *quarantine* a directory is to rename it, so that its data is kept but no member uses it.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Acquires and holds ownership of the group's own archive (its `storage_path`) while a start or a restore runs.
 
+The *archive* is the group's log and snapshots in a bucket. Only its current *owner*, one start of the group, may write
+there, and the owner's heartbeats show other starts that it is alive. A *generation* is all that one owner writes to the
+archive.
+
 The order is `preview`, `acquire_ownership`, `begin_generation`. archive/starting.py makes the decisions; this file adds
 the waiting, the retries and the heartbeat thread.
 """

@@ -1,5 +1,6 @@
 """Checks that the members' nodes can use a `storage_path`, by running the probe (archive/probes.py) on those nodes.
 
+The *probe* tests that these nodes see the same bucket, and that create-if-absent works there.
 No other node needs access to the `storage_path`.
 """
 

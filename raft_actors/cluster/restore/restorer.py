@@ -1,5 +1,8 @@
 """The restorer: the actor that begins a generation and writes its first data directory (docs/internals/adr/0051).
 
+The *archive* is the group's log and snapshots in a bucket. Only its current *owner*, one start of the group, may write
+there. A *generation* is all that one owner writes to the archive.
+
 Every restore takes the same steps, and `Restorer` lists them in this order:
 
 1. Choose the source: an archive, a backup, or a member's old directory (sources.py).

@@ -1,7 +1,7 @@
 """Reads each source of a restore as a `RestoreSource`: the archive, a backup, or a member's old directory.
 
-See also: the steps that are the same for all sources (restorer.py), the layout of the directory that they write
-          (raft_actors/storage/restoring.py).
+The later steps of a restore (restorer.py) are therefore the same for all three. The *archive* is the group's log and
+snapshots in a bucket.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ from rich.console import Console
 
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.core.types import MemberId
-from raft_actors.kv.cli.top import STATE_FROM, Sample, _screen, headline, members, quantile
+from raft_actors.kv.cli.top import FIRST_GAUGE_INDEX, Sample, _screen, headline, members, quantile
 from raft_actors.process import BOUNDS_S, RequestTimes
 
 
@@ -35,7 +35,7 @@ def test_rates_and_latencies_cover_the_time_between_the_samples() -> None:
     assert head["writes_per_s"] == 250
     assert 1 < head["writes_p50_ms"] < head["writes_p99_ms"] <= 2.5
     assert head["reads_p50_ms"] is None
-    assert list(head)[STATE_FROM:] == ["keys"]
+    assert list(head)[FIRST_GAUGE_INDEX:] == ["keys"]
     first, second = members(before, now)
     assert (first["cpu_%"], first["fsync_ms"], first["behind"]) == (50, 5.0, 4)
     assert "fsync_ms" not in second

@@ -24,7 +24,7 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.network import actors as connection
 from raft_actors.network.actors import create_or_find, in_fragments
 from raft_actors.peer.actor import peer_actor_options
-from raft_actors.storage.inspection import root_without
+from raft_actors.storage.inspection import expand_root
 from tests.unit.cluster.options import options_of
 
 
@@ -130,7 +130,7 @@ def test_an_environment_that_ray_takes_for_no_actor_is_rejected_at_once(runtime_
 def test_a_data_dir_means_the_same_without_the_jobs_variables(
     data_dir: str | None, variables: dict[str, str], root: str | None
 ) -> None:
-    assert root_without(variables, data_dir) == root
+    assert expand_root(variables, data_dir) == root
 
 
 def test_what_looks_for_data_has_its_nodes_variables(monkeypatch: pytest.MonkeyPatch) -> None:

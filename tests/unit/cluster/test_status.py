@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors.cluster.actors import node_of
-from raft_actors.cluster.caller.group import MemberStatus, with_the_missing
+from raft_actors.cluster.caller.group import MemberStatus, with_missing_members
 from raft_actors.cluster.caller.lifecycle import how_far
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.nodes import ActorState, pin_to_address, pin_to_labels
@@ -14,7 +14,7 @@ def runs(member: int, *voters: int, term: int = 3, commit: int = 9) -> MemberSta
 
 
 def states(*said: MemberStatus) -> dict[int, str]:
-    return {status.id: status.state for status in with_the_missing(said, {})}
+    return {status.id: status.state for status in with_missing_members(said, {})}
 
 
 def test_who_votes_and_has_no_actors_is_in_the_table() -> None:
@@ -32,18 +32,18 @@ def test_nobody_is_missed_where_nobody_says_who_votes() -> None:
 
 def test_whom_the_keeper_waits_for_is_in_the_table_with_its_reason_though_nobody_runs() -> None:
     """A start that ended with `StartTimeout` continues, and a status says for what."""
-    (status,) = with_the_missing([], {0: "its data is not whole"})
+    (status,) = with_missing_members([], {0: "its data is not whole"})
     assert (status.id, status.state, status.error) == (0, "unreachable", "its data is not whole")
 
 
 def test_who_says_something_is_believed_and_not_what_the_keeper_last_saw() -> None:
-    assert [status.error for status in with_the_missing([runs(0, 0)], {0: "it does not answer"})] == [None]
+    assert [status.error for status in with_missing_members([runs(0, 0)], {0: "it does not answer"})] == [None]
 
 
 def test_who_says_nothing_is_never_without_a_reason() -> None:
     silent = MemberStatus(id=1)
-    assert [status.error for status in with_the_missing([silent], {1: "its node is gone"})] == ["its node is gone"]
-    assert [status.error for status in with_the_missing([silent], {})] == [SILENT]
+    assert [status.error for status in with_missing_members([silent], {1: "its node is gone"})] == ["its node is gone"]
+    assert [status.error for status in with_missing_members([silent], {})] == [SILENT]
 
 
 def test_the_node_of_a_silent_member_is_where_it_ran_or_else_what_it_is_pinned_to() -> None:

@@ -3,6 +3,8 @@
 For example, a start with `must_exist` is rejected if no node has data. admission.py has the rules; this file gathers
 what they need. With an archive, the order is: review the archive, admit, acquire ownership, apply the decision to the
 directories, and survey again. An admitted start continues in first_members.py.
+
+A *survey* runs a task on each node, which reports the group's data directories there.
 """
 
 from __future__ import annotations

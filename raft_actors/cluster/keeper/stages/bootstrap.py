@@ -2,6 +2,9 @@
 
 If a member already holds a genesis, that record is sent. A new genesis needs more: every member has said that it is
 empty, and a survey *afterwards* has found no other data (docs/internals/adr/0049). The check continues in finishing.py.
+
+A *check* is one pass of the keeper's loop (machine.py). A *survey* runs a task on each node, which reports the group's
+data directories there.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Moves members off nodes that Ray is draining, and then chooses how the check looks for missing members.
 
 The check continues in admitting.py if no configuration is known, and otherwise in locating.py.
+
+A *check* is one pass of the keeper's loop (machine.py).
 """
 
 from __future__ import annotations

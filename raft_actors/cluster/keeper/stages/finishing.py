@@ -1,6 +1,8 @@
 """The end of every check: lets the reconciler add and remove members, and records a start that has completed.
 
 A check that raises an exception ends in `fail` instead, and the next check tries again.
+
+A *check* is one pass of the keeper's loop (machine.py).
 """
 
 from __future__ import annotations

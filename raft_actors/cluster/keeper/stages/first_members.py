@@ -2,6 +2,8 @@
 
 A member whose directory was found is created on that node; of several directories, the one with the newest log is
 chosen. Members without a directory are created only if no directory can contain the group's genesis.
+
+A start is *admitted* once it has passed admitting.py. The *genesis* records the group's first configuration.
 """
 
 from __future__ import annotations

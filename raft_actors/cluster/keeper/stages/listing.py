@@ -1,4 +1,7 @@
-"""The beginning of every check: lists the members' actors, and asks each peer to describe itself."""
+"""The beginning of every check: lists the members' actors, and asks each peer to describe itself.
+
+A *check* is one pass of the keeper's loop (machine.py). A *peer* is the actor that runs Raft for one member.
+"""
 
 from __future__ import annotations
 

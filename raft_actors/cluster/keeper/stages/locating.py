@@ -3,6 +3,8 @@
 For example, member 2's machine returns under another address. The keeper asks the leader which entries member 2 has
 acknowledged, surveys the nodes, verifies that the directory it finds holds those entries, and creates the member there.
 A *stray* member runs on another directory than the configuration names. It is killed once its own directory is found.
+
+A *survey* runs a task on each node, which reports the group's data directories there.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 recovery.py says when that is. Before the recovery begins, the members are asked once more for a quorum. Without a
 recovery, the check continues in bootstrap.py.
+
+A *recovery* kills what is left of a group that has lost its majority, and starts the group again.
 """
 
 from __future__ import annotations

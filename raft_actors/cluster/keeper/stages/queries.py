@@ -1,4 +1,4 @@
-"""Questions about the members that several duties ask, such as whether a majority runs. Changes no state."""
+"""Read-only questions about the keeper's state that several stages ask, such as whether a majority runs."""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """Writes the record of a recovery, from which a restarted keeper continues it (docs/internals/adr/0051).
 
+A *recovery* kills what is left of a group that has lost its majority, and starts the group again.
+
 A recovery spans several checks, which call these functions in order: `begin`, `end_old_members`, `record_loss` and
 `record_completion`. Between the second and the last, the group starts like any stopped group.
 """

@@ -1,4 +1,4 @@
-"""The result of one call of `machine.step` while it is being built, with the operations that several duties share.
+"""The result of one call of `machine.step` while it is being built, with the operations that several stages share.
 
 For example, `step.end([2])` adds the action that kills member 2, and removes member 2 from the state's list of actors.
 """
