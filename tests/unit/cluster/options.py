@@ -1,4 +1,4 @@
-"""Options of a group whose members a test plays."""
+"""Builds `GroupOptions` for tests that start no Ray actor."""
 
 from __future__ import annotations
 

@@ -49,17 +49,17 @@ class TestStoppedData:
         assert rejection.differences[1].startswith("settings:")
         assert str(rejection).startswith("group 'g' was not started")
 
-    def test_is_judged_by_its_newest_log(self) -> None:
+    def test_the_newest_log_decides_the_stored_options(self) -> None:
         """Member 2 was removed, and its directory still counts three."""
         contents: list[Holds | str] = [holds(2), holds(2), holds(3, index=8)]
         assert judged({"members": 2}, contents, 0, 1, 2) is None
         assert error_cases.OPTIONS_DIFFER.matches(judged({"members": 3}, contents, 0, 1, 2))
 
-    def test_of_a_minority_rejects_nothing_and_starts_nothing(self) -> None:
+    def test_a_minority_of_the_directories_makes_the_start_wait(self) -> None:
         assert "most of it is on no live node" in str(wait := judged({"members": 2}, [holds(3)], 2))
         assert isinstance(wait, str)
 
-    def test_that_cannot_be_read_or_is_of_two_clusters_is_left_to_the_members(self) -> None:
+    def test_unreadable_or_mixed_data_is_left_to_the_members(self) -> None:
         assert judged({"members": 1}, ["it is damaged"] * 3, 0, 1, 2) is None
         assert judged({"members": 4}, ["it is in use", "it is in use", holds(3)], 0, 1, 2) is None
         assert judged({"members": 1}, [holds(3), holds(3), holds(3, cluster="d")], 0, 1, 2) is None
@@ -71,7 +71,7 @@ class TestANewGroup:
         options = options_of(3, placement=({"raft": "a"}, {"raft": "b"}, {"raft": "c"}))
         assert admission.first_nodes(options, reports) == {0: reports[1].node}
 
-    def test_is_rejected_with_each_reason_once(self) -> None:
+    def test_the_rejection_names_each_reason_once(self) -> None:
         nodes = admission.first_nodes(options_of(3), [node("a"), node("b"), node("c")])
         rejection = admission.unfit_nodes("g", nodes, {"a": "it is tmpfs", "c": "it is tmpfs"})
         assert str(rejection) == "group 'g' was not started: on a, c, it is tmpfs"

@@ -1,4 +1,4 @@
-"""A keeper settles local data with the archive: the real steps on real directories and a bucket in memory."""
+"""`ArchiveStart` creates, resumes or restores a group. The directories are real, and the bucket is in memory."""
 
 from __future__ import annotations
 
@@ -60,7 +60,9 @@ class TestARestore:
 
     @pytest.mark.parametrize("same_keeper", [True, False])
     @pytest.mark.parametrize("steps", range(7))
-    def test_that_dies_at_any_step_is_completed_by_the_next(self, site: Site, steps: int, same_keeper: bool) -> None:
+    def test_an_interrupted_restore_is_completed_by_the_next_start(
+        self, site: Site, steps: int, same_keeper: bool
+    ) -> None:
         site.start("first")
         (site.root / "g" / "0.aside").mkdir()  # of a member that was once replaced
         outdated, newest = site.holds(), site.another_generation()
@@ -90,7 +92,7 @@ class TestARestore:
         assert len(site.aside()) == 2
         assert any(str(each) in warning for each in site.aside() for warning in start.warnings)
 
-    def test_of_a_damaged_archive_leaves_the_local_data_and_frees_the_path(self, site: Site) -> None:
+    def test_a_damaged_archive_keeps_the_local_data_and_releases_ownership(self, site: Site) -> None:
         site.start()
         before = site.holds()
         site.another_generation()
@@ -103,7 +105,7 @@ class TestARestore:
         site.path.plan(replaces=Origin(site.old.cluster_id))
         assert site.path.now_s == began_s
 
-    def test_of_a_chosen_point_happens_once_for_each_keeper(self, site: Site) -> None:
+    def test_a_chosen_point_is_restored_once_for_each_keeper(self, site: Site) -> None:
         point = site.path.survey().points[-1]
         start = site.start(restore_point=point.name)
         assert start.decision is not None
@@ -166,7 +168,7 @@ class TestARestore:
                 site.start()
         assert (site.start().restored, site.holds(), site.owner_of_the_directory()) == (None, before, 4)
 
-    def test_is_no_answer_to_directories_that_are_slow(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_slow_directories_cause_no_restore(self, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
         site.start()
         monkeypatch.setattr(site, "read_contents", lambda *_: [f"{nodes.NOT_READ} 120 s"])
         with pytest.raises(Undecided, match="not read"):
@@ -188,7 +190,7 @@ class TestARestore:
 
     @pytest.mark.parametrize(("failure", "owner"), [(BucketUnreachable, 3), (BucketForbidden, 2)])
     @pytest.mark.parametrize("call", ["list", "create"])
-    def test_is_resumed_without_a_claim_only_if_asking_again_cannot_help(
+    def test_data_resumes_without_ownership_only_if_a_retry_cannot_help(
         self, site: Site, monkeypatch: pytest.MonkeyPatch, call: str, failure: Any, owner: int
     ) -> None:
         site.start()
@@ -285,7 +287,7 @@ class TestRestoreFrom:
             self.start(site)
         assert not site.path.names()
 
-    def test_is_not_the_stores_own_path_under_any_name(self, site: Site, tmp_path: Path) -> None:
+    def test_the_stores_own_path_is_rejected_under_any_name(self, site: Site, tmp_path: Path) -> None:
         for path in ("/archive", "/archive/g"):
             with pytest.raises(ConfigError, match="the same place"):
                 site.options(restore_from=ArchiveOptions(storage_path=path))
@@ -326,7 +328,7 @@ class TestARejection:
         assert site.path.bucket.objects == before
         assert site.old.flush(1)
 
-    def test_of_the_newest_point_of_no_archive_creates_no_group(self, site: Site) -> None:
+    def test_a_restore_point_without_an_archive_creates_no_group(self, site: Site) -> None:
         site.path = rig.Path()
         with pytest.raises(NotFound, match="/archive/g"):
             site.start(restore_point=NEWEST)
@@ -340,7 +342,7 @@ class TestARejection:
             (BucketUnsupported, 0, False, False),
         ],
     )
-    def test_of_local_data_is_for_a_node_not_for_the_bucket(
+    def test_local_data_is_rejected_for_a_failing_node_but_not_for_a_failing_bucket(
         self, site: Site, monkeypatch: pytest.MonkeyPatch, kind: Any, node: int, others_pass: bool, resumes: bool
     ) -> None:
         site.start()

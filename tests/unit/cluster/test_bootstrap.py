@@ -1,4 +1,4 @@
-"""Schedule 6: when the keeper begins a group, and with which record. Without Ray: the members' answers are given.
+"""When the keeper creates a new group, and which genesis it sends (schedule 6). The members' answers are faked.
 
 The whole start, on a real cluster, is in tests/integration/cluster/test_start.py and
 tests/integration/cluster/test_nodes.py.
@@ -42,8 +42,8 @@ from tests.unit.cluster.stepped import SteppedKeeper
 SETTINGS = b"limits"
 
 
-class HandDriven(SteppedKeeper):
-    """Looks when the test says so; `says` is what each member says of itself, `handed` what it was given."""
+class KeeperWithFakeMembers(SteppedKeeper):
+    """`says` holds the description of each member, and `handed` the genesis that each member was sent."""
 
     def __init__(self, says: dict[MemberId, dict[str, Any] | None], **options: Any) -> None:
         self.says = says
@@ -51,7 +51,7 @@ class HandDriven(SteppedKeeper):
         self.holds = True
         """Whether they hold anything."""
         self.handed: dict[MemberId, bytes] = {}
-        self.lies_there: dict[MemberId, DirectoryId] = {}
+        self.directories_found: dict[MemberId, DirectoryId] = {}
         """Directories on live nodes."""
         super().__init__(replace(options_of(len(says), settings=SETTINGS), **options))
 
@@ -76,15 +76,15 @@ class HandDriven(SteppedKeeper):
             case _:
                 return super()._execute(action)
 
-    def look(self) -> dict[MemberId, bytes]:
-        """One round; what was handed to whom."""
+    def run_check(self) -> dict[MemberId, bytes]:
+        """Returns the genesis that each member was sent."""
         self.check()
         return self.handed
 
     def survey(self) -> list[NodeReport]:
         found_here = tuple(
             FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.holds)
-            for number, directory in self.lies_there.items()
+            for number, directory in self.directories_found.items()
         )
         node = RayNode(node_id="n", address="ten", labels={})
         return [NodeReport(node=node, found=found_here, problem=None, group_path="/d")]
@@ -137,90 +137,92 @@ def archived() -> dict[str, Any]:
     return {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
 
 
-def test_empty_members_go_if_the_keeper_holds_no_claim_of_their_path(archived: dict[str, Any]) -> None:
+def test_empty_members_are_killed_if_the_keeper_does_not_own_the_archive(archived: dict[str, Any]) -> None:
     """The keeper was restarted, and the path may hold an archive by now: an empty group would bury it."""
-    looking = HandDriven({member_id: empty(member_id) for member_id in MEMBERS}, **archived)
-    assert (looking.look(), looking.ended) == ({}, list(MEMBERS))
+    keeper = KeeperWithFakeMembers({member_id: empty(member_id) for member_id in MEMBERS}, **archived)
+    assert (keeper.run_check(), keeper.ended) == ({}, list(MEMBERS))
 
 
 def test_data_that_appears_sends_a_group_with_an_archive_back_to_its_decision(archived: dict[str, Any]) -> None:
-    looking = HandDriven({member_id: empty(member_id) for member_id in MEMBERS}, **archived)
-    looking._archive, looking.lies_there = object(), {MemberId(1): directory_id(1, 1)}
-    assert (looking.look(), looking.ended) == ({}, list(MEMBERS))
+    keeper = KeeperWithFakeMembers({member_id: empty(member_id) for member_id in MEMBERS}, **archived)
+    keeper._archive, keeper.directories_found = object(), {MemberId(1): directory_id(1, 1)}
+    assert (keeper.run_check(), keeper.ended) == ({}, list(MEMBERS))
 
 
 def test_a_keeper_that_finds_a_member_leaves_the_archive_alone(archived: dict[str, Any]) -> None:
     """It would wait for its own group, or supersede it."""
-    looking = HandDriven(dict.fromkeys(MEMBERS), **archived)
-    looking._archive = SimpleNamespace(review=lambda *_: pytest.fail("it has asked the archive"))
+    keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), **archived)
+    keeper._archive = SimpleNamespace(review=lambda *_: pytest.fail("it has asked the archive"))
     displaced = {MEMBERS[0]: [ActorState(state="RESTARTING", node_id="gone", pin={})]}
-    looking.listed = ActorsListed(members=frozenset(displaced), misplaced=displaced)
-    looking.look()
-    assert "on no live node" in looking._state.waiting_for[MemberId(0)]
+    keeper.listed = ActorsListed(members=frozenset(displaced), misplaced=displaced)
+    keeper.run_check()
+    assert "on no live node" in keeper._state.waiting_for[MemberId(0)]
 
 
-def test_all_empty_make_the_group_of_just_these_directories() -> None:
-    handed = HandDriven({number: empty(number) for number in MEMBERS}).look()
+def test_empty_members_get_a_genesis_that_names_their_directories() -> None:
+    handed = KeeperWithFakeMembers({number: empty(number) for number in MEMBERS}).run_check()
     assert handed == dict.fromkeys(MEMBERS, ALL)
     assert decode_genesis(ALL).configuration.members[2].directory_id == directory_id(2)
 
 
 @pytest.mark.parametrize("silent", MEMBERS)
-def test_a_majority_of_empty_ones_makes_none(silent: MemberId) -> None:
+def test_a_majority_of_empty_members_forms_no_group(silent: MemberId) -> None:
     """The third may hold the group's data, and be on its way."""
-    looking = HandDriven({number: None if number == silent else empty(number) for number in MEMBERS})
-    assert looking.look() == {}
-    assert looking.progress()["waiting_for"] == {int(silent): SILENT} | {
+    keeper = KeeperWithFakeMembers({number: None if number == silent else empty(number) for number in MEMBERS})
+    assert keeper.run_check() == {}
+    assert keeper.progress()["waiting_for"] == {int(silent): SILENT} | {
         int(number): "the member is still uninitialised" for number in MEMBERS if number != silent
     }
 
 
-def test_two_that_were_wiped_make_none_beside_one_that_has_the_record() -> None:
+def test_two_wiped_members_form_no_group_beside_a_member_with_the_genesis() -> None:
     """6 (a): a new group of two empty disks would be obeyed by the third, and its log truncated."""
-    looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
-    assert looking.look() == {}, "the record names other directories"
-    progress = looking.progress()
+    keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
+    assert keeper.run_check() == {}, "the record names other directories"
+    progress = keeper.progress()
     assert (progress["began"], progress["started"]) == ("resumed", False)
     assert "`raft-kv --name g member replace 1`" in progress["waiting_for"][1]
 
 
-def test_who_was_missed_by_a_bootstrap_gets_the_record_that_the_others_have() -> None:
+def test_a_member_that_missed_the_bootstrap_gets_the_same_genesis() -> None:
     """6 (b): the starter was killed in the middle of it."""
-    assert HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1), MEMBERS[2]: None}).look() == {MEMBERS[1]: ALL}
+    assert KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1), MEMBERS[2]: None}).run_check() == {
+        MEMBERS[1]: ALL
+    }
 
 
 def test_data_that_came_with_a_node_is_opened_before_a_new_group_is_made() -> None:
     """6 (d): all are empty, and the directory of one of them lies on a node that has just come."""
-    looking = HandDriven({number: empty(number) for number in MEMBERS})
-    looking.lies_there[MEMBERS[1]] = directory_id(1, 1)
-    assert (looking.look(), looking.ended) == ({}, [MEMBERS[1]])
-    assert looking.progress()["began"] != "created"
-    looking.lies_there.clear()
-    assert looking.look() == dict.fromkeys(MEMBERS, ALL)
+    keeper = KeeperWithFakeMembers({number: empty(number) for number in MEMBERS})
+    keeper.directories_found[MEMBERS[1]] = directory_id(1, 1)
+    assert (keeper.run_check(), keeper.ended) == ({}, [MEMBERS[1]])
+    assert keeper.progress()["began"] != "created"
+    keeper.directories_found.clear()
+    assert keeper.run_check() == dict.fromkeys(MEMBERS, ALL)
 
 
 def test_members_that_lost_their_directories_together_make_no_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """All their nodes were replaced at once by others with the same labels, and the keeper was on one of them."""
-    looking = HandDriven({number: empty(number) for number in MEMBERS})
-    looking.listed = replace(looking.listed, nodes=[RayNode(node_id="new", address="ten", labels={})])
+    keeper = KeeperWithFakeMembers({number: empty(number) for number in MEMBERS})
+    keeper.listed = replace(keeper.listed, nodes=[RayNode(node_id="new", address="ten", labels={})])
     ran_on = dict.fromkeys(MEMBERS, frozenset({"old", "new"}))
     monkeypatch.setattr(
-        looking._actors,
+        keeper._actors,
         "state",
         lambda member_id: ActorState(state=ALIVE, node_id="new", pin={}, ran_on=ran_on[member_id]),
     )
-    assert looking.look() == {}
-    assert all("the member ran before" in why for why in looking.progress()["waiting_for"].values())
+    assert keeper.run_check() == {}
+    assert all("the member ran before" in why for why in keeper.progress()["waiting_for"].values())
     ran_on[MEMBERS[2]] = frozenset({"new"})
-    assert looking.look() == dict.fromkeys(MEMBERS, ALL), "one has its first node, so there was no group"
+    assert keeper.run_check() == dict.fromkeys(MEMBERS, ALL), "one has its first node, so there was no group"
 
 
 def test_a_restarted_keeper_creates_no_group_after_a_recorded_start() -> None:
     """A replacement that is still empty has kept its node, so the members' nodes do not show that a group existed."""
-    looking = HandDriven({each: empty(each, 1) for each in MEMBERS})
-    looking.listed = replace(looking.listed, is_start_recorded=True)
-    assert looking.look() == {}
-    assert all("the member ran before" in why for why in looking.progress()["waiting_for"].values())
+    keeper = KeeperWithFakeMembers({each: empty(each, 1) for each in MEMBERS})
+    keeper.listed = replace(keeper.listed, is_start_recorded=True)
+    assert keeper.run_check() == {}
+    assert all("the member ran before" in why for why in keeper.progress()["waiting_for"].values())
 
 
 @pytest.mark.parametrize("is_same_cluster", [True, False])
@@ -238,7 +240,7 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
         stopped=None,
     )
 
-    class Reading(HandDriven):
+    class Reading(KeeperWithFakeMembers):
         def _execute(self, action: do.Action) -> Observation | None:
             match action:
                 case do.ReadContents(held):
@@ -250,12 +252,12 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
                 case _:
                     return super()._execute(action)
 
-    looking = Reading({MEMBERS[0]: holding(0, ALL)})
-    looking.lies_there = {member.member_id: member.directory_id for member in moved.members}
-    looking.look()
-    assert looking.made == ([3, 4, 5] if is_same_cluster else [])
-    looking.look()
-    assert (looking._state.configuration == moved) is is_same_cluster, "the removed member's answer is older"
+    keeper = Reading({MEMBERS[0]: holding(0, ALL)})
+    keeper.directories_found = {member.member_id: member.directory_id for member in moved.members}
+    keeper.run_check()
+    assert keeper.made == ([3, 4, 5] if is_same_cluster else [])
+    keeper.run_check()
+    assert (keeper._state.configuration == moved) is is_same_cluster, "the removed member's answer is older"
 
 
 def test_members_that_fail_block_the_start_whatever_their_ids_are() -> None:
@@ -266,18 +268,18 @@ def test_members_that_fail_block_the_start_whatever_their_ids_are() -> None:
 def test_members_on_directories_that_the_configuration_does_not_list_are_no_majority() -> None:
     """Ids are reused after moves, so the directories that earlier members have left may have the voters' ids."""
     left = {each: {**holding(each, ALL), "directory_id": directory_id(each, 1)} for each in MEMBERS[1:]}
-    looking = HandDriven({MEMBERS[0]: holding(0, ALL), **left})
-    looking._reconciler.learn = lambda _: None
-    looking.look()
-    assert not looking.progress()["started"]
+    keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), **left})
+    keeper._reconciler.learn = lambda _: None
+    keeper.run_check()
+    assert not keeper.progress()["started"]
 
 
 def test_a_keeper_that_knows_a_group_makes_no_other_one() -> None:
-    looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
-    looking.look()
-    looking.says[MEMBERS[0]] = empty(0, 1)
-    assert looking.look() == {}
-    assert looking.progress()["began"] != "created"
+    keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: empty(1, 1), MEMBERS[2]: empty(2, 1)})
+    keeper.run_check()
+    keeper.says[MEMBERS[0]] = empty(0, 1)
+    assert keeper.run_check() == {}
+    assert keeper.progress()["began"] != "created"
 
 
 def test_a_node_that_does_not_answer_may_hold_the_only_data_there_is() -> None:
@@ -302,40 +304,40 @@ def test_a_node_that_does_not_answer_may_hold_the_only_data_there_is() -> None:
 
 
 def test_a_leftover_of_an_earlier_attempt_stays_outside() -> None:
-    left = HandDriven({number: empty(number) for number in (*MEMBERS, MemberId(3))}, members=3)
-    assert left.look() == dict.fromkeys(MEMBERS, ALL)
+    left = KeeperWithFakeMembers({number: empty(number) for number in (*MEMBERS, MemberId(3))}, members=3)
+    assert left.run_check() == dict.fromkeys(MEMBERS, ALL)
 
 
 def test_a_group_runs_though_one_disk_was_lost() -> None:
     """Its members are a majority; who lost it waits to be replaced."""
-    looking = HandDriven({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: empty(2, 1)})
-    looking.look()
-    assert looking.progress()["started"]
-    assert "`raft-kv --name g member replace 2`" in looking.progress()["waiting_for"][2]
+    keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: empty(2, 1)})
+    keeper.run_check()
+    assert keeper.progress()["started"]
+    assert "`raft-kv --name g member replace 2`" in keeper.progress()["waiting_for"][2]
 
 
-class TestWhatMustExist:
+class TestMustExist:
     """`must_exist`: no new group is made, whoever is there."""
 
-    def test_empty_members_make_none(self) -> None:
-        looking = HandDriven({number: empty(number) for number in MEMBERS}, must_exist=True)
+    def test_empty_members_form_no_group(self) -> None:
+        keeper = KeeperWithFakeMembers({number: empty(number) for number in MEMBERS}, must_exist=True)
         with pytest.raises(NotFound, match="no data"):
-            looking.look()
-        assert (looking.handed, looking.ended) == ({}, [*MEMBERS])
-        assert looking.progress()["rejection"][1].searched == ["ten:/d"]
+            keeper.run_check()
+        assert (keeper.handed, keeper.ended) == ({}, [*MEMBERS])
+        assert keeper.progress()["rejection"][1].searched == ["ten:/d"]
 
     @pytest.mark.parametrize("holds", [True, False])
     def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
         """An empty directory of an earlier start is none."""
         monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=False))
-        looking = HandDriven(dict.fromkeys(MEMBERS), must_exist=True)
-        looking.listed = ActorsListed()
-        looking.lies_there = {MEMBERS[1]: directory_id(1)}
-        looking.holds = holds
+        keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), must_exist=True)
+        keeper.listed = ActorsListed()
+        keeper.directories_found = {MEMBERS[1]: directory_id(1)}
+        keeper.holds = holds
         with contextlib.suppress(NotFound):
-            looking.look()
-        assert looking.made == ([MEMBERS[1]] if holds else [])
-        assert (looking.progress()["rejection"] is None) == holds
+            keeper.run_check()
+        assert keeper.made == ([MEMBERS[1]] if holds else [])
+        assert (keeper.progress()["rejection"] is None) == holds
 
 
 def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
@@ -343,15 +345,15 @@ def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
 ) -> None:
     """Members were added since, and all actors are gone."""
     monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=True))
-    looking = HandDriven(dict.fromkeys(MEMBERS), expected={"members": 2})
-    looking.listed = ActorsListed()
-    looking.lies_there = {number: directory_id(number) for number in MEMBERS}
-    monkeypatch.setattr(looking.ports.nodes, "read_contents", lambda *_: pytest.fail("the data is judged again"))
-    looking.look()
-    assert looking.made == list(MEMBERS)
+    keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), expected={"members": 2})
+    keeper.listed = ActorsListed()
+    keeper.directories_found = {number: directory_id(number) for number in MEMBERS}
+    monkeypatch.setattr(keeper.ports.nodes, "read_contents", lambda *_: pytest.fail("the data is judged again"))
+    keeper.run_check()
+    assert keeper.made == list(MEMBERS)
 
 
-class TestWhoFailed:
+class TestFailedMembers:
     """A start ends as soon as it cannot succeed any more, and not before."""
 
     VOTERS = decode_genesis(ALL).configuration
@@ -368,13 +370,13 @@ class TestWhoFailed:
         assert blocking_failures(said, (), self.VOTERS, 3) == [0, 2]
         assert blocking_failures(said, (), None, 3) == [0, 2], "also while nobody knows the group's record"
 
-    def test_who_only_waits_or_is_on_another_directory_has_not_failed(self) -> None:
+    def test_a_waiting_or_stray_member_has_not_failed(self) -> None:
         waits = {**empty(2), "state": "starting", "error": "its directory is in use", "failure": None}
         for other in (waits, self.failed(2, 1)):
             said = {MEMBERS[0]: self.failed(0), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: other}
             assert blocking_failures(said, (), self.VOTERS, 3) == []
 
-    def test_who_fails_again_and_again_or_cannot_say_so_has_failed(self) -> None:
+    def test_a_member_that_keeps_failing_or_crashes_has_failed(self) -> None:
         said = {MEMBERS[0]: self.failed(0, permanently=False), MEMBERS[1]: holding(1, ALL)}
         assert blocking_failures(said, (), self.VOTERS, 3) == []
         assert blocking_failures(said, [MEMBERS[2]], self.VOTERS, 3) == [0, 2]
@@ -385,15 +387,15 @@ class TestWhoFailed:
         assert blocking_failures({**said, MEMBERS[2]: empty(2)}, (), None, 3) == [0]
 
     def test_the_keeper_says_so_until_it_sees_them_again(self) -> None:
-        looking = HandDriven({number: self.failed(number) for number in MEMBERS})
-        looking.look()
-        assert (looking.progress()["failed"], looking.progress()["rounds"]) == ([0, 1, 2], 1)
-        looking.says[MEMBERS[0]] = None
-        looking.look()
-        assert (looking.progress()["failed"], looking.progress()["rounds"]) == ([1, 2], 2)
-        looking.says[MEMBERS[1]] = None
-        looking.look()
-        assert looking.progress()["failed"] == []
+        keeper = KeeperWithFakeMembers({number: self.failed(number) for number in MEMBERS})
+        keeper.run_check()
+        assert (keeper.progress()["failed"], keeper.progress()["rounds"]) == ([0, 1, 2], 1)
+        keeper.says[MEMBERS[0]] = None
+        keeper.run_check()
+        assert (keeper.progress()["failed"], keeper.progress()["rounds"]) == ([1, 2], 2)
+        keeper.says[MEMBERS[1]] = None
+        keeper.run_check()
+        assert keeper.progress()["failed"] == []
 
 
 class TestTwoClusters:
@@ -425,9 +427,9 @@ class TestTwoClusters:
             settings=SETTINGS,
         )
         said = {number: holding(number, ALL) for number in MEMBERS[1:]} | {MEMBERS[0]: holding(0, encode_genesis(new))}
-        looking = HandDriven(dict(of_the_present_cluster(said)))
-        looking.look()
-        assert not looking.progress()["started"]
+        keeper = KeeperWithFakeMembers(dict(of_the_present_cluster(said)))
+        keeper.run_check()
+        assert not keeper.progress()["started"]
 
     def test_members_of_the_old_one_have_no_say(self) -> None:
         """Two of them would be a majority of it."""
@@ -437,18 +439,18 @@ class TestTwoClusters:
         assert newest_configuration(present) == decode_genesis(self.NEW).configuration
         assert of_the_present_cluster({MEMBERS[1]: holding(1, ALL)}) == {MEMBERS[1]: holding(1, ALL)}
 
-    def test_of_two_strangers_the_one_with_a_majority_counts(self) -> None:
+    def test_the_unrelated_cluster_with_a_majority_is_chosen(self) -> None:
         """A group was deleted while a node was away, and another one was made under its name. That node is back."""
         old = record_of_directories(directory_id(0, 2), directory_id(1, 2), directory_id(2, 2))
         stray = {**holding(2, old), "directory_id": directory_id(2, 2)}
         said = of_the_present_cluster({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: stray})
         assert record_of(said) == ALL
         assert newest_configuration(said) == decode_genesis(ALL).configuration
-        looking = HandDriven(dict(said))
-        looking.look()
-        assert looking.progress()["started"]
+        keeper = KeeperWithFakeMembers(dict(said))
+        keeper.run_check()
+        assert keeper.progress()["started"]
 
-    def test_of_two_strangers_none_is_chosen_while_neither_has_a_majority_of_all_places(self) -> None:
+    def test_no_unrelated_cluster_is_chosen_without_a_majority_of_all_slots(self) -> None:
         """The old one had a single member, which is a majority of itself; of the other one two may be on their way."""
         alone = {**holding(0, record_of_directories(directory_id(0, 2))), "directory_id": directory_id(0, 2)}
         said = {MEMBERS[0]: alone, MEMBERS[1]: holding(1, ALL)}

@@ -1,4 +1,4 @@
-"""Who leaves a node that is being drained, and who may lead instead."""
+"""Which members leave a node that Ray is draining, and which voters may take over leadership."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def said(member: MemberId, state: PeerState = PeerState.RUNNING) -> dict[str, An
     return {"node_id": str(member), "directory_id": directory_id(member), "state": state.value}
 
 
-def test_nobody_leaves_a_node_that_stays() -> None:
+def test_no_member_leaves_a_node_that_is_not_draining() -> None:
     assert leaves({each: said(each) for each in MEMBERS}, nodes(), configuration())[0] == []
 
 
@@ -47,7 +47,7 @@ def test_a_member_leaves_and_any_voter_that_stays_may_lead() -> None:
     assert heirs == [directory_id(MemberId(0)), directory_id(MemberId(2))]
 
 
-def test_who_is_silent_or_failed_or_does_not_vote_does_not_lead() -> None:
+def test_only_a_running_voter_can_succeed_the_leader() -> None:
     answers = {MEMBERS[0]: said(MEMBERS[0]), MEMBERS[1]: None, MEMBERS[2]: said(MEMBERS[2], PeerState.FAILED)}
     assert leaves(answers, nodes(0), configuration())[1] == []
     assert leaves({each: said(each) for each in MEMBERS}, nodes(0), configuration(voters=(0, 2)))[1] == [
@@ -67,7 +67,7 @@ def test_voters_stay_while_others_are_away_without_whom_there_is_no_majority() -
     assert leaves({each: said(each) for each in MEMBERS}, nodes(1), configuration())[0] == [1], "the other one is back"
 
 
-def test_they_leave_where_too_many_nodes_go_whoever_comes_back() -> None:
+def test_members_leave_if_a_majority_of_the_nodes_is_draining() -> None:
     one_away = {MEMBERS[0]: None, MEMBERS[1]: said(MEMBERS[1]), MEMBERS[2]: said(MEMBERS[2])}
     assert leaves(one_away, nodes(1, 2), configuration())[0] == [1, 2]
 

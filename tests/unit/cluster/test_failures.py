@@ -1,4 +1,4 @@
-"""What fails again and again is reported, and ends a start that it blocks. Without Ray.
+"""A repeated exception is reported, and fails a start if it blocks a majority. Runs without Ray.
 
 The same on real actors is in tests/integration/cluster/test_failing_start.py.
 """
@@ -43,7 +43,7 @@ class TestFailures:
             pass
         assert failures.repeated() is None
 
-    def test_one_that_is_expected_for_a_while_is_reported_after_it(self) -> None:
+    def test_an_expected_exception_is_reported_after_its_grace_time(self) -> None:
         failures = Failures(clock_s=(clock := Clock()))
         for clock.now_s in (0.0, 1.0, 2.0, 4.9):
             failures.record("it cannot open", ConfigError("it is in use"), grace_s=5.0)
@@ -59,7 +59,7 @@ class TestFailures:
             failures.record("it cannot connect", ConnectionRefusedError(), grace_s=5.0)
             assert len(caplog.records) == line_count
 
-    def test_one_that_has_stopped_is_forgotten(self) -> None:
+    def test_an_exception_that_has_stopped_is_forgotten(self) -> None:
         failures = Failures(clock_s=(clock := Clock()))
         fail(failures, REPEATS_MIN)
         clock.now_s = FORGET_S + 1

@@ -44,7 +44,9 @@ def test_a_long_upload_gets_its_time_and_keeps_the_keeper_stopped(upload: SlowUp
 
 
 @pytest.mark.parametrize(("timeout_s", "rounds_s"), [(2, [2]), (30, [30]), (31, [15.5, 15.5])])
-def test_it_fails_at_its_deadline_with_the_cause(upload: SlowUpload, timeout_s: float, rounds_s: list[float]) -> None:
+def test_the_flush_fails_at_its_deadline_with_the_cause(
+    upload: SlowUpload, timeout_s: float, rounds_s: list[float]
+) -> None:
     assert (shutdown._flush("g", None, None, timeout_s), upload.rounds_s) == (upload.failure, rounds_s)
 
 

@@ -1,4 +1,4 @@
-"""What actors would inherit from who makes them, and what the starter's variables mean: decided without Ray."""
+"""How actors are created: name conflicts, large arguments, and inherited environment variables. Runs without Ray."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class TestNamesThatAreTaken:
 
         return create
 
-    def test_who_was_first_is_found(self, actors: dict[str, str]) -> None:
+    def test_the_actor_that_took_the_name_first_is_returned(self, actors: dict[str, str]) -> None:
         actors["name"] = "theirs"
         assert create_or_find("name", self.rejected(1, "the name is taken")) == ("theirs", False)
 
@@ -86,7 +86,7 @@ class Actor:
         self.made_with = number, code
 
 
-def test_what_an_actor_is_made_with_goes_into_arguments_that_ray_keeps() -> None:
+def test_large_constructor_arguments_are_split_into_fragments() -> None:
     """Those above 100 kB die with who passes them."""
     fragments = in_fragments(packed(7, bytes(300_000)))
     assert max(map(len, fragments)) < 100_000
@@ -94,7 +94,7 @@ def test_what_an_actor_is_made_with_goes_into_arguments_that_ray_keeps() -> None
     assert from_fragments(Actor)(*fragments).made_with == (7, bytes(300_000))
 
 
-def test_what_ray_would_not_keep_is_rejected_with_its_size() -> None:
+def test_oversized_constructor_arguments_are_rejected_with_their_size() -> None:
     with pytest.raises(ConfigError, match=r"takes 9\.0 MiB as code"):
         packed(bytes(9 * 1024 * 1024))
 
@@ -133,7 +133,7 @@ def test_a_data_dir_means_the_same_without_the_jobs_variables(
     assert expand_root(variables, data_dir) == root
 
 
-def test_what_looks_for_data_has_its_nodes_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_task_that_searches_for_data_uses_its_nodes_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     inherited: dict[str, Any] = {}
     monkeypatch.setattr("raft_actors.cluster.nodes.inherited_environment", lambda: inherited)
     assert own_variables() == {}

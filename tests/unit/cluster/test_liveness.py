@@ -1,4 +1,4 @@
-"""Silence that continues while leaders change. Without Ray."""
+"""`LivenessTracker` adds up a member's silence across leader changes."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def test_a_leader_of_a_moment_says_nothing_of_who_works() -> None:
     )
 
 
-def test_the_first_look_knows_what_the_leader_does() -> None:
+def test_the_first_check_reports_the_silence_that_the_leader_measured() -> None:
     assert counted(LivenessTracker(), 10_000, member(4_000, has_answered=False)) == [4_000]
 
 
-def test_who_left_the_configuration_is_forgotten() -> None:
+def test_a_removed_member_is_forgotten() -> None:
     liveness = LivenessTracker()
     counted(liveness, 10_000, member(9_000, has_answered=True))
     empty = replace(member(0, has_answered=False), directory_id=None, silent_ms=None, lag=None)

@@ -1,4 +1,4 @@
-"""What a caller is told of a change: done once, rejected by name, or unknown. The leader is played, without Ray."""
+"""A membership change is applied once, rejected with a specific error, or reported as unknown. The leader is faked."""
 
 from __future__ import annotations
 
@@ -168,7 +168,7 @@ class TestOnceAndOnlyOnce:
         assert leader.filled == [1]
 
 
-class TestOthersWhoChangeThingsMeanwhile:
+class TestConcurrentChanges:
     def test_two_who_add_get_one_each(self) -> None:
         leader = three()
         leader.going_wrong = [add_empty_slot(3)]
@@ -213,18 +213,18 @@ class TestOthersWhoChangeThingsMeanwhile:
         assert (leader.asked, leader.filled) == ([], [1])
 
 
-class TestWhoLeads:
+class TestLeaderTransfer:
     """A member that was told to campaign may not be the one who is elected."""
 
-    def test_whoever_it_is_where_nobody_was_named(self) -> None:
+    def test_any_new_leader_is_accepted_if_no_target_is_given(self) -> None:
         group = Moving(0, 2, 3)
         assert (group.move_leader(), group.transfers) == (2, 1)
 
-    def test_it_moves_on_until_it_is_the_one_who_was_named(self) -> None:
+    def test_the_transfer_is_repeated_until_the_target_leads(self) -> None:
         group = Moving(0, 2, 3)
         assert (group.move_leader(3), group.transfers) == (3, 2)
 
-    def test_but_not_for_ever(self) -> None:
+    def test_the_transfer_fails_at_its_deadline(self) -> None:
         with pytest.raises(TransferFailed, match="to member 2 instead of member 3") as rejection:
             Moving(0, 2).move_leader(3, timeout_s=0.01)
         assert rejection.value.outcome == "not_done"
@@ -239,7 +239,9 @@ class TestRejections:
             (lambda leader: leader.replace(7), error_cases.NOT_MEMBER),
         ],
     )
-    def test_what_makes_no_sense(self, call: Callable[[Leader], object], rejection: error_cases.Expected) -> None:
+    def test_an_invalid_change_is_rejected(
+        self, call: Callable[[Leader], object], rejection: error_cases.Expected
+    ) -> None:
         leader = three()
         with error_cases.raises(rejection):
             call(leader)
@@ -249,7 +251,7 @@ class TestRejections:
         ("reason", "rejection"),
         [(ChangeRejection.WOULD_STALL, error_cases.TOO_FEW_LEFT), (ChangeRejection.LAST_VOTER, error_cases.LAST_VOTER)],
     )
-    def test_what_the_leader_rejects_has_its_name(
+    def test_each_rejection_by_the_leader_raises_its_own_error(
         self, reason: ChangeRejection, rejection: error_cases.Expected
     ) -> None:
         leader = three()
@@ -261,7 +263,7 @@ class TestRejections:
         ("wrong", "outcome"),
         [("never", "unknown"), ("ended", "not_done"), (ChangeRejection.CHANGE_NOT_COMMITTED, "not_done")],
     )
-    def test_what_is_not_done_in_time_says_whether_it_may_be_yet(self, wrong: str, outcome: str) -> None:
+    def test_a_timeout_says_whether_the_change_may_still_happen(self, wrong: str, outcome: str) -> None:
         leader = three()
         leader.going_wrong = [wrong] * 10_000
         with error_cases.CHANGE_UNDER_WAY.raises() as rejection:
@@ -336,7 +338,7 @@ class TestAMajorityThatIsLost:
 
         assert self.outcome(leader, look, lambda: leader.remove(1)) == "unknown"
 
-    def test_while_a_place_is_filled(self) -> None:
+    def test_the_outcome_is_unknown_while_a_slot_is_being_filled(self) -> None:
         leader = three()
         assert (
             self.outcome(leader, lambda: True, lambda: Members._fill(leader, MemberId(1), None, 0, None)) == "unknown"
@@ -414,5 +416,5 @@ class TestAnnotations:
         assert Annotations().as_change().annotations == b""
 
     @pytest.mark.parametrize("data", [b"", b"[]", b"3", b"{}", b'{"target_spread": "x"}', b"\xff"])
-    def test_that_are_malformed_count_as_none(self, data: bytes) -> None:
+    def test_malformed_annotations_are_ignored(self, data: bytes) -> None:
         assert Annotations.decode(data) == Annotations()

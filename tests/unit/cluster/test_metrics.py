@@ -1,4 +1,4 @@
-"""What members say of themselves, as metrics; and counters that continue when a process is a new one."""
+"""The keeper exports the members' statuses as metrics, and counters continue across a member's restart."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ def test_counters_rise_by_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
     assert risen == [5, 3]
 
 
-def test_a_look_that_fails_is_followed_by_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_export_continues_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     looks: list[str] = []
 
     def members_with_actors(group: str) -> list[MemberId]:

@@ -1,4 +1,4 @@
-"""Nodes that come back under other addresses, and where the keeper brings their members. Ray is played.
+"""When a node returns under another address, the keeper recreates its member there. Ray is faked.
 
 The same on real nodes is in tests/integration/cluster/test_moved_nodes.py.
 """
@@ -46,7 +46,7 @@ class Handle(str):
     kill = SimpleNamespace(remote=lambda: None)
 
 
-class PlayedRay:
+class FakeRay:
     """Live nodes by their addresses, each with the disks of some members; and actors by name, pinned as they were."""
 
     def __init__(self) -> None:
@@ -110,10 +110,10 @@ class PlayedRay:
                 self.actors[name] = replace(actor, state=ALIVE, node_id=f"id of {address}")
 
 
-class Looking(SteppedKeeper):
-    """Looks when the test says so; members answer what it says, and else nothing."""
+class KeeperOnFakeRay(SteppedKeeper):
+    """Runs a check when the test asks for one; members answer what it says, and else nothing."""
 
-    def __init__(self, played: PlayedRay) -> None:
+    def __init__(self, played: FakeRay) -> None:
         super().__init__(options_of(len(MEMBERS)))
         self._played = played
         self._actors._application = played
@@ -123,10 +123,10 @@ class Looking(SteppedKeeper):
             [SimpleNamespace(last=EntryId(Term(1), LogIndex(played.last_index)))] * len(held)
         )
 
-    def look(
+    def run_check(
         self, configuration: Configuration | None = CONFIGURATION, said: Descriptions | None = None
     ) -> dict[int, str]:
-        """One round, and what Ray makes of it; on which node each peer runs."""
+        """Runs a check, lets Ray start the actors, and returns the address of each peer."""
         self._actors.describe = lambda: said or {}
         self.assume(configuration=configuration)
         self.check()
@@ -143,9 +143,9 @@ class Looking(SteppedKeeper):
 
 
 @pytest.fixture
-def played(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
+def played(monkeypatch: pytest.MonkeyPatch) -> FakeRay:
     """Three members run, on nodes a, b and c."""
-    ray = PlayedRay()
+    ray = FakeRay()
     monkeypatch.setattr(actors, "find_actor", lambda name: Handle(name) if name in ray.actors else None)
     monkeypatch.setattr(actors, "state_of", lambda name: ray.actors[name])
     monkeypatch.setattr(actors, "RAFT_PEER", ray)
@@ -156,139 +156,145 @@ def played(monkeypatch: pytest.MonkeyPatch) -> PlayedRay:
     )
     monkeypatch.setattr(actors, "live_nodes", lambda: ray.nodes)
     ray.disks = {address: [member] for address, member in zip("abc", MEMBERS, strict=True)}
-    assert Looking(ray).look() == {0: "a", 1: "b", 2: "c"}
+    assert KeeperOnFakeRay(ray).run_check() == {0: "a", 1: "b", 2: "c"}
     return ray
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
 def test_a_member_follows_its_directory_to_another_address(
-    played: PlayedRay, configuration: Configuration | None
+    played: FakeRay, configuration: Configuration | None
 ) -> None:
     """Whether this keeper has ever seen the group, or was started only now."""
     played.disks["d"] = played.disks.pop("c")
     played.place()
-    assert Looking(played).look(configuration) == {0: "a", 1: "b", 2: "d"}
+    assert KeeperOnFakeRay(played).run_check(configuration) == {0: "a", 1: "b", 2: "d"}
     assert sorted(played.killed) == ["raft:g:peer:2", "raft:g:server:2"]
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
-def test_all_of_them_do(played: PlayedRay, configuration: Configuration | None) -> None:
+def test_all_members_follow_their_directories_to_new_addresses(
+    played: FakeRay, configuration: Configuration | None
+) -> None:
     played.disks = {address: [member] for address, member in zip("xyz", MEMBERS, strict=True)}
     played.place()
-    assert Looking(played).look(configuration) == {0: "x", 1: "y", 2: "z"}
+    assert KeeperOnFakeRay(played).run_check(configuration) == {0: "x", 1: "y", 2: "z"}
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
-def test_while_no_node_has_its_directory_it_waits_and_nothing_empty_is_made(
-    played: PlayedRay, configuration: Configuration | None
+def test_no_empty_member_is_created_while_the_directories_are_away(
+    played: FakeRay, configuration: Configuration | None
 ) -> None:
     """Three empty ones would be a new group, in the place of one whose disks are only away."""
     played.disks = {"x": []}
     played.place()
-    looking = Looking(played)
-    assert looking.look(configuration) == {}
+    keeper = KeeperOnFakeRay(played)
+    assert keeper.run_check(configuration) == {}
     assert played.killed == []
-    assert all("is on no live node" in looking.waits_for()[member] for member in MEMBERS)
+    assert all("is on no live node" in keeper.waits_for()[member] for member in MEMBERS)
     played.disks |= {"c": [MEMBERS[2]]}  # as it was: Ray starts it by itself
-    assert looking.look(configuration) == {2: "c"}
+    assert keeper.run_check(configuration) == {2: "c"}
 
 
-def test_who_was_removed_is_waited_for_no_more(played: PlayedRay) -> None:
+def test_the_keeper_stops_waiting_for_a_removed_member(played: FakeRay) -> None:
     """Its node is gone permanently; else `raft-kv status` would show it for ever."""
     del played.disks["c"]
     played.place()
-    looking = Looking(played)
-    looking.look()
-    assert "is on no live node" in looking.waits_for()[2]
-    looking.look(Configuration(members=CONFIGURATION.members[:2]))
-    assert sorted(looking.waits_for()) == [0, 1]
+    keeper = KeeperOnFakeRay(played)
+    keeper.run_check()
+    assert "is on no live node" in keeper.waits_for()[2]
+    keeper.run_check(Configuration(members=CONFIGURATION.members[:2]))
+    assert sorted(keeper.waits_for()) == [0, 1]
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
-def test_of_two_copies_none_is_started(played: PlayedRay, configuration: Configuration | None) -> None:
+def test_a_member_with_two_copies_of_its_directory_is_not_started(
+    played: FakeRay, configuration: Configuration | None
+) -> None:
     played.disks |= {"d": played.disks.pop("c"), "e": [MEMBERS[2]]}
     played.place()
-    looking = Looking(played)
-    assert looking.look(configuration) == {0: "a", 1: "b"}
-    assert "(d:/data and e:/data)" in looking.waits_for()[2]
+    keeper = KeeperOnFakeRay(played)
+    assert keeper.run_check(configuration) == {0: "a", 1: "b"}
+    assert "(d:/data and e:/data)" in keeper.waits_for()[2]
     del played.disks["e"]
-    assert looking.look(configuration) == {0: "a", 1: "b", 2: "d"}
+    assert keeper.run_check(configuration) == {0: "a", 1: "b", 2: "d"}
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
-def test_what_may_be_a_copy_of_a_silent_nodes_directory_is_not_started(
-    played: PlayedRay, configuration: Configuration | None
+def test_a_directory_is_not_opened_while_a_silent_node_may_have_a_newer_copy(
+    played: FakeRay, configuration: Configuration | None
 ) -> None:
     """Of a moved disk and its older image, the image was found first: it would vote again where the disk has voted."""
     played.disks |= {"d": played.disks.pop("c"), "e": [MEMBERS[2]]}
     played.silent = ["d"]
     played.place()
-    looking = Looking(played)
-    assert looking.look(configuration) == {0: "a", 1: "b"}
-    assert "node d did not answer" in looking.waits_for()[2]
+    keeper = KeeperOnFakeRay(played)
+    assert keeper.run_check(configuration) == {0: "a", 1: "b"}
+    assert "node d did not answer" in keeper.waits_for()[2]
     played.silent = []
-    looking.assume(surveys=looking._state.surveys.expired())  # some seconds later
-    assert looking.look(configuration) == {0: "a", 1: "b"}
-    assert "(d:/data and e:/data)" in looking.waits_for()[2]
+    keeper.assume(surveys=keeper._state.surveys.expired())  # some seconds later
+    assert keeper.run_check(configuration) == {0: "a", 1: "b"}
+    assert "(d:/data and e:/data)" in keeper.waits_for()[2]
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
-def test_nobody_waits_for_a_silent_node_for_ever(
-    played: PlayedRay, configuration: Configuration | None, monkeypatch: pytest.MonkeyPatch, caplog: Any
+def test_the_wait_for_a_silent_node_ends(
+    played: FakeRay, configuration: Configuration | None, monkeypatch: pytest.MonkeyPatch, caplog: Any
 ) -> None:
     played.disks |= {"d": played.disks.pop("c"), "x": []}
     played.silent = ["x"]
     played.place()
-    looking = Looking(played)
-    assert looking.look(configuration) == {0: "a", 1: "b"}
+    keeper = KeeperOnFakeRay(played)
+    assert keeper.run_check(configuration) == {0: "a", 1: "b"}
     assert not caplog.text
-    looking.assume(surveys=looking._state.surveys.expired())  # half a minute later
+    keeper.assume(surveys=keeper._state.surveys.expired())  # half a minute later
     monkeypatch.setattr(surveying, "SILENT_NODES_S_MAX", 0.0)
-    assert looking.look(configuration) == {0: "a", 1: "b", 2: "d"}
+    assert keeper.run_check(configuration) == {0: "a", 1: "b", 2: "d"}
     assert "member=2 starts on the data directory that was found" in caplog.text
     assert "(node x did not answer)" in caplog.text
 
 
-def test_who_is_on_another_directory_waits_no_longer(played: PlayedRay, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_wait_for_a_silent_node_also_ends_for_a_stray_member(
+    played: FakeRay, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It runs meanwhile, and its own directory may lie on the silent node, too."""
     played.disks = {"c": [], "a": [MEMBERS[0]], "b": [MEMBERS[1]], "d": [MEMBERS[2]], "x": []}
     played.silent = ["x"]
-    looking = Looking(played)
-    assert looking.look(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
-    began_s = looking._state.surveys.delayed_since_s[MEMBERS[2]]
-    looking.assume(surveys=looking._state.surveys.expired())
-    assert looking.look(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
-    assert looking._state.surveys.delayed_since_s == {MEMBERS[2]: began_s}
-    looking.assume(surveys=looking._state.surveys.expired())
+    keeper = KeeperOnFakeRay(played)
+    assert keeper.run_check(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
+    began_s = keeper._state.surveys.delayed_since_s[MEMBERS[2]]
+    keeper.assume(surveys=keeper._state.surveys.expired())
+    assert keeper.run_check(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
+    assert keeper._state.surveys.delayed_since_s == {MEMBERS[2]: began_s}
+    keeper.assume(surveys=keeper._state.surveys.expired())
     monkeypatch.setattr(surveying, "SILENT_NODES_S_MAX", 0.0)
-    assert looking.look(said={MEMBERS[2]: EMPTY_ON_C})[2] == "d"
+    assert keeper.run_check(said={MEMBERS[2]: EMPTY_ON_C})[2] == "d"
 
 
-def test_a_node_that_ray_holds_for_dead_is_not_waited_for(played: PlayedRay) -> None:
+def test_a_node_that_ray_holds_for_dead_is_not_waited_for(played: FakeRay) -> None:
     played.disks |= {"d": played.disks.pop("c"), "x": []}
     played.silent = ["x"]
     played.place()
-    looking = Looking(played)
-    assert looking.look() == {0: "a", 1: "b"}
+    keeper = KeeperOnFakeRay(played)
+    assert keeper.run_check() == {0: "a", 1: "b"}
     del played.disks["x"]
-    assert looking.look() == {0: "a", 1: "b", 2: "d"}
+    assert keeper.run_check() == {0: "a", 1: "b", 2: "d"}
 
 
-def test_an_old_copy_is_not_started_in_the_place_of_what_is_gone(played: PlayedRay) -> None:
+def test_an_old_copy_is_not_started_in_the_place_of_what_is_gone(played: FakeRay) -> None:
     """It would vote, and acknowledge, as one who has forgotten what the others count on."""
     played.disks["d"] = played.disks.pop("c")
     played.place()
     played.last_index = 7
-    looking = Looking(played)
-    looking._reconciler.held = {directory_id(2): 8}
-    assert looking.look() == {0: "a", 1: "b"}
-    assert "ends at entry 7" in looking.waits_for()[2]
+    keeper = KeeperOnFakeRay(played)
+    keeper._reconciler.held = {directory_id(2): 8}
+    assert keeper.run_check() == {0: "a", 1: "b"}
+    assert "ends at entry 7" in keeper.waits_for()[2]
     played.last_index = 8
-    looking.assume(surveys=looking._state.surveys.expired())  # some seconds later
-    assert looking.look() == {0: "a", 1: "b", 2: "d"}
+    keeper.assume(surveys=keeper._state.surveys.expired())  # some seconds later
+    assert keeper.run_check() == {0: "a", 1: "b", 2: "d"}
 
 
-def test_nor_is_it_by_a_keeper_that_was_just_started(played: PlayedRay, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restarted_keeper_does_not_open_an_outdated_copy(played: FakeRay, monkeypatch: pytest.MonkeyPatch) -> None:
     """The one before was on that node, and what it knew went with it. The leader tells it again."""
     played.disks["d"] = played.disks.pop("c")
     played.place()
@@ -303,56 +309,56 @@ def test_nor_is_it_by_a_keeper_that_was_just_started(played: PlayedRay, monkeypa
         leader=MEMBERS[0], term=Term(1), index=LogIndex(0), committed=True, commit_index=LogIndex(8), members=members
     )
     monkeypatch.setattr(actors, "ask_membership", lambda _: view)
-    assert Looking(played).look() == {0: "a", 1: "b"}
+    assert KeeperOnFakeRay(played).run_check() == {0: "a", 1: "b"}
 
 
-def test_a_member_on_a_live_node_stays_whatever_copies_there_are(played: PlayedRay) -> None:
+def test_a_member_on_a_live_node_stays_whatever_copies_there_are(played: FakeRay) -> None:
     """It does not answer here: it is slow, or stands still."""
     played.disks["d"] = [MEMBERS[2]]
-    assert Looking(played).look() == {0: "a", 1: "b", 2: "c"}
+    assert KeeperOnFakeRay(played).run_check() == {0: "a", 1: "b", 2: "c"}
     assert played.killed == []
 
 
-def test_an_address_that_another_machine_has_now_does_not_keep_a_member_there(played: PlayedRay) -> None:
+def test_an_address_that_another_machine_has_now_does_not_keep_a_member_there(played: FakeRay) -> None:
     """Ray starts it where its old address is, on an empty directory; its own lies elsewhere."""
     played.disks = {"c": [], "a": [MEMBERS[0]], "b": [MEMBERS[1]], "d": [MEMBERS[2]]}
-    assert Looking(played).look(said={MEMBERS[2]: EMPTY_ON_C}) == {0: "a", 1: "b", 2: "d"}
+    assert KeeperOnFakeRay(played).run_check(said={MEMBERS[2]: EMPTY_ON_C}) == {0: "a", 1: "b", 2: "d"}
 
 
 @pytest.mark.parametrize("configuration", [CONFIGURATION, None])
 def test_a_server_on_another_machine_than_its_peer_comes_beside_it(
-    played: PlayedRay, configuration: Configuration | None
+    played: FakeRay, configuration: Configuration | None
 ) -> None:
     """Where both were pinned to labels of several nodes, or a keeper died between the two: it never finds the peer."""
     server = played.actors["raft:g:server:2"]
     played.actors["raft:g:server:2"] = replace(server, node_id="id of a", pin={"label_selector": {"zone": "z"}})
-    Looking(played).look(configuration)
+    KeeperOnFakeRay(played).run_check(configuration)
     assert played.killed == ["raft:g:server:2"]
     assert played.actors["raft:g:server:2"].node_id == "id of c"
 
 
-def test_where_ray_does_not_tell_what_an_actor_waits_for_it_is_left_alone(
-    played: PlayedRay, monkeypatch: pytest.MonkeyPatch
+def test_an_actor_is_left_alone_if_ray_does_not_report_its_state(
+    played: FakeRay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As with a version of Ray that has no such call."""
     played.disks["d"] = played.disks.pop("c")
     played.place()
     monkeypatch.setattr(actors, "state_of", lambda _: None)
-    Looking(played).look()
+    KeeperOnFakeRay(played).run_check()
     assert played.killed == []
 
 
-def test_what_would_wait_for_the_same_again_is_not_recreated(played: PlayedRay) -> None:
+def test_an_actor_is_not_recreated_with_the_same_unmatched_pin(played: FakeRay) -> None:
     """A member whose labels no node has yet: Ray starts it when one comes."""
     played.disks = {"a": [], "b": []}
     played.place()
-    looking = Looking(played)
-    looking._actors.refresh()
-    looking._actors.create(MEMBERS[2], pin_to_address("c"))
+    keeper = KeeperOnFakeRay(played)
+    keeper._actors.refresh()
+    keeper._actors.create(MEMBERS[2], pin_to_address("c"))
     assert played.killed == []
 
 
-def test_a_recorder_whose_node_went_before_it_began_gives_its_name_free(played: PlayedRay) -> None:
+def test_a_recorder_whose_node_went_before_it_began_gives_its_name_free(played: FakeRay) -> None:
     name = recorder_name("g")
     played.options(name=name, **pin_to_address("c")).remote()
     actors.kill_if_node_is_gone(name)

@@ -78,7 +78,7 @@ class TestTheKeepersEnvironment:
 
 
 class TestOtherTasks:
-    def test_they_keep_the_modules_of_their_job(self, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    def test_tasks_keep_the_modules_of_their_job(self, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(packages, "inherited_environment", lambda: {"py_modules": ["gcs://job"]})
         nodes.lacks = {"a": ["xxhash"]}
         assert (supply(["a"], 1.0), supply(["a"], 1.0)) == (True, False)

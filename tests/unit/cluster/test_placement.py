@@ -102,7 +102,7 @@ def nodes_of(reports: list[NodeReport]) -> tuple[dict[int, RayNode], dict[int, l
     return {m: node for m, (node, _) in one.items()}, {m: [node for node, _ in held] for m, held in several.items()}
 
 
-def test_of_several_directories_of_a_place_none_is_taken_on_a_guess() -> None:
+def test_no_directory_is_guessed_if_a_slot_has_several() -> None:
     """Schedule 6 d: an old one may lie on its old node still."""
     first, old, new = directory_id(0), directory_id(2), directory_id(2, 1)
     reports = [report(A, (0, first), (2, new)), report(B, (0, first)), report(C, (2, old))]
@@ -127,7 +127,7 @@ def test_a_new_group_goes_where_its_labels_say_whether_such_a_node_lives_or_not(
     assert first_pin(TWO, RACKS, ALL[:1]) == pin_to_labels({"rack": "c"})
 
 
-def test_of_several_nodes_with_its_labels_one_is_named() -> None:
+def test_a_member_is_pinned_to_one_address_if_its_labels_match_several_nodes() -> None:
     """As in a zone of several machines. Ray would choose one for the peer, and another one for its server."""
     twins = [*ALL, report(node("c", "10.0.0.9"))]
     assert first_pin(TWO, RACKS, twins) == pin_to_address("10.0.0.3")
@@ -204,7 +204,7 @@ class TestPins:
         assert pin_of(TWO, C, None, self.NODES) == pin_to_address("10.0.0.3")
         assert pin_of(TWO, C, RACKS, self.NODES) == pin_to_labels({"rack": "c"})
 
-    def test_who_came_to_another_ones_node_is_kept_there(self) -> None:
+    def test_a_member_stays_on_the_node_that_has_its_directory(self) -> None:
         assert pin_of(TWO, A, RACKS, self.NODES) == pin_to_labels({"rack": "a"})
         assert pin_of(TWO, node("z"), RACKS, (*self.NODES, node("z"))) == pin_to_address(node("z").address)
 

@@ -1,4 +1,4 @@
-"""What a new group would not survive, said to the one who starts it. Without Ray."""
+"""The warnings of `start` about failures that the placement of a new group would not survive."""
 
 from __future__ import annotations
 
@@ -67,5 +67,5 @@ def test_a_group_with_an_archive_needs_no_volume() -> None:
     assert placement_risks({MemberId(0): {"node_id": "a"}}, [node("a", ephemeral_scope="pod")], has_archive=True) == []
 
 
-def test_who_does_not_say_where_it_is_is_left_out() -> None:
+def test_a_member_on_an_unknown_node_is_ignored() -> None:
     assert placement_risks({MemberId(0): None, MemberId(1): {"node_id": "z"}, MemberId(2): {}}, [node("a")]) == []

@@ -1,4 +1,4 @@
-"""Where the keeper brings members that come and go. The actors, the nodes and the leader are played, without Ray."""
+"""On which node the reconciler places a new or replaced member. The actors, the nodes and the leader are faked."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
 
 REPLACE_AFTER_S = 10.0
-LOOKS = 8
+CHECKS = 8
 """More than any replacement takes."""
 
 
@@ -30,7 +30,7 @@ def machine(letter: str) -> RayNode:
     return RayNode(node_id=f"node-{letter}", address=f"machine-{letter}", labels={})
 
 
-class Played:
+class FakeGroup:
     """A group whose leader does at once what it is asked, on nodes whose disks keep what was written."""
 
     def __init__(self, nodes: Sequence[RayNode]) -> None:
@@ -56,7 +56,7 @@ class Played:
             member_id=MemberId(number), directory_id=directory, voter=True, lag=0, silent_ms=0, has_answered=True
         )
 
-    # -- what the caretaker sees and does -----------------------------------------------------------------------------
+    # -- what the reconciler sees and does -----------------------------------------------------------------------------
 
     @property
     def members(self) -> list[MemberId]:
@@ -94,7 +94,7 @@ class Played:
         return "aside"
 
     def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
-        def lies_there(node: RayNode) -> tuple[FoundDirectory, ...]:
+        def directories_found(node: RayNode) -> tuple[FoundDirectory, ...]:
             return tuple(
                 FoundDirectory(member_id=member, directory_id=directory, empty=False, path="/data")
                 for (node_id, member), directory in self.disks.items()
@@ -102,7 +102,9 @@ class Played:
             )
 
         return [
-            NodeReport(node=node, found=lies_there(node), problem="it does not answer" if node in self.ill else None)
+            NodeReport(
+                node=node, found=directories_found(node), problem="it does not answer" if node in self.ill else None
+            )
             for node in nodes
         ]
 
@@ -151,9 +153,9 @@ class Played:
         self.nodes.remove(self.where[MemberId(member_id)])
         self.silent.add(MemberId(member_id))
 
-    def look(self) -> dict[int, str]:
+    def run_check(self) -> dict[int, str]:
         """Until nothing moves; on which machine each voter is."""
-        for _ in range(LOOKS):
+        for _ in range(CHECKS):
             said = {member: None if member in self.silent else self.says(member) for member in self.where}
             self.reconciler.reconcile(self.options, said, gone=())
             self.silent -= {listed.member_id for listed in self.member_views if listed.directory_id is None}
@@ -180,7 +182,7 @@ A, B, C, D = map(machine, "abcd")
 @pytest.fixture
 def play() -> Any:
     """A group with a member on each of these nodes."""
-    return lambda *nodes: Played(nodes)
+    return lambda *nodes: FakeGroup(nodes)
 
 
 def test_a_replaced_member_stays_where_it_was_however_often(play: Any) -> None:
@@ -188,7 +190,7 @@ def test_a_replaced_member_stays_where_it_was_however_often(play: Any) -> None:
     group = play(A, B, C)
     for _ in range(2):
         group.empty_the_slot(2)
-        assert group.look() == {0: A.address, 1: B.address, 2: C.address}
+        assert group.run_check() == {0: A.address, 1: B.address, 2: C.address}
 
 
 def test_places_that_are_filled_at_once_get_different_machines(play: Any) -> None:
@@ -197,7 +199,7 @@ def test_places_that_are_filled_at_once_get_different_machines(play: Any) -> Non
     for member in (1, 2):
         group.empty_the_slot(member)
         group.end(member)
-    assert group.look() == {0: A.address, 1: B.address, 2: C.address}
+    assert group.run_check() == {0: A.address, 1: B.address, 2: C.address}
 
 
 def test_no_member_joins_on_a_node_that_cannot_use_the_storage_path(play: Any) -> None:
@@ -206,9 +208,9 @@ def test_no_member_joins_on_a_node_that_cannot_use_the_storage_path(play: Any) -
     group.reconciler._why_unfit = lambda node, others: "no mount" if node == C and others == [A, B] else None
     group.empty_the_slot(2)
     group.reconciler.request_node(MemberId(2), C.address)
-    assert (group.look(), group.reconciler.notes) == ({0: A.address, 1: B.address}, {2: "no mount"})
+    assert (group.run_check(), group.reconciler.notes) == ({0: A.address, 1: B.address}, {2: "no mount"})
     group.reconciler.request_node(MemberId(2), None)
-    assert group.look()[2] == D.address
+    assert group.run_check()[2] == D.address
 
 
 def test_observations_from_before_another_change_are_not_acted_on(play: Any) -> None:
@@ -229,12 +231,12 @@ def test_the_target_of_a_move_inherits_the_kind_of_disk_at_first_sight(play: Any
     assert group.reconciler._is_persistent == {0: True, 1: True, 2: True}
 
 
-class TestUnasked:
+class TestAutomaticReplacement:
     def test_a_lost_voter_is_replaced_on_a_machine_that_is_free(self, play: Any) -> None:
         group = play(A, B, C)
         group.nodes.append(D)
         group.lose(2)
-        assert group.look() == {0: A.address, 1: B.address, 2: D.address}
+        assert group.run_check() == {0: A.address, 1: B.address, 2: D.address}
 
     def test_a_node_that_takes_over_the_address_is_not_adopted_unseen(self, play: Any) -> None:
         """Ray restarts the peer there, on an empty directory. The node may be unfit, or have the wrong kind of disk."""
@@ -244,35 +246,35 @@ class TestUnasked:
         moved = ActorState(state="ALIVE", node_id=heir.node_id, pin={}, ran_on=frozenset({C.node_id}))
         group.state = lambda member: moved if group.where[member] is heir else None
         group.empty_the_slot(2)
-        assert group.look()[2] == D.address
+        assert group.run_check()[2] == D.address
 
-    def test_but_not_beside_another(self, play: Any) -> None:
+    def test_a_lost_voter_is_not_replaced_on_another_members_machine(self, play: Any) -> None:
         """With that machine a majority would be gone, and what only the two of them acknowledged."""
         group = play(A, B, C)
         group.lose(2)
-        group.look()
+        group.run_check()
         assert group.member_views[2].directory_id == directory_id(2), "it waits for its machine, or another one"
         group.nodes = [*group.nodes, D]
-        assert group.look() == {0: A.address, 1: B.address, 2: D.address}
+        assert group.run_check() == {0: A.address, 1: B.address, 2: D.address}
 
-    def test_nor_because_of_a_machine_that_ray_has_not_given_up_yet(self, play: Any) -> None:
+    def test_a_silent_machine_does_not_count_as_free(self, play: Any) -> None:
         group = play(A, B, C)
         group.silent.add(MemberId(2))
         group.ill.append(C)
-        group.look()
+        group.run_check()
         assert group.member_views[2].directory_id == directory_id(2)
 
-    def test_nor_beside_members_that_share_a_machine_already(self, play: Any) -> None:
+    def test_a_lost_voter_is_not_replaced_on_a_machine_that_is_already_shared(self, play: Any) -> None:
         group = play(A, A, B)
         group.lose(2)
-        group.look()
+        group.run_check()
         assert group.member_views[2].directory_id == directory_id(2)
 
     def test_on_a_single_machine_a_silent_voter_is_replaced_where_it_is(self, play: Any) -> None:
         group = play(A, A, A)
         group.nodes = [A]
         group.silent.add(MemberId(2))
-        assert group.look() == {0: A.address, 1: A.address, 2: A.address}
+        assert group.run_check() == {0: A.address, 1: A.address, 2: A.address}
         assert group.member_views[2].directory_id != directory_id(2)
 
 
@@ -281,6 +283,6 @@ def test_the_removal_of_a_silent_learner_is_logged_and_counted(play: Any, caplog
     group.member_views[2] = replace(group.member_views[2], voter=False, silent_ms=70_000)
     apply = group.ask
     group.ask = lambda *arguments: apply(*arguments) or ChangeStarted(question_id=1, term=Term(1), index=LogIndex(1))
-    group.look()
+    group.run_check()
     assert group.reconciler.repair_counts["replace"] == 1
     assert "repair=replace member 2 is removed, because it is a learner that has not answered for 70 s" in caplog.text

@@ -1,4 +1,4 @@
-"""What a person is told before a new cluster is restored. Without Ray: what the members hold is given."""
+"""The plan and the risks that a user is shown before a recovery. The contents of the directories are faked."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ def test_a_member_that_holds_more_is_named(other: Holding, holds_more: bool) -> 
     assert ("Member 1 has a more recent log" in risks(holding(0, 4, 10), other)) is holds_more
 
 
-def test_what_may_be_lost_and_what_may_appear_is_always_said() -> None:
+def test_the_plan_always_states_the_possible_loss() -> None:
     said = risks(holding(0, 4, 10))
     assert "a node is away" in said
     assert "Acknowledged writes after log entry 10 will be lost permanently." in said
     assert "writes whose outcome was unknown may take effect" in said
 
 
-def test_what_is_wrong_with_the_chosen_one_is_said() -> None:
+def test_the_plan_states_the_chosen_members_problem() -> None:
     said = risks(holding(0, 4, 10, problem="it stopped before: this member's state differs"), holding(1))
     assert "member 0: it stopped before: this member's state differs" in said
 
@@ -62,7 +62,7 @@ def test_without_a_directory_there_an_earlier_attempt_was_cut_off() -> None:
     assert "An earlier recovery from member 0 was interrupted" in risks(holding(1, 4, 10))
 
 
-def test_where_a_recovery_was_cut_off_nothing_else_is_said_of_that_node(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_recovery_is_the_only_thing_reported_for_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """So another member's data there is not called gone: the one that was begun has to come to its end."""
     report = NodeReport(node=NODE, found=(), problem="the recovery of member 0 was cut off", cut_off=(MemberId(0),))
 

@@ -1,4 +1,4 @@
-"""What the keeper does next, from what the leader confirmed and what the actors say (ADR 13). Without Ray."""
+"""`plan.next_steps`: how the keeper fills slots, promotes learners and stops removed members (ADR 13)."""
 
 from __future__ import annotations
 
@@ -90,20 +90,20 @@ def test_a_group_as_its_log_wants_it_needs_nothing() -> None:
 
 
 @pytest.mark.parametrize("state", [PeerState.UNINITIALISED, PeerState.FAILED, PeerState.RECOVERING])
-def test_whatever_a_listed_member_says_it_is_left_alone(state: PeerState) -> None:
+def test_a_configured_member_is_left_alone_in_any_state(state: PeerState) -> None:
     """Its promises count. Only a change of the log takes it out."""
     assert steps(THREE, m2=says(state, NEW)) == []
 
 
-def test_while_a_change_is_not_committed_nothing_is_done() -> None:
+def test_no_step_is_taken_while_a_change_is_uncommitted() -> None:
     assert steps(view(voter(0), voter(1), empty(2), committed=False), m5=says(PeerState.RUNNING)) == []
 
 
 class TestAnEmptySlot:
-    def test_is_filled_where_nobody_is(self) -> None:
+    def test_a_slot_without_actors_is_filled(self) -> None:
         assert steps(ADD_EMPTY_SLOT) == [Fill(MemberId(2))]
 
-    def test_is_for_an_empty_directory(self) -> None:
+    def test_an_empty_directory_is_added_as_a_learner(self) -> None:
         seat = AddMember(member=Member(member_id=MemberId(2), directory_id=NEW, voter=False))
         assert steps(ADD_EMPTY_SLOT, m2=says(PeerState.UNINITIALISED, NEW)) == [seat]
 
@@ -135,11 +135,11 @@ class TestALearner:
     def test_votes_once_it_has_caught_up(self) -> None:
         assert steps(view(voter(0), voter(1), learner(2, lag=LAG_MAX))) == [Promote(directory_id=directory_id(2))]
 
-    def test_and_not_before(self) -> None:
+    def test_a_lagging_or_silent_learner_is_not_promoted(self) -> None:
         assert steps(view(voter(0), voter(1), learner(2, lag=LAG_MAX + 1))) == []
         assert steps(view(voter(0), voter(1), learner(2, lag=0, silent_ms=1000))) == [], "the leader would reject"
 
-    def test_that_was_lost_on_its_way_makes_room_whether_that_was_asked_for_or_not(self) -> None:
+    def test_a_lost_learner_is_always_removed(self) -> None:
         """It has no vote to lose, and nobody else would ever come to its place."""
         newcomer_ms = int(NEWCOMER_S_MAX * 1000)
         late = view(voter(0), voter(1), learner(2, silent_ms=newcomer_ms - 1))
@@ -148,7 +148,7 @@ class TestALearner:
         assert steps(gone) == [RemoveMember(directory_id=directory_id(2), keep_slot=True)]
 
 
-def test_who_is_not_listed_ends() -> None:
+def test_the_actors_of_a_removed_member_are_stopped() -> None:
     found = steps(THREE, m5=says(PeerState.RUNNING, OLD))
     assert [(type(step), getattr(step, "member_id", None)) for step in found] == [(End, 5)]
 
@@ -177,7 +177,7 @@ class TestLostVoters:
     def test_more_than_a_minority_is_left_alone(self, members: tuple[MemberView, ...]) -> None:
         assert lost_voters(view(*members), 10) == []
 
-    def test_of_five_two_may_be_missing(self) -> None:
+    def test_a_group_of_five_may_miss_two_members(self) -> None:
         members = (voter(0), voter(1), voter(2), empty(3), voter(4, silent_ms=10_000))
         assert [member.member_id for member in lost_voters(view(*members), 10)] == [4]
 

@@ -1,4 +1,4 @@
-"""What a status says of members that say nothing. Without Ray."""
+"""How a group's status lists members that are missing or do not answer."""
 
 from __future__ import annotations
 
@@ -17,30 +17,30 @@ def states(*said: MemberStatus) -> dict[int, str]:
     return {status.id: status.state for status in with_missing_members(said, {})}
 
 
-def test_who_votes_and_has_no_actors_is_in_the_table() -> None:
+def test_a_voter_without_actors_is_listed() -> None:
     assert states(runs(0, 0, 1, 2), runs(2, 0, 1, 2)) == {0: "running", 1: "unreachable", 2: "running"}
 
 
-def test_who_was_removed_is_not_though_others_have_not_heard_of_it() -> None:
+def test_a_removed_member_is_not_listed_although_a_lagging_member_names_it() -> None:
     behind = runs(0, 0, 1, 2, commit=8)
     assert list(states(behind, runs(1, 0, 1))) == list(states(runs(1, 0, 1), behind)) == [0, 1]
 
 
-def test_nobody_is_missed_where_nobody_says_who_votes() -> None:
+def test_no_member_is_added_if_the_voters_are_unknown() -> None:
     assert states(MemberStatus(id=1)) == {1: "unreachable"}
 
 
-def test_whom_the_keeper_waits_for_is_in_the_table_with_its_reason_though_nobody_runs() -> None:
+def test_a_member_that_the_keeper_waits_for_is_listed_with_the_reason() -> None:
     """A start that ended with `StartTimeout` continues, and a status says for what."""
     (status,) = with_missing_members([], {0: "its data is not whole"})
     assert (status.id, status.state, status.error) == (0, "unreachable", "its data is not whole")
 
 
-def test_who_says_something_is_believed_and_not_what_the_keeper_last_saw() -> None:
+def test_a_members_own_answer_overrides_the_keepers_report() -> None:
     assert [status.error for status in with_missing_members([runs(0, 0)], {0: "it does not answer"})] == [None]
 
 
-def test_who_says_nothing_is_never_without_a_reason() -> None:
+def test_a_silent_member_always_has_a_reason() -> None:
     silent = MemberStatus(id=1)
     assert [status.error for status in with_missing_members([silent], {1: "its node is gone"})] == ["its node is gone"]
     assert [status.error for status in with_missing_members([silent], {})] == [SILENT]
