@@ -326,6 +326,8 @@ class World(ModelWorld):
         group, configuration = self.group, self.group.in_force.configuration
         if group.leader is None or group.in_force is not group.committed or configuration.moves:
             return False
+        if self.recovery is not None and not self.recovery.is_complete:  # the keeper may still abandon the recovery
+            return False
         is_running = all(member.voter and member.directory_id in group.running for member in configuration.members)
         if not is_running or len(self.ray.actors) != len(configuration.members):
             return False
