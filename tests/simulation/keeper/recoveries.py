@@ -61,6 +61,8 @@ class RecoveryWorld(World):
         if self.options.archive is None and self.seed % 5:  # a few suffice to show that such a group only waits
             return
         super().script()
+        if self.has_lost_nodes:  # the start itself has needed a recovery
+            return
         if (old := self.model.serving()) is not None and self._serves() and len(self.new_groups) < 2:
             self.counts.clear()
             if self.options.archive is not None:

@@ -35,6 +35,10 @@ def test_the_keeper_may_crash_before_every_change() -> None:
     assert {"created", "resumed", "restored", "RecordGeneration", "EndMember"} <= counts.keys()
 
 
+def test_a_start_recovers_if_the_restored_members_node_dies_before_the_member_runs() -> None:
+    assert World(365).run().counts["recovered in a start"], "the world has changed: find another seed"
+
+
 def test_a_seed_is_a_world() -> None:
     first, again, other = (World(seed).run().lines for seed in (5, 5, 6))
     assert first == again != other

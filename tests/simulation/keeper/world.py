@@ -149,6 +149,11 @@ class World(ModelWorld):
             self.ray.records.clear()
             self.ray.create_keeper(self.options)
             self.wait(HEALED_S, self._outcome)
+        elif not self._outcome() and self.ray.keeper.state.phase == phases.AWAITING_NODES:
+            self.trace("the caller of `start` asks for a recovery")
+            self.counts["recovered in a start"] += 1
+            self.is_start_waiting, self.first_loss_s, self._fault_rate = True, self.now_s - HEALED_S, 0.0
+            self.wait(HEALED_S, self._outcome)
         require(outcome := self._outcome(), "the start does not complete", f"{self.ray.keeper.progress()}")
         self.counts[str(outcome)] += 1
 
