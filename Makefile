@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo clean lint fix verify test test-all test-floor test-libraries test-buckets test-platforms \
+.PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-buckets test-platforms \
 	campaign bench docs release-data
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
@@ -81,26 +81,25 @@ verify: lint ## Run lint and the short tests that need no Ray.
 test: $(STAMP) ## Run the quick tests, which cover every public call, also on a real Ray cluster.
 	$(MAKE) --no-print-directory --jobs --keep-going part-quick part-quick-on-ray
 
-test-all: $(STAMP) ## Run the quick tests and the long tests.
-	$(MAKE) --no-print-directory --jobs --keep-going part-without-ray part-ray-1 part-ray-2 part-cpu-only
+test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
+	$(MAKE) --no-print-directory --jobs --keep-going part-long part-long-on-ray part-cpu-only
 
-# The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-ray-1` runs one part.
-# The tests that start a cluster of their own are all in one part, so that two such clusters never compete for the CPU.
+# The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
+# Only one part at a time uses Ray: on two cores, two of them slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
 CPU_ONLY := tests/simulation tests/unit/core/test_random_worlds.py tests/unit/analysis/test_figures.py
 ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster' $(ON_RAY)
-part.without-ray  = $(PYTEST) -m 'not cluster' --ignore=tests/integration/cluster $(addprefix --ignore=,$(CPU_ONLY))
-part.ray-1        = $(PYTEST) -m 'cluster and not catalogue and (quick or own_cluster)' $(ON_RAY)
-part.ray-2        = $(PYTEST) -m 'cluster and not catalogue and not (quick or own_cluster)' $(ON_RAY)
-part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not catalogue' $(CPU_ONLY)
+part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
+part.long-on-ray  = $(PYTEST) -m 'not quick and cluster and not catalogue' $(ON_RAY)
+part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
 
 part-%: $(STAMP)
-	$(or $(part.$*),$(error There is no part '$*'. The Makefile lists the parts)) --durations=15
+	$(or $(part.$*),$(error There is no part '$*'. The Makefile lists the parts)) --durations=25
 
 test-floor: build/floor.txt ## Run all tests with the oldest supported version of Ray.
-	$(MAKE) test-all VENV=build/floor CONSTRAINTS=$<
+	$(MAKE) test test-rest VENV=build/floor CONSTRAINTS=$<
 
 build/floor.txt: pyproject.toml constraints.txt
 	mkdir -p build

@@ -44,8 +44,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker("s3")
         if "remote" in getattr(item, "fixturenames", ()):
             item.add_marker("remote")
-        if item.get_closest_marker("cluster") and "ray_cluster" not in getattr(item, "fixturenames", ()):
-            item.add_marker("own_cluster")
         if item.get_closest_marker("cluster") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(CLUSTER_TIMEOUT_S))
 

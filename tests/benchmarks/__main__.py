@@ -138,7 +138,7 @@ def against(base: str, shapes: Sequence[str], keys: int, publish: bool, **size: 
 @main.command(cls=Question)
 @click.argument("commit")
 def suite(commit: str) -> None:
-    """CPU time of `make test-all` at COMMIT, by part, summed over all processes."""
+    """CPU time of `make test-rest` at COMMIT, by part, summed over all processes."""
     click.echo(rows_text(run_suite(commit, _say), "table", COLUMNS_OF_SUITE))
 
 

@@ -1,4 +1,4 @@
-"""CPU time of `make test-all` at one commit, by part, summed over all processes.
+"""CPU time of `make test-rest` at one commit, by part, summed over all processes.
 
 Each part runs in a control group of its own. Times that parents collect from their children would not do: Ray's workers
 and daemons outlive their parents, or end without being waited for.
@@ -21,14 +21,14 @@ import psutil
 
 from tests.benchmarks.against import checkout
 
-PARTS: Final = ("part-without-ray", "part-ray-1", "part-ray-2", "part-cpu-only")
+PARTS: Final = ("part-long", "part-long-on-ray", "part-cpu-only")
 COLUMNS: Final = ("part", "CPU s", "wall s", "exit code")
 PART_TIMEOUT_S: Final = 90 * 60
 LOGS: Final = Path("build/bench")
 
 
 def run_suite(commit: str, say: Callable[[str], object]) -> list[dict[str, Any]]:
-    """Install this commit and run its parts side by side, as `make test-all` does. Returns one row for each part.
+    """Install this commit and run its parts side by side, as `make test-rest` does. Returns one row for each part.
 
     Raises `ClickException` for an unknown commit, or without the right to create a control group.
     """

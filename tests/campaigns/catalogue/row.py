@@ -22,7 +22,7 @@ class Row:
     size: int
     """Members of the group."""
     real_time: bool = False
-    """Needs real time or real processes: runs on Ray in `make test-all`. All rows run in worlds, and on Ray in
+    """Needs real time or real processes: runs on Ray in `make test-rest`. All rows run in worlds, and on Ray in
     `make campaign NAME=catalogue`."""
     unreliable: bool = False
     """labrpc's unreliable network, for all of the row. On every one calls over cut links fail late (`long_delays`)."""
