@@ -276,7 +276,7 @@ class Calls(Requester):
 
 def _in_event_loop() -> bool:
     """Whether blocking here would stall an event loop. Notebook cells also run in a loop, but may block."""
-    if cpython.running_loop() is None:  # exported by asyncio; `get_running_loop` would raise at every blocking call
+    if cpython.running_loop() is None:
         return False
     notebook = sys.modules.get("IPython")
     return notebook is None or notebook.get_ipython() is None

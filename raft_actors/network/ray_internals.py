@@ -20,11 +20,10 @@ import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
 from functools import cache, reduce
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import ray
 
@@ -222,8 +221,7 @@ EARLIER_PROCESSES: Final = Ability(
 """Only the doctor reports this loss, because Ray 2.56 is supported and lacks the field."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ActorTableRow:
+class ActorTableRow(NamedTuple):
     """What Ray's head knows of an actor."""
 
     name: str

@@ -1,7 +1,7 @@
 """Runs the scenarios ("rows") of Ruaft's and MIT's Raft test suites, from tests/campaigns/catalogue, in the simulation.
 
-`make test-rest` runs every row on its first seeds, and `make campaign NAME=sim-catalogue` on all seeds. A failure prints
-the seed and the command that replays it.
+`make test-rest` runs every row on its first seeds, and `make campaign NAME=sim-catalogue` on all seeds. A failure
+prints the seed and the command that replays it.
 """
 
 from __future__ import annotations
