@@ -16,6 +16,7 @@ from tests.campaigns.mutants.mutant import Mutant
 ROOT: Final = Path(__file__).resolve().parents[3]
 
 _GIT_S: Final = 60
+_CODE: Final = ("raft_actors", "kv", "analysis", "tests")
 
 
 class PatchRejected(RuntimeError):
@@ -24,7 +25,7 @@ class PatchRejected(RuntimeError):
 
 @contextmanager
 def scratch_copy(root: Path = ROOT) -> Iterator[Path]:
-    """Yields a temporary copy of all files that git does not ignore. `root` must be a git clone."""
+    """Yields a temporary copy of all files that git does not ignore, and their bytecode. `root` must be a git clone."""
     listed = _git(root, "ls-files", "-z", "--cached", "--others", "--exclude-standard")
     with tempfile.TemporaryDirectory(prefix="mutant-") as scratch:
         for name in filter(None, listed.split("\0")):
@@ -32,6 +33,9 @@ def scratch_copy(root: Path = ROOT) -> Iterator[Path]:
             if os.path.lexists(source):  # a file may be listed and gone
                 target.parent.mkdir(parents=True, exist_ok=True)
                 shutil.copy2(source, target, follow_symlinks=False)
+        for cache in (each for folder in _CODE for each in (root / folder).rglob("__pycache__")):
+            # Compiling takes longer than most catches. A patched file has a new time, so its bytecode is not used.
+            shutil.copytree(cache, scratch / cache.relative_to(root), dirs_exist_ok=True)
         yield Path(scratch)
 
 
