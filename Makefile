@@ -92,7 +92,7 @@ ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster' $(ON_RAY)
 part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
-part.long-on-ray  = $(PYTEST) -m 'not quick and cluster and not catalogue' $(ON_RAY)
+part.long-on-ray  = $(PYTEST) -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
 
 part-%: $(STAMP)
@@ -155,6 +155,8 @@ campaign.races = $(PYTEST) -q -n 4 -p tests.support.races tests/unit
 campaign.mutants = set -f; $(RUN) tests.campaigns.mutants run --workers $$(nproc)
 ## Run the scenarios of the Ruaft and MIT Raft test suites on real actors.
 campaign.catalogue = $(RUN) tests.campaigns.catalogue
+## Run the tutorial, and the tests of bare nodes, moved nodes and a lost majority, on Ray.
+campaign.slow-clusters = $(PYTEST) -m slow_cluster tests/integration/cluster
 ## Inject random faults into real actors, and check that the history is linearizable.
 campaign.chaos = $(RUN) tests.campaigns.chaos
 ## Check that a store without faults keeps its leader and does not grow.

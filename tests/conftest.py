@@ -53,6 +53,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def small_heap() -> None:
+    """Freezes the heap again, because simulations unfreeze it. A durable actor's start may search all other objects."""
+    gc.collect()
+    gc.freeze()
+
+
 @pytest.fixture(autouse=True, scope="session")
 def keep_process_priority() -> Iterator[None]:
     """Disables `os.setpriority`. An actor raises the priority of its process, which in a unit test would be pytest."""

@@ -17,7 +17,7 @@ import pytest
 from tests.support.cluster.world import PATIENCE_S
 from tests.support.repository.blocks import DOCS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("a_real_disk")]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.usefixtures("a_real_disk")]
 
 BLOCK = re.compile(r"^```(\w+)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 VARYING = {

@@ -6,6 +6,7 @@ prints the seed and the command that replays it.
 
 from __future__ import annotations
 
+from itertools import cycle
 from typing import Final
 
 import pytest
@@ -35,6 +36,18 @@ PARTS: Final = [
     for step in (MORE_SEEDS_PER_TEST.get(row.name, SEEDS_PER_TEST),)
     for first in range(1, last + 1, step)
 ]
+SERVICE_CASES: Final = [
+    pytest.param(
+        row,
+        limit,
+        seed,
+        id=f"{row.name}-{limit}-{seed}",
+        marks=[] if (limit, seed) == (sampled_limit, 1) else [pytest.mark.catalogue],
+    )
+    for row, sampled_limit in zip(SERVICE_ROWS, cycle(LIMITS))
+    for limit in LIMITS
+    for seed in (1, 2)
+]
 
 
 @pytest.mark.long
@@ -45,9 +58,7 @@ def test_a_raft_row_passes_with_many_seeds(row: Row, seeds: range) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [1, pytest.param(2, marks=pytest.mark.catalogue)])
-@pytest.mark.parametrize("limit", LIMITS)
-@pytest.mark.parametrize("row", SERVICE_ROWS, ids=lambda row: row.name)
+@pytest.mark.parametrize(("row", "limit", "seed"), SERVICE_CASES)
 def test_a_key_value_row_passes(row: ServiceRow, limit: int | None, seed: int) -> None:
     for _ in each_seed([seed]):
         ServiceWorld(row, limit, seed).play()

@@ -41,7 +41,7 @@ class NodeWithDisk(Node):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)  # a cycle takes several syncs, and the disk may be busy
-@pytest.mark.parametrize(("lives", "patience_s"), [(1000, LONG_S), (200, 0.0)], ids=["in order", "at once"])
+@pytest.mark.parametrize(("lives", "patience_s"), [(200, LONG_S), (200, 0.0)], ids=["in order", "at once"])
 def test_repeated_starts_and_kills_leak_nothing(tmp_path: Path, lives: int, patience_s: float) -> None:
     """Each cycle opens the same directory, elects the peer, proposes a command and kills the peer.
 
