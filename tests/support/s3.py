@@ -20,6 +20,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 from tests.support.bucket_servers import BUCKET, SERVER, forward, free_ports, running
@@ -62,7 +63,8 @@ def s3_server() -> Iterator[str]:
         environment |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
     else:
         assert SERVER == "moto", f"{SERVER} is no S3 server"
-        command = [sys.executable, "-m", "moto.server", "--host=127.0.0.1", f"--port={port}"]
+        script = str(Path(__file__).with_name("moto_server.py"))
+        command = [sys.executable, "-P", script, "--host=127.0.0.1", f"--port={port}"]
 
     def make_bucket() -> bool:
         headers = _signed("PUT", f"http://127.0.0.1:{port}/{BUCKET}")
