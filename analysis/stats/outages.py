@@ -108,6 +108,7 @@ def unavailability(run: Run, *, writes: Collection[str] = WRITE_OPS) -> pd.DataF
         of_new_term = committed.loc[committed["term"] > term_before, "t_return"]
         # An operation that the next fault held up for most of its time is a cost of that fault.
         is_own = (ops["t_invoke"] <= start) | ((ops["t_invoke"] + ended) // 2 <= next_start)
+        # The clocks of operations and faults differ by up to `ops_ns`, so count with both extremes.
         surely, perhaps = (
             _costs(ops[is_own & (ops["t_invoke"] + bound_ns <= until) & (ended >= start + bound_ns)])
             for bound_ns in (ops_ns, -ops_ns)

@@ -81,7 +81,7 @@ NOTHING: Final[Mapping[str, Any]] = MappingProxyType({})
 
 @dataclass(slots=True)
 class StoreRequest(Request[T]):
-    """One operation on the store, ready to be sent."""
+    """One operation on the store, ready to be sent. The base class `Request` explains the shared fields."""
 
     op: str
     data: bytes

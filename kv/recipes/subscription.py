@@ -57,7 +57,7 @@ class Subscription:
         self._has_joined = False
         self._has_lost_client = False
         self._leave = weakref.finalize(self, self.inbox.leave)
-        """Runs at `close`, at garbage collection, and at the exit of the process."""
+        """Runs at `close`, at garbage collection, and at the exit of the process. `alive` means still open."""
         self._calls.call_on_close(self._lose_client)
 
     def __enter__(self) -> Self:

@@ -474,7 +474,8 @@ class ApplicationActor:
 
     async def hold(self, seconds: float) -> float:
         """Answers after `seconds`, so that a waiting task has a call to wait for (client/task_cpu.py); at once if
-        `HOLDS_MAX` calls are held. Returns 0, the `seconds` of a call that takes this one as its argument."""
+        `HOLDS_MAX` calls are held. Returns 0, so that a second `hold` with this call's `ObjectRef` as its argument ends
+        right after this call."""
         if self._hold_count < HOLDS_MAX:
             self._hold_count += 1
             try:

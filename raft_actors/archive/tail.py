@@ -1,4 +1,8 @@
-"""The uploader's view of the newest restore point, and checks that the bucket still holds its objects."""
+"""The uploader's view of the newest restore point, and checks that the bucket still holds its objects.
+
+A *generation* is what one start of the group uploads. Until a generation has its own snapshot, a restore uses objects
+that it has *inherited* from an earlier generation. The generation's *record* is the object that names those.
+"""
 
 from __future__ import annotations
 

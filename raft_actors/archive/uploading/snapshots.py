@@ -1,4 +1,8 @@
-"""Decides when the archive needs a new snapshot, and uploads that snapshot: one part per step, then the manifest."""
+"""Decides when the archive needs a new snapshot, and uploads that snapshot: one part per step, then the manifest.
+
+A snapshot follows a *gap* if the archived log ends (`reached_index`) before the snapshot's index. A *survey* lists the
+bucket to learn what the archive holds.
+"""
 
 from __future__ import annotations
 

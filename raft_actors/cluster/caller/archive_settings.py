@@ -31,7 +31,10 @@ POLL_S: Final = 0.05
 
 
 def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: float) -> None:
-    """Returns once the `given` values are in force. Raises `StartTimeout`, `Superseded`."""
+    """Returns once the `given` values are in force. Raises `StartTimeout`, `Superseded`.
+
+    A change is first committed to the log (`latest`), and then confirmed by the archive (`in_force`). `wanted` is
+    `latest` with the given values, and `requested` is what this call has last asked for."""
     requested: ArchiveSettings | None = None
     while True:
         view, row = _ask_leader(group)

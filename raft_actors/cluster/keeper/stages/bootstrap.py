@@ -68,6 +68,8 @@ def take(step: Step, observation: seen.Observation) -> None:
 
 
 def _confirm_no_data(step: Step) -> None:
+    """Searches the nodes for data once more. A lost group is shown as lost in `status`, and is searched for at
+    intervals, because its disks may return."""
     lost = _were_elsewhere(step)
     for member_id in step.check.descriptions if lost else ():
         step.wait_for(member_id, plan.LOST)

@@ -4,6 +4,8 @@ A member whose directory was found is created on that node; of several directori
 chosen. Members without a directory are created only if no directory can contain the group's genesis.
 
 A start is *admitted* once it has passed admitting.py. The *genesis* records the group's first configuration.
+`state.actors` sorts the members by their actors: `members` have at least one, `peers` have a usable peer, `complete`
+have a usable peer and server, and `displaced` have actors that wait for a node which is gone.
 """
 
 from __future__ import annotations
