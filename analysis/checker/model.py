@@ -1,4 +1,4 @@
-"""The sequential specification of one key, against which the linearizability search (search.py) checks a history.
+"""How one key behaves when calls run one at a time. search.py checks a history against this model.
 
 Like a Porcupine model, `KeyModel.step` takes a state and a recorded call, and returns the next state, or None if the
 call's result is impossible in that state. The model shares no code with the store.

@@ -41,24 +41,24 @@ class NodeWithDisk(Node):
 
 @pytest.mark.long
 @pytest.mark.timeout(600)  # a cycle takes several syncs, and the disk may be busy
-@pytest.mark.parametrize(("lives", "patience_s"), [(200, LONG_S), (200, 0.0)], ids=["in order", "at once"])
-def test_repeated_starts_and_kills_leak_nothing(tmp_path: Path, lives: int, patience_s: float) -> None:
+@pytest.mark.parametrize(("cycles", "timeout_s"), [(200, LONG_S), (200, 0.0)], ids=["in order", "at once"])
+def test_repeated_starts_and_kills_leak_nothing(tmp_path: Path, cycles: int, timeout_s: float) -> None:
     """Each cycle opens the same directory, elects the peer, proposes a command and kills the peer.
 
     With a timeout of zero, `kill` does not wait: the threads end by themselves, and the next cycle waits for the lock.
     """
     process, threads, descriptors = psutil.Process(), 0, 0
     node = NodeWithDisk(tmp_path / "member")
-    for cycle in range(lives):
+    for cycle in range(cycles):
         if cycle == WARM_UP_CYCLES:
             threads, descriptors = threading.active_count(), process.num_fds()
-        _start_and_kill(node, cycle, patience_s)
+        _start_and_kill(node, cycle, timeout_s)
     wait_for(lambda: threading.active_count() <= threads)
     wait_for(lambda: process.num_fds() <= descriptors)
     assert node.end_reasons == []
 
 
-def _start_and_kill(node: Node, cycle: int, patience_s: float) -> None:
+def _start_and_kill(node: Node, cycle: int, timeout_s: float) -> None:
     peer = Peer(PeerOptions(group=GROUP, member_id=ONE, config=QUICK), node, rng=random.Random(cycle))
     wait_for(lambda: state_of(peer) in ("uninitialised", "running"))
     if cycle == 0:
@@ -69,5 +69,5 @@ def _start_and_kill(node: Node, cycle: int, patience_s: float) -> None:
         wait_for(lambda: peer.get_state()[1])
         peer.propose(join_batches([raw_batch([b"one of many"])]), timeout_ms=0)
     with contextlib.suppress(PeerFailed):  # with a timeout of zero, `kill` reports unfinished threads
-        peer.kill(patience_s)
+        peer.kill(timeout_s)
     assert state_of(peer) == "killed"

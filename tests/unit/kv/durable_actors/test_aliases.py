@@ -283,15 +283,15 @@ class TestSomethingUnsavedHoldsAnEntry:
                 await resume.wait()
                 part.append("done")
 
-            async def look(self) -> None:
-                """Causes a snapshot."""
+            async def trigger_snapshot(self) -> None:
+                """Every call ends with a snapshot."""
 
         board, resume = AsyncBoard(), asyncio.Event()
         board.begin(lambda: Job(part=[]))
         finishing = asyncio.create_task(board.finish(resume))
         await settle()
         for _ in range(3):
-            await board.look()
+            await board.trigger_snapshot()
         resume.set()
         await finishing
         assert AsyncBoard().run(lambda self: self.jobs["a"].part) == ["done"]
