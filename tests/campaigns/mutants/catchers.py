@@ -26,7 +26,7 @@ END_S: Final = 15.0
 NEVER_SEEN: Final = "never seen"
 """A campaign reports this rule if a required case never occurred. That does not count as catching the mutant."""
 
-WORLDS_BEFORE_SCENARIOS: Final = 150
+WORLDS_BEFORE_SCENARIOS: Final = 20
 SCENARIOS: Final = ("tests/simulation/scenarios", "tests/simulation/rig")
 
 _FAILED: Final = re.compile(r"^FAILED ([^\s\[]+)", re.MULTILINE)
@@ -78,6 +78,16 @@ def _in_worlds(arguments: tuple[str, ...], tree: Path, first: int, seeds: int, s
     ended = _run((*arguments, "--first", str(first), "--seeds", str(seeds)), tree, seconds)
     verdict = _of_campaign(ended, arguments, many="seeds")
     return replace(verdict, after=first - 1 + verdict.after)
+
+
+def catch_again(again: tuple[str, ...], tree: Path, *, seconds: float) -> Verdict | None:
+    """Repeats the seed, case or test of an earlier catch. Returns None if that catches nothing now, or is gone."""
+    ended = _run(again, tree, seconds)
+    try:
+        verdict = _of_tests(ended) if again[0] == "pytest" else _of_campaign(ended, again, many="count")
+    except CatcherBroken:
+        return None
+    return replace(verdict, again=again) if verdict.caught else None
 
 
 def passes(verdict: Verdict, tree: Path, *, seconds: float) -> bool | None:

@@ -2,6 +2,8 @@
 
 The seed or test that failed is then run again without the patch. If it still fails, the failure says nothing about
 the bug, and the mutant is reported as "caught for nothing".
+
+The search for a seed can take minutes, so the seed or test that caught the mutant in the last recorded run goes first.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 import csv
 import io
 import re
+import shlex
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -16,12 +19,14 @@ from pathlib import Path
 from typing import Final
 
 from tests.campaigns import Campaign, Finding, Options, Report, UnitResult
-from tests.campaigns.mutants.catchers import CatcherBroken, Verdict, catch, passes
+from tests.campaigns.mutants.catchers import CatcherBroken, Verdict, catch, catch_again, passes
 from tests.campaigns.mutants.mutant import Mutant, all_mutants
 from tests.campaigns.mutants.scratch import ROOT, PatchRejected, apply, scratch_copy
 
 CODE: Final = ("raft_actors", "kv", "analysis", "tests")
-COLUMNS: Final = ("mutant", "class", "catcher", "caught_by", "after", "seconds", "broken")
+PRINTED_COLUMNS: Final = ("mutant", "class", "catcher", "caught_by", "seconds")
+COLUMNS: Final = (*PRINTED_COLUMNS, "again", "broken")
+RESULTS_FILE: Final = "mutants-caught.csv"
 
 _STALE: Final = re.compile(r"NameError: .*|AttributeError: (?!.*'NoneType').*|TypeError: .*\(\) (got|missing|takes) .*")
 """Errors of a patch that still applies, but names what has been renamed or removed since."""
@@ -37,7 +42,9 @@ def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) ->
     try:
         with scratch_copy(root) as tree:
             apply(mutant, tree)
-            verdict = catch(mutant.catcher, tree, seeds=seeds, seconds=seconds)
+            recorded = _recorded_catch(mutant, root)
+            repeated = catch_again(recorded, tree, seconds=seconds) if recorded else None
+            verdict = repeated or catch(mutant.catcher, tree, seeds=seeds, seconds=seconds)
             if not verdict.caught:
                 text = f"{mutant.name} ({mutant.broken}) survived {verdict.after:,} of {mutant.catcher}"
                 finding = Finding(rule="not caught", text=f"{text} in {verdict.seconds:.0f} s", replay=replay)
@@ -60,13 +67,22 @@ def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) ->
         "class": mutant.bug,
         "catcher": mutant.catcher.partition("::")[0],
         "caught_by": verdict.by if finding is None else f"- ({finding.rule})",
-        "after": verdict.after,
+        "again": shlex.join(verdict.again) if finding is None else "",
         "seconds": round(verdict.seconds, 1),
         "broken": mutant.broken,
     }
     kind = mutant.catcher.split("::")[0].partition(" tests/")[0]
     counters = {f"caught by {kind}" if finding is None else finding.rule: 1}
     return UnitResult(done=1, counters=counters, findings=() if finding is None else (finding,), rows=(row,))
+
+
+def _recorded_catch(mutant: Mutant, root: Path) -> tuple[str, ...]:
+    """Returns the arguments that repeat the mutant's last recorded catch, or none."""
+    path = root / "docs" / "results" / RESULTS_FILE
+    for row in csv.DictReader(path.read_text().splitlines() if path.exists() else ()):
+        if (row["mutant"], row["catcher"]) == (mutant.name, mutant.catcher.partition("::")[0]):
+            return tuple(shlex.split(row["again"]))
+    return ()
 
 
 def run_unit(unit: int, *, names: tuple[str, ...], seeds: int, seconds: float) -> UnitResult:
@@ -96,14 +112,14 @@ def run_all(mutants: Sequence[Mutant], *, seeds: int, seconds: float, options: O
     print(f"\n{_table(rows)}", flush=True)
     if options.results is not None and report.state.units_done == len(names):
         options.results.mkdir(parents=True, exist_ok=True)
-        (options.results / "mutants-caught.csv").write_text(_csv(rows))
+        (options.results / RESULTS_FILE).write_text(_csv(rows))
     return report
 
 
 def _table(rows: Sequence[Mapping[str, str | int | float]]) -> str:
-    shown = [{column: str(row[column]) for column in COLUMNS[:-1]} for row in rows]
-    widths = {column: max([len(column), *(len(row[column]) for row in shown)]) for column in COLUMNS[:-1]}
-    lines = [{column: column for column in COLUMNS[:-1]}, *shown]
+    shown = [{column: str(row[column]) for column in PRINTED_COLUMNS} for row in rows]
+    widths = {column: max([len(column), *(len(row[column]) for row in shown)]) for column in PRINTED_COLUMNS}
+    lines = [{column: column for column in PRINTED_COLUMNS}, *shown]
     return "\n".join(
         "  ".join(f"{line[column]:<{width}}" for column, width in widths.items()).rstrip() for line in lines
     )

@@ -20,6 +20,7 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("git") is None, reason="copies are made by git, and there is none"),
 ]
 
+ONE_SEED = "tests.simulation.sim run --json --first {} --seeds 1"
 ORIGINAL = "def two() -> int:\n    return 2\n"
 SIM = """
 import json, sys, time
@@ -71,18 +72,27 @@ def examined(root: Path, answer: str, *, catcher: str = "sim", before: str = "2"
     return runner.examine(read_mutant(patch), seeds=20, seconds=seconds, root=root)
 
 
-def verdict(outcome: UnitResult) -> tuple[str, int]:
+def verdict(outcome: UnitResult) -> tuple[str, str]:
     (row,) = outcome.rows
     assert row["mutant"] == "a01-two"
-    return str(row["caught_by"]), int(row["after"])
+    return str(row["caught_by"]), str(row["again"])
 
 
 def test_a_mutant_is_caught_by_a_seed(tree: Path) -> None:
     outcome = examined(tree, "3")
-    assert verdict(outcome) == ("arithmetic", 7)
+    assert verdict(outcome) == ("arithmetic", ONE_SEED.format(7))
     assert not outcome.findings
     assert outcome.counters == {"caught by sim": 1}
     assert (tree / "kv/code.py").read_text() == ORIGINAL
+
+
+@pytest.mark.parametrize(
+    ("recorded", "catching_seed"), [(ONE_SEED.format(700), 700), (ONE_SEED.format(8), 7), ("tests.gone", 7)]
+)
+def test_the_recorded_catch_is_tried_before_the_search(tree: Path, recorded: str, catching_seed: int) -> None:
+    (tree / "docs/results").mkdir(parents=True)
+    (tree / "docs/results" / runner.RESULTS_FILE).write_text(f"mutant,catcher,again\na01-two,sim,{recorded}\n")
+    assert verdict(examined(tree, "3")) == ("arithmetic", ONE_SEED.format(catching_seed))
 
 
 def test_a_mutant_that_changes_nothing_is_not_caught(tree: Path) -> None:
@@ -137,5 +147,7 @@ def test_a_mutant_that_uses_code_that_is_gone_proves_nothing(tree: Path, answer:
 
 def test_a_mutant_is_caught_by_a_test(tree: Path) -> None:
     outcome = examined(tree, "3", catcher="pytest tests/simulation/test_two.py")
-    assert verdict(outcome) == ("tests/simulation/test_two.py::test_two", 1)
+    caught_by, again = verdict(outcome)
+    assert caught_by == "tests/simulation/test_two.py::test_two"
+    assert again.startswith("pytest ")
     assert not outcome.findings
