@@ -39,7 +39,9 @@ $(STAMP): pyproject.toml $(CONSTRAINTS)
 		echo "'$(PYTHON)' cannot create virtual environments. Install your system's package python3-venv." >&2; exit 1; }
 	@echo "Installing the dependencies into $(VENV) ..." >&2
 	@$(PYTHON) -m venv $(VENV)
-	@$(PIP) install --constraint $(CONSTRAINTS) --editable '.[analysis,cli,s3,dev]'
+	@$(PIP) install --no-compile --constraint $(CONSTRAINTS) --editable '.[analysis,cli,s3,dev]'
+	@# pip would compile on one core, and also the libraries' own tests. As in pip, a file that does not compile is skipped.
+	@$(RUN) compileall -qq -j 0 -x '/tests/|/rllib/' $(VENV)/lib 2>/dev/null || true
 	@# An editable install is an import hook, which type checkers do not run, so give them a folder with only the package.
 	@mkdir -p $(VENV)/checkout && ln -sfn "$$(pwd)/raft_actors" $(VENV)/checkout/raft_actors
 	@echo "$$(cd $(VENV)/checkout && pwd)" > "$$($(BIN)/python -c 'import site; print(site.getsitepackages()[0])')/raft_actors.pth"
@@ -90,7 +92,7 @@ test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
 CPU_ONLY := tests/simulation tests/unit/core/test_random_worlds.py tests/unit/analysis/test_figures.py
 ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster
-part.quick-on-ray = $(PYTEST) -m 'quick and cluster' $(ON_RAY)
+part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
 part.long-on-ray  = $(PYTEST) -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
@@ -155,7 +157,7 @@ campaign.races = $(PYTEST) -q -n 4 -p tests.support.races tests/unit
 campaign.mutants = set -f; $(RUN) tests.campaigns.mutants run --workers $$(nproc)
 ## Run the scenarios of the Ruaft and MIT Raft test suites on real actors.
 campaign.catalogue = $(RUN) tests.campaigns.catalogue
-## Run the tutorial, and the tests of bare nodes, moved nodes and a lost majority, on Ray.
+## Run the slow tests on Ray, which `make test test-rest` leaves out.
 campaign.slow-clusters = $(PYTEST) -m slow_cluster tests/integration/cluster
 ## Inject random faults into real actors, and check that the history is linearizable.
 campaign.chaos = $(RUN) tests.campaigns.chaos

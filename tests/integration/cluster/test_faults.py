@@ -448,7 +448,7 @@ def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faul
     eventually(lambda: (row_of(NAME, behind).last_applied or 0) >= newest)
 
 
-@pytest.mark.catalogue
+@pytest.mark.long
 def test_a_full_object_store_only_delays_a_snapshot_transfer(injector: Faults, c1: kv.Client) -> None:
     """Ray spills to disk, and the lagging member still catches up."""
     behind, ended = left_behind(injector, c1)
@@ -478,7 +478,7 @@ def test_a_member_with_a_damaged_log_or_a_wiped_disk_does_not_rejoin(store: kv.C
     assert store.get("k7", timeout_s=PATIENT_S) == "x" * 100
 
 
-@pytest.mark.catalogue
+@pytest.mark.slow_cluster
 def test_kill_node_removes_one_of_three_nodes_and_the_store_continues(module_data_dir: str) -> None:
     """The injector must refuse to kill its own node."""
     printed = run_script(

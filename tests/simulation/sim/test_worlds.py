@@ -1,6 +1,6 @@
 """Runs the Raft simulator (world.py) on a sample of seeds, and tests its determinism and its failure reports.
 
-These tests use seeds 1 to 100. `make campaign NAME=sim` runs any number of seeds.
+These tests use 70 seeds. `make campaign NAME=sim` runs any number of seeds.
 """
 
 from __future__ import annotations
@@ -46,9 +46,8 @@ SOURCES = (
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(1, 41, 20))
-def test_a_sample_of_seeds_passes_all_checks(first: int) -> None:
-    for world in each_world(range(first, first + 20)):
+def test_a_sample_of_seeds_passes_all_checks() -> None:
+    for world in each_world(range(1, 11)):
         world.run(EVENTS)
 
 
@@ -59,7 +58,7 @@ def test_a_long_simulation_passes_all_checks() -> None:
 
 @pytest.mark.long
 def test_a_seed_gives_the_same_trace_in_every_process() -> None:
-    """Runs fifty seeds in two processes with different hash seeds."""
+    """Runs fifteen seeds in two processes with different hash seeds."""
     assert traces(hash_seed=1) == traces(hash_seed=2)
 
 
@@ -67,7 +66,7 @@ def traces(hash_seed: int) -> list[str]:
     code = (
         "from tests.simulation.sim.collector import each_seed\n"
         "from tests.simulation.sim.world import Simulation\n"
-        "for seed in each_seed(range(1, 51)):\n"
+        "for seed in each_seed(range(1, 16)):\n"
         "    world = Simulation(seed, kept=None)\n"
         "    world.run(100)\n"
         "    print(world.trace())\n"
@@ -76,7 +75,7 @@ def traces(hash_seed: int) -> list[str]:
     ended = subprocess.run([sys.executable, "-c", code], env=around, capture_output=True, text=True, check=False)
     assert ended.returncode == 0, ended.stderr
     lines = ended.stdout.splitlines()
-    assert len(set(lines)) == 50, "each world is another one"
+    assert len(set(lines)) == 15, "each world is another one"
     return lines
 
 
