@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Final
 
-LOG: Final = logging.getLogger("raft_actors.kv")
+from raft_actors.kv.durable_actors.advice import warn_once
 
 WINDOW_S: Final = 10.0
 """Seconds over which the waits are added up. A short burst of calls is not worth a line in the log."""
@@ -18,7 +17,6 @@ class ConcurrencyHint:
         self._class_name = class_name
         self._window_began_s: float | None = None
         self._waited_s = 0.0
-        self._has_logged = False
 
     def note_wait(self, began_s: float, ended_s: float) -> None:
         """Takes one call's wait for its commit. Both times are of one monotonic clock."""
@@ -29,9 +27,8 @@ class ConcurrencyHint:
         if (window_s := ended_s - self._window_began_s) < WINDOW_S:
             return
         self._window_began_s = None
-        if self._waited_s > window_s / 2 and not self._has_logged:
-            self._has_logged = True
-            LOG.warning(
+        if self._waited_s > window_s / 2:
+            warn_once(
                 "%s has spent %.0f %% of the last %.0f s waiting for its store, one call at a time. If several calls "
                 "are sent at once, create the actor with max_concurrency=64, so that they share a commit. The calls of "
                 "one caller may then run in another order than they were sent",

@@ -13,12 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import threading
 import weakref
 from collections.abc import Collection, Iterator
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
 from raft_actors.kv.durable_actors.layout import Changes, RecordedEnding
@@ -33,8 +33,6 @@ from raft_actors.kv.durable_actors.state.class_attributes import ClassContainers
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
@@ -85,7 +83,6 @@ class LiveObject:
         self._unscheduled: set[ActorCall] = set()
         """The calls for which code has run without the mutex since the last snapshot."""
         self._is_autosave_due = False
-        self._has_warned = False
         _BY_ID[id(self.actor)] = self
 
     def attributes(self) -> dict[str, Any]:
@@ -221,13 +218,11 @@ class LiveObject:
                 self._note_change(call)
 
     def _warn_of_threads(self) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            LOG.warning(
-                "a thread of %s has changed a saved attribute outside any call, so a snapshot may catch half of such a "
-                "change: make the change inside `with kv.atomic(self):`",
-                type(self.actor).__name__,
-            )
+        warn_once(
+            "a thread of %s has changed a saved attribute outside any call, so a snapshot may catch half of such a "
+            "change: make the change inside `with kv.atomic(self):`",
+            type(self.actor).__name__,
+        )
 
     # -- for the holder of the mutex ----------------------------------------------------------------------------------
 

@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
+from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.errors import UseAio
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 SLOW_S: Final = 10.0
 """Seconds for which a body may keep others waiting before it is logged."""
@@ -25,7 +23,6 @@ class _Ticket:
     """None: the mutex was free."""
     blocks_since_s: float | None = None
     """Since when this ticket has held the mutex while others wait."""
-    is_logged: bool = False
 
 
 class BodyMutex:
@@ -89,13 +86,11 @@ class BodyMutex:
                 holder.blocks_since_s = now_s
             if (left_s := holder.blocks_since_s + SLOW_S - now_s) > 0:
                 return left_s
-            was_logged, holder.is_logged = holder.is_logged, True
-        if not was_logged:
-            LOG.warning(
-                "%s has kept the other calls of its durable actor waiting for %g s, because it runs alone: if it waits "
-                "for one of them or for their lock, make it an `async def` method without @kv.exclusive or @kv.once; "
-                "if it waits for a thread, that thread must not use kv.atomic, kv.enqueue or a @kv.once method",
-                holder.name,
-                SLOW_S,
-            )
+        warn_once(
+            "%s has kept the other calls of its durable actor waiting for %g s, because it runs alone: if it waits "
+            "for one of them or for their lock, make it an `async def` method without @kv.exclusive or @kv.once; "
+            "if it waits for a thread, that thread must not use kv.atomic, kv.enqueue or a @kv.once method",
+            holder.name,
+            SLOW_S,
+        )
         return SLOW_S

@@ -23,6 +23,7 @@ from typing import Any, Final, TypeVar
 
 from raft_actors import cpython
 from raft_actors.errors import RaftActorsError
+from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
@@ -319,7 +320,7 @@ class ObjectBuilder:
                 ignored and f", and ignores the new values that __init__ gave to {ignored} (see transient=)",
             )
         if not self._host.will_restart():
-            LOG.warning(
+            warn_once(
                 "Ray will not restart the durable actor %s after a crash: create it with max_restarts=-1 and "
                 "max_task_retries=-1",
                 self._class_name,

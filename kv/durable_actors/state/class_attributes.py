@@ -6,11 +6,10 @@ It is no attribute of the object, so it is not saved, and every restart empties 
 from __future__ import annotations
 
 import inspect
-import logging
 from collections import deque
 from typing import Final
 
-LOG: Final = logging.getLogger("raft_actors.kv")
+from raft_actors.kv.durable_actors.advice import warn_once
 
 ITEMS_MAX: Final = 100
 """A larger container is compared only by its length."""
@@ -33,10 +32,9 @@ class ClassContainers:
             return
         for name in [name for name, (each, outline) in self._watched.items() if _outline(each) != outline]:
             del self._watched[name]
-            LOG.warning(
-                "%s.%s has changed, but belongs to the class and is not saved: create it in __init__",
-                self._class_name,
-                name,
+            warn_once(
+                "%s has changed, but belongs to the class and is not saved: create it in __init__",
+                f"{self._class_name}.{name}",
             )
 
 

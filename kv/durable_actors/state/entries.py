@@ -15,13 +15,13 @@ order, and a key may have any length. The stored bytes are the key as JSON, a ne
 from __future__ import annotations
 
 import json
-import logging
 import weakref
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from raft_actors import cpython
+from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import TABLES, Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
@@ -32,8 +32,6 @@ from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
 from raft_actors.kv.protocol.encoded import Encoded
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 SHARED_ENTRIES_WARNING: Final = 1000
 """The actor logs a warning when every snapshot has to compare this many entries of one table."""
@@ -85,7 +83,6 @@ class TableEntries:
         """The entries that saved attributes held at the last snapshot; True: they held a part (aliases.py)."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
-        self._has_warned = False
         table._uses = self._new_uses
 
     def load(self, stored: Mapping[int, bytes]) -> None:
@@ -101,10 +98,10 @@ class TableEntries:
         """Makes a loaded entry the very object that a loaded attribute holds."""
         key = _with_tuples(json.loads(key_text))
         if type(self.table._entries[key]) is not UnreadEntry:
-            LOG.warning(
-                "a value's __setstate__ has taken the entry %.80r of a kv.Table during the load, and has got a copy "
+            warn_once(
+                "a value's __setstate__ has taken an entry of a table of %s during the load, and has got a copy "
                 "that is not saved: take the entry in the actor's own __setstate__",
-                key,
+                type(self._codec.actor).__name__,
             )
         self.table._entries[key], self.aliased[key] = value, False
 
@@ -207,13 +204,12 @@ class TableEntries:
                 self._taken.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
-        if not self._has_warned and len(shared & self._shared) >= SHARED_ENTRIES_WARNING:
-            self._has_warned = True
-            LOG.warning(
-                "every call compares %d entries of the table in %s, because something outside the table refers to "
-                "them: keep their keys there instead",
-                len(shared),
+        if len(shared & self._shared) >= SHARED_ENTRIES_WARNING:
+            warn_once(
+                "every call compares many entries of the table in %s (%d), because something outside the table refers "
+                "to them: keep their keys there instead",
                 self.attribute,
+                len(shared),
             )
         self._shared = shared
         still_open = {key: {call for call in takers if call.is_open} for key, takers in self._taken.items()}

@@ -10,13 +10,13 @@ first, so that a change of a small one does not shift these numbers in a large o
 from __future__ import annotations
 
 import json
-import logging
 import pickle
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias
 
+from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
 from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
@@ -26,8 +26,6 @@ from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec, Un
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 SLOW_S: Final = 0.005
 SLOW_COUNT: Final = 5
@@ -257,7 +255,7 @@ class ObjectSnapshots:
         self._slow_count = self._slow_count + 1 if seconds > SLOW_S else 0
         if self._slow_count == SLOW_COUNT:
             size_bytes, name = max((sum(map(len, pieces)), name) for name, pieces in self._pickles.items())
-            LOG.warning(
+            warn_once(
                 "each call of %s spends %.0f ms on pickling its attributes, of which %s is the largest (%s bytes): "
                 "keep a large collection in a kv.Table, and list what need not be saved in transient=",
                 self._class_name,

@@ -9,9 +9,16 @@ import pytest
 from raft_actors import kv
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
+from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import wrappers
 from tests.support.kv.durable import DurableRig
 from tests.support.kv.watched import WatchedServers
+
+
+@pytest.fixture(autouse=True)
+def forget_warnings() -> None:
+    """A process logs each warning once, and many tests use the same class names."""
+    advice.GIVEN.clear()
 
 
 @pytest.fixture

@@ -1,0 +1,26 @@
+"""`warn_once`, through which every warning about a durable class goes: what is wrong with the class, and the cure.
+
+An event that may recur, such as an outage or a restore, is logged directly instead.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+WARNINGS_MAX: Final = 1000
+"""The most warnings that one process logs and remembers."""
+
+GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
+"""The arguments of this process's warnings, by message and subject."""
+
+
+def warn_once(message: str, subject: str, *details: object) -> None:
+    """Logs `message % (subject, *details)`, unless this process has logged that message for that subject. Thread-safe.
+
+    `subject`: a class, method or attribute, such as "Trainer.run". `details`: strings and numbers, which are kept."""
+    arguments = (subject, *details)
+    if len(GIVEN) < WARNINGS_MAX and GIVEN.setdefault((message, subject), arguments) is arguments:
+        LOG.warning(message, *arguments)
