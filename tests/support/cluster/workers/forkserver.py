@@ -30,6 +30,7 @@ LOADED = (
     "raft_actors.cluster.keeper.actor",
     "raft_actors.peer.actor",
     "raft_actors.kv.server.actor",
+    "raft_actors.kv.durable_actors.decorator",
 )
 
 
