@@ -15,7 +15,7 @@ from ray.exceptions import RayActorError
 from raft_actors import kv
 
 
-@ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+@ray.remote(num_cpus=0)
 @kv.durable(store="shop")
 class Tickets:
     def __init__(self) -> None:

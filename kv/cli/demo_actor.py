@@ -77,7 +77,7 @@ def run_tickets(store: kv.Client) -> TicketsOutcome:
     """Sends all calls at once, and kills the actor when a third is answered. Raises `OperationError` and `RayError`."""
     say(f"Sending {CALL_COUNT} calls to a durable actor. Each call adds 1 to a counter.")
     durable = kv.durable(store.group, key=KEY)(type(Tickets.__name__, (Tickets,), {}))
-    actor_class: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1, **IN_NO_GROUP)(durable)
+    actor_class: Any = ray.remote(num_cpus=0, **IN_NO_GROUP)(durable)
     with head_timeout(TIMEOUT_S):
         actor = ask_head(actor_class.remote, once=True)
     try:

@@ -73,6 +73,9 @@ def durable(
     store before the caller gets the result or the exception. If Ray retries a call that was already committed, the call
     returns the stored result and does not run again.
 
+    Ray restarts the actor and retries its calls without limit, unless you give `max_restarts` or `max_task_retries`. A
+    call with `retry_exceptions` gets only the retries that you give.
+
     `__init__` runs at each start, and then the saved attributes replace those that it has created. Async methods
     overlap as in the plain class, and sync methods run one at a time. Subclasses of a durable class are durable too.
 
@@ -108,7 +111,7 @@ def durable(
             generator method, has a `Table` as a class attribute, or is a subclass of a built-in container.
 
     Example:
-        @ray.remote(max_restarts=-1, max_task_retries=-1)
+        @ray.remote
         @kv.durable
         class Tickets:
             def __init__(self):

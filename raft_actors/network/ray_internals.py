@@ -16,11 +16,12 @@ from __future__ import annotations
 import importlib
 import inspect
 import logging
+import os
 import re
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from functools import cache, reduce
+from contextlib import contextmanager, suppress
+from functools import cache, partial, reduce
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple
@@ -100,6 +101,7 @@ def _look_up(name: str) -> Any:
         return MISSING
 
 
+@cache
 def _load(place: str) -> Any:
     """Returns an object whose attributes are the names in `place`, which is the part of a name before the colon."""
     if place == "@ray.remote":
@@ -190,12 +192,17 @@ HEAD_STORAGE: Final = Ability(
 
 
 def read_from_head(key: str) -> bytes | None:
-    get, _ = HEAD_STORAGE.require()
-    stored: bytes | None = ask_head(lambda: get(key, namespace=NAMESPACE))
+    stored: bytes | None = ask_head(head_reader(key))
     return stored
 
 
-def write_to_head(key: str, value: str) -> None:
+def head_reader(key: str) -> Callable[[], Any]:
+    """Returns a function that reads the key, and that a process without raft-actors can unpickle."""
+    get, _ = HEAD_STORAGE.require()
+    return partial(get, key, namespace=NAMESPACE)
+
+
+def write_to_head(key: str, value: str | bytes) -> None:
     _, put = HEAD_STORAGE.require()
     ask_head(lambda: put(key, value, namespace=NAMESPACE), once=True)
 
@@ -383,6 +390,99 @@ def wrap_function_calls(cls: Any, wrap: Callable[[Any], Any]) -> None:
     """Wraps the method of this actor class that runs any function in the actor: `actor.__ray_call__.remote(f)`."""
     if FUNCTION_CALLS.find() is not None and "__ray_call__" in vars(cls):
         cls.__ray_call__ = wrap(cls.__ray_call__)
+
+
+# -- creating and calling a durable actor ------------------------------------------------------------------------------
+
+ACTOR_CREATION: Final = Ability(
+    "ray.actor:ActorClass._remote",
+    loss="a durable actor needs max_restarts=-1, max_task_retries=-1, small arguments and raft-actors on its node",
+)
+
+
+def wrap_creation(factory_class: Any, wrapper: Callable[..., Any]) -> None:
+    """Makes `Actor.remote(...)` return `wrapper(Actor, create, args, kwargs, options)`, where `Actor` is an object of
+    `factory_class`. `create(args, kwargs, **options)` creates the actor."""
+
+    def remote(self: Any, args: Any = None, kwargs: Any = None, **options: Any) -> Any:
+        create = super(factory_class, self)._remote
+        return wrapper(self, create, args or (), kwargs or {}, options)
+
+    CALL_OPTIONS.find()  # only to warn if Ray has dropped the name
+    if ACTOR_CREATION.find() is not None:
+        factory_class._remote = remote
+
+
+CLASS_EXPORT: Final = Ability(
+    "ray._private.worker:global_worker",
+    "ray._private.worker:global_worker.function_actor_manager.export_actor_class",
+    "ray._private.worker:Worker.current_cluster_and_job",
+    "ray._private.auto_init_hook:auto_init_ray",
+    *(f"ray/actor.py:{word}" for word in ("__ray_metadata__", "last_export_cluster_and_job", "modified_class")),
+    *(f"ray/actor.py:{word}" for word in ("actor_creation_function_descriptor", "method_meta")),
+    loss="a durable actor and its callers need raft-actors on their nodes",
+)
+
+
+def export_class(factory: Any, wrap: Callable[[type], object]) -> None:
+    """Stores the pickle of `wrap(cls)` on the head, where Ray would store the actor's class. Acts once in each job."""
+    if (found := CLASS_EXPORT.find()) is None:
+        return
+    worker, export, _, connect_if_needed, *_ = found
+    connect_if_needed()
+    meta = factory.__ray_metadata__
+    if meta.last_export_cluster_and_job != worker.current_cluster_and_job:
+        export(wrap(meta.modified_class), meta.actor_creation_function_descriptor, meta.method_meta.methods.keys())
+        meta.last_export_cluster_and_job = worker.current_cluster_and_job
+
+
+OBJECT_SIZES: Final = Ability(
+    "ray._private.worker:global_worker.get_serialization_context",
+    "ray._raylet:SerializedObject.total_bytes",
+    "ray._raylet:SerializedObject.contained_object_refs",
+    loss="a durable actor with a large constructor argument cannot be restarted",
+)
+
+
+def inline_limits() -> tuple[int, int]:
+    """Returns the most bytes that Ray sends without its object store: of one argument or result, and of one call.
+    Ray does not show these settings to Python, so a change through `_system_config` goes unnoticed."""
+    each, total = "RAY_max_direct_call_object_size", "RAY_task_rpc_inlined_bytes_limit"
+    return int(os.environ.get(each) or (100 * 2**10)), int(os.environ.get(total) or (10 * 2**20))
+
+
+def measure(value: Any) -> tuple[int, list[Any]]:
+    """Returns the bytes that Ray would send for this argument, and the `ObjectRef`s and actors that it refers to."""
+    if (found := OBJECT_SIZES.find()) is not None:
+        with suppress(TypeError):  # Ray has a better error for an argument that cannot be pickled
+            serialized = found[0]().serialize(value)
+            return serialized.total_bytes, list(serialized.contained_object_refs)
+    return 0, []
+
+
+CALL_OPTIONS: Final = Ability(
+    "ray/actor.py:__ray_invocation_decorator__",
+    loss="a durable actor's call with retry_exceptions is retried without end, unless it sets max_task_retries",
+)
+
+
+def drop_retries_if_exceptions_retry(method: Callable[..., Any], retries: int) -> None:
+    """A call of this method that has `retry_exceptions` and exactly so many retries gets none, through any handle."""
+    function = inspect.unwrap(method)
+    users_hook = getattr(function, "__ray_invocation_decorator__", None)
+
+    # Pickled by value, and without a reference to raft-actors: a plain class may inherit the same function.
+    def drop_default_retries(submit: Any) -> Any:
+        # Ray creates `submit` for each call, and has the call's options only in that closure.
+        cells = dict(zip(submit.__code__.co_freevars, submit.__closure__ or (), strict=True))
+        count, exceptions = cells.get("max_task_retries"), cells.get("retry_exceptions")
+        if count and exceptions and count.cell_contents == retries and exceptions.cell_contents not in (None, False):
+            count.cell_contents = 0
+        return submit if users_hook is None else users_hook(submit)
+
+    is_new = getattr(users_hook, "__name__", None) != drop_default_retries.__name__
+    if is_new and inspect.isfunction(function):
+        vars(function)["__ray_invocation_decorator__"] = drop_default_retries
 
 
 # -- Ray Serve and Ray Data --------------------------------------------------------------------------------------------

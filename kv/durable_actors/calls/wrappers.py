@@ -24,7 +24,7 @@ from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
-from raft_actors.kv.durable_actors.hosts import libraries, ray_host
+from raft_actors.kv.durable_actors.hosts import creation, libraries, ray_host
 from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
@@ -89,10 +89,12 @@ def _extend_to_subclasses(cls: type[Any]) -> None:
 
 def _adapt_subclass(cls: Any) -> None:
     if ray_host.is_actor_factory(cls):
+        creation.adapt_factory(cls)
         return
     if not ray_internals.is_actor_class(cls):
         _wrap_methods(cls)
         return
+    creation.limit_default_retries(cls)
     if cls.__repr__ is not object.__repr__:
         cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
     if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
@@ -142,6 +144,7 @@ def _is_async(cls: type) -> bool:
 def _wrap_methods(cls: type[Any]) -> None:
     _require_saveable(cls)
     _replace_descriptors(cls)
+    creation.limit_default_retries(cls)
     finalizer = getattr(cls, "__del__", None)
     if inspect.isfunction(finalizer) and not (hasattr(finalizer, WRAPPED) or inspect.iscoroutinefunction(finalizer)):
         cls.__del__ = _finalizer(finalizer)

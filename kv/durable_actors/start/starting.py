@@ -321,8 +321,7 @@ class ObjectBuilder:
             )
         if not self._host.will_restart():
             warn_once(
-                "Ray will not restart the durable actor %s after a crash: create it with max_restarts=-1 and "
-                "max_task_retries=-1",
+                "Ray will not restart the durable actor %s after a crash: remove max_restarts=0 from its options",
                 self._class_name,
             )
         if key.startswith(UNNAMED) and (not stored.exists):

@@ -23,5 +23,5 @@ class DurableCounter:
 
 def start_counter() -> Any:
     """Returns the actor's handle. The head has no CPU, so the actor runs on a worker node, and can be lost with it."""
-    remote: Any = ray.remote(num_cpus=1, max_restarts=-1, max_task_retries=-1)
+    remote: Any = ray.remote(num_cpus=1)
     return remote(DurableCounter).remote()

@@ -55,7 +55,7 @@ class Depot:
 def run_large(rng: random.Random) -> bool:
     """Returns whether the durable actor has given the plain object's results."""
     durable = kv.durable(STORE)(type("Depot", (Depot,), {}))
-    actor: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(durable).remote()
+    actor: Any = ray.remote(num_cpus=0)(durable).remote()
     plain, is_same = Depot(), True
     for name, *args in (("fill",), ("clear",), ("add_blobs", 80), ("add_blobs", 20), ("take_blobs", 5), ("summary",)):
         ray.get(actor.pid.remote(), timeout=TIMEOUT_S)

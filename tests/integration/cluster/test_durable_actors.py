@@ -27,7 +27,7 @@ pytestmark = pytest.mark.cluster
 
 STORE = "durable"
 CONFIG = kv.Config(raft=FAST)
-RESTARTING: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
+RESTARTING: dict[str, Any] = {"num_cpus": 0}
 
 
 @pytest.fixture(scope="module")

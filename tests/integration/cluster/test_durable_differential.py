@@ -36,7 +36,7 @@ def store(ray_cluster: None, module_data_dir: str) -> Iterator[None]:
 def start(name: str) -> Any:
     """The actor has neither a name nor a key."""
     subject = SUBJECTS[name]
-    cls = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(subject.durable(STORE))
+    cls = ray.remote(num_cpus=0)(subject.durable(STORE))
     return cls.remote(*subject.constructor_arguments(is_durable=True))
 
 

@@ -118,7 +118,7 @@ def test_a_durable_class_of_map_batches_is_rejected() -> None:
 
 
 def test_the_workers_of_map_batches_share_a_durable_actor() -> None:
-    @ray.remote(max_restarts=-1, max_task_retries=-1, **NO_CPU)
+    @ray.remote(**NO_CPU)
     @kv.durable(store="running")
     class Seen:
         def __init__(self) -> None:

@@ -1,0 +1,59 @@
+"""What `Actor.remote(...)` does for a durable class, so that Ray can restart the actor (docs/internals/adr/0057).
+
+This runs in the creator's process. It supplies Ray's options for restarts and retries, keeps the constructor's
+arguments alive (kept_arguments.py), and sends raft-actors along with the class (package_files.py).
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.hosts import kept_arguments, package_files
+from raft_actors.network import ray_internals
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+DEFAULT_RETRIES: Final = 2_000_000_057
+"""Unlimited in practice. Unlike -1, this number shows every holder of the handle that the user has not chosen it."""
+DEFAULT_OPTIONS: Final = {"max_restarts": -1, "max_task_retries": DEFAULT_RETRIES}
+
+
+def adapt_factory(factory_class: type) -> None:
+    """`factory_class`: the class of what `ray.remote` returns for a durable class."""
+    ray_internals.wrap_creation(factory_class, _create)
+
+
+def limit_default_retries(cls: type) -> None:
+    """Gives no default retries to a call with `retry_exceptions`: a method that always raises would run for ever."""
+    for name in dir(cls):
+        member = inspect.getattr_static(cls, name, None)
+        function = member.__func__ if isinstance(member, staticmethod | classmethod) else member
+        if inspect.isfunction(function):
+            ray_internals.drop_retries_if_exceptions_retry(function, DEFAULT_RETRIES)
+
+
+def _create(
+    factory: Any, create: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], options: dict[str, Any]
+) -> Any:
+    """Returns the handle of the new actor. `create` is Ray's own function."""
+    options |= {name: value for name, value in DEFAULT_OPTIONS.items() if options.get(name) is None}
+    if options.get("get_if_exists") or ray_internals.is_ray_client():  # Ray comes here again to create the actor
+        return create(args, kwargs, **options)
+    ray_internals.export_class(factory, package_files.with_installer)
+    if options["max_restarts"] == 0:
+        return create(args, kwargs, **options)
+    values, references = kept_arguments.put_large([*args, *kwargs.values()])
+    handle = create(values[: len(args)], dict(zip(kwargs, values[len(args) :], strict=True)), **options)
+    if references:
+        kept_arguments.keep(handle, references)
+    if options.get("lifetime") == "detached" and kept_arguments.has_reference(values):
+        LOG.warning(
+            "the detached durable %r has a constructor argument that is large or an ObjectRef. Ray loses that argument "
+            "when this process ends, and can then no longer restart the actor: pass a path or a key instead, and load "
+            "the data in __init__",
+            handle,
+        )
+    return handle

@@ -1,0 +1,85 @@
+"""Keeps a durable actor's constructor arguments in Ray's object store, because each restart needs them again.
+
+Ray copies small arguments into the actor's description. It puts an argument of 200 kB into the object store instead,
+and frees that object when the first `__init__` returns. So the creator puts such arguments itself, and holds on to the
+references until the actor is dead.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import weakref
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+import ray
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import connection, head_timeout
+
+POLL_S: Final = 2.0
+"""Seconds between the checks whether an actor is dead. They begin when its creator has dropped the handle."""
+
+
+class _Kept(NamedTuple):
+    handle: weakref.ref[Any]
+    connection: str | None
+    references: list[Any]
+
+
+_KEPT: Final[dict[str, _Kept]] = {}
+"""By the actor's id. One thread runs `_release_all` while this is not empty."""
+_LOCK: Final = threading.Lock()
+
+
+def put_large(values: Iterable[Any]) -> tuple[list[Any], list[Any]]:
+    """Returns the arguments with an `ObjectRef` in place of each large one, and all references that they need."""
+    passed, references = [], []
+    each_bytes, free_bytes = ray_internals.inline_limits()
+    free_bytes //= 2  # Ray also counts the names of the arguments
+    for value in values:
+        size_bytes, contained = ray_internals.measure(value)
+        if size_bytes > min(each_bytes, free_bytes) and not isinstance(value, ray.ObjectRef):
+            passed.append(ray.put(value))
+            references.append(passed[-1])
+        else:
+            passed.append(value)
+            references += contained
+            free_bytes -= size_bytes
+    return passed, references
+
+
+def has_reference(values: Iterable[Any]) -> bool:
+    return any(isinstance(value, ray.ObjectRef) for value in values)
+
+
+def keep(handle: Any, references: list[Any]) -> None:
+    """Holds the references while this handle exists, and after that while copies of it keep the actor alive."""
+    actor_id, kept = ray_internals.actor_id_of(handle), _Kept(weakref.ref(handle), connection(), references)
+    with _LOCK:
+        if not _KEPT:
+            threading.Thread(target=_release_all, name="kv-durable-arguments", daemon=True).start()
+        _KEPT[actor_id] = kept
+
+
+def _release_all() -> None:
+    while True:
+        time.sleep(POLL_S)
+        ended = [actor_id for actor_id, kept in _KEPT.copy().items() if _has_ended(actor_id, kept)]
+        with _LOCK:
+            for actor_id in ended:
+                del _KEPT[actor_id]
+            if not _KEPT:
+                return
+
+
+def _has_ended(actor_id: str, kept: _Kept) -> bool:
+    if kept.connection != connection():
+        return True
+    if kept.handle() is None:
+        with contextlib.suppress(RaftActorsError, ray.exceptions.RayError), head_timeout():
+            return (row := ray_internals.actor_row(actor_id)) is not None and row.state == "DEAD"
+    return False
