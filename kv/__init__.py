@@ -20,6 +20,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by pu
 - Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `atomic` and
   `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and `delete_durable`.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
+- Store a class that has moved, or whose pickle loses something: `TypeRule`, `register_types`.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` build the conditions of a commit.
 - Coordinate, through methods of the client: `Lock`, `Semaphore`, `Election`, `Barrier`, `Lease`, `Counter`,
   `RateLimiter`.
@@ -148,6 +149,8 @@ if TYPE_CHECKING:
     from raft_actors.kv.protocol.results import Contender as Contender
     from raft_actors.kv.protocol.results import Holder as Holder
     from raft_actors.kv.protocol.results import Quota as Quota
+    from raft_actors.kv.protocol.type_rules import TypeRule as TypeRule
+    from raft_actors.kv.protocol.type_rules import register_types as register_types
     from raft_actors.kv.protocol.values import decode as decode
     from raft_actors.kv.recipes.barrier import AsyncBarrier as AsyncBarrier
     from raft_actors.kv.recipes.barrier import Barrier as Barrier

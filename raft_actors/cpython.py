@@ -17,7 +17,7 @@ import pickle
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
 from typing import Any, Final
 
@@ -77,6 +77,26 @@ _MEMO_IS_VISIBLE: Final = _is_memo_visible()
 def skip_objects(pickler: pickle.Pickler, objects: Iterable[Any]) -> None:
     """Makes a new pickler treat the objects as already written. Its output can then not be loaded."""
     pickler.memo = {id(each): (number, each) for number, each in enumerate(objects)}
+
+
+def loaded_by(unpickler: Any) -> Iterable[Any]:
+    """Returns the objects that the unpickler has built, except numbers."""
+    objects: Iterable[Any] = unpickler.memo.copy().values()
+    return objects
+
+
+class ObservedUnpickler(pickle._Unpickler):
+    """The slow unpickler that is written in Python. It calls `on_state` with each object that has got its state."""
+
+    def __init__(self, file: io.BytesIO, on_state: Callable[[Any], object]) -> None:
+        super().__init__(file)
+        self._on_state = on_state
+
+    def _load_state(self: Any) -> None:
+        self.load_build()
+        self._on_state(self.stack[-1])
+
+    dispatch = pickle._Unpickler.dispatch | {pickle.BUILD[0]: _load_state}
 
 
 # -- frames and bytecode ----------------------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ and `enqueue` are used inside them. calls/wrappers.py turns the methods into cal
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from raft_actors import cpython
@@ -25,6 +25,7 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import ActorConsistency, DurableSettings, Migration, checked_names
 from raft_actors.kv.errors import Conflict, UseAio
+from raft_actors.kv.protocol.type_rules import TypeRule, checked_rules
 
 if TYPE_CHECKING:
     from raft_actors.kv.recipes.queue import AsyncQueue, Queue
@@ -48,6 +49,7 @@ def durable(
     migrate: Migration | None = ...,
     timeout_s: float | None = ...,
     allow_pickle: bool = ...,
+    types: Sequence[TypeRule] = ...,
     consistency: ActorConsistency = ...,
     keep_calls: int = ...,
     keep_bytes: int = ...,
@@ -62,6 +64,7 @@ def durable(
     migrate: Migration | None = None,
     timeout_s: float | None = 30.0,
     allow_pickle: bool = True,
+    types: Sequence[TypeRule] = (),
     consistency: ActorConsistency = "linearizable",
     keep_calls: int = 10_000,
     keep_bytes: int = 16 * 1024 * 1024,
@@ -96,6 +99,8 @@ def durable(
             commit may already have been sent waits until its outcome is known.
         allow_pickle: Whether the state, results and queue items may hold objects of any class. If False, the state may
             hold only built-in data and tables, and loading it imports and runs no code.
+        types: A `TypeRule` for each class in the state that has moved, or whose own pickle loses something. The rules
+            apply to the actor's whole process, as with `register_types`.
         consistency: How a call that changes nothing confirms that no later actor has taken the state. "linearizable"
             takes a round of the store's members. "lease" asks only the leader, and is as correct while the clocks of
             the members run at nearly the same rate; see `kv.connect`. Calls that change something are not affected.
@@ -132,6 +137,7 @@ def durable(
         migrate=migrate,
         timeout_s=limit_s(timeout_s),
         allow_pickle=allow_pickle,
+        types=checked_rules(types),
         consistency=consistency,
         keep_calls=keep_calls,
         keep_bytes=keep_bytes,

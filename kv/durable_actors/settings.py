@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeAlias
 
 from raft_actors.client.sender import check_timeout
 from raft_actors.errors import ConfigError
+from raft_actors.kv.protocol.type_rules import TypeRule
 from raft_actors.network.names import check_group
 
 Migration: TypeAlias = Callable[[dict[str, Any], int], dict[str, Any]]
@@ -30,6 +31,7 @@ class DurableSettings:
     keep_calls: int
     keep_bytes: int
     keep_after_start_s: float
+    types: tuple[TypeRule, ...] = ()
 
     def __post_init__(self) -> None:
         if not isinstance(self.store, str):

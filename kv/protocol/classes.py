@@ -14,6 +14,7 @@ program, and `State` has arrived by cloudpickle, with three consequences:
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import sys
 import threading
@@ -27,6 +28,8 @@ from typing import Any, Final, NamedTuple
 import cloudpickle
 
 from raft_actors import cpython
+from raft_actors.kv.protocol import type_rules
+from raft_actors.kv.protocol.new_fields import has_default
 
 _LOCAL: Final = "<locals>"
 """Part of the qualified name of a class that a function defines."""
@@ -53,6 +56,8 @@ class ClassName(NamedTuple):
     """cloudpickle's random id of the writer's class, which is the same in all processes of the writer's job."""
     is_ambiguous: bool = False
     """The name means several classes, as the writer has seen, so only `tracker_id` identifies the class."""
+    has_named_fields: bool = False
+    """The class is a frozen dataclass with slots, whose instances the writer has stored with their fields' names."""
 
 
 def library() -> Any:
@@ -72,7 +77,25 @@ def name_of(cls: type) -> ClassName:
     """Describes a class for `find`."""
     qualname, is_partial = _qualname_of(cls)
     fields, tracker_id = _fields_in(_attributes(cls.__mro__)), library()._get_or_create_tracker_id(cls)
-    return ClassName(cls.__module__, qualname, is_partial, fields, _ancestor(cls.__mro__[1:]), tracker_id)
+    name = ClassName(cls.__module__, qualname, is_partial, fields, _ancestor(cls.__mro__[1:]), tracker_id)
+    return name._replace(has_named_fields=is_pickled_by_position(cls))
+
+
+def is_pickled_by_position(cls: type) -> bool:
+    """Whether the class is a frozen dataclass with slots, whose own pickle is a list of values without their names."""
+    return (
+        "__slots__" in vars(cls)
+        and getattr(cls.__getstate__, "__name__", "") == "_dataclass_getstate"
+        and getattr(getattr(cls, "__setstate__", None), "__name__", "") == "_dataclass_setstate"
+        and (cls.__new__, cls.__reduce__, cls.__reduce_ex__)
+        == (object.__new__, object.__reduce__, object.__reduce_ex__)
+    )
+
+
+def is_global(cls: type) -> bool:
+    """Whether a global variable leads to the class, so that the program's next run has the class from its start."""
+    variables = getattr(sys.modules.get(cls.__module__), "__dict__", {})
+    return _below(variables, cls.__qualname__) is cls or any(value is cls for value in list(variables.values()))
 
 
 def is_ambiguous(cls: type, name: ClassName) -> bool:
@@ -159,6 +182,9 @@ def find(name: ClassName) -> type | None:
     original = _with_id(name.tracker_id)
     if name.is_ambiguous:
         return original
+    moved: type | None = type_rules.moved(name.module, name.qualname)
+    if moved is not None and _takes_fields(moved, name):
+        return moved
     named = _named(name, original)
     is_other = original is not None and named is not original and original not in _STAND_INS
     return original if original is not None and is_other and _is_used_beside(original, named) else named
@@ -171,7 +197,7 @@ def _named(name: ClassName, original: type | None) -> type | None:
         name = name._replace(qualname=qualname, is_partial=is_partial)
     if _LOCAL not in name.qualname:
         named = _in_callers_globals(name.module, name.qualname) or _imported(name.module, name.qualname)
-        if named is not None and _takes_fields(named, name.fields):
+        if named is not None and _takes_fields(named, name):
             return named
         if original is not None and "." in name.qualname and _qualname_of(original)[1]:
             return original  # here `A.Error` and `B.Error` may both be called `Error`
@@ -238,17 +264,20 @@ def _is_meant(cls: type, name: ClassName) -> bool:
     is_generated = name.module != "__main__" and name.module in sys.modules and _LOCAL not in name.qualname
     if cls in _STAND_INS or is_generated:
         return name.fields in (None, _fields_in(_attributes(cls.__mro__)))
-    return _takes_fields(cls, name.fields)
+    return _takes_fields(cls, name)
 
 
-def _takes_fields(cls: type, stored: tuple[str, ...] | None) -> bool:
+def _takes_fields(cls: type, name: ClassName) -> bool:
     """False if the class restores its fields by position, and would put a stored value into another field."""
-    restore = getattr(getattr(cls, "__setstate__", None), "__name__", "")
+    stored, restore = name.fields, getattr(getattr(cls, "__setstate__", None), "__name__", "")
     if stored is None or not (issubclass(cls, tuple) or restore == "_dataclass_setstate") or issubclass(cls, Enum):
         return True
     fields = _fields_in(_attributes(cls.__mro__))
-    added = fields[len(stored) :]
-    return fields[: len(stored)] == stored and all(field in getattr(cls, "_field_defaults", ()) for field in added)
+    optional = (
+        [each.name for each in dataclasses.fields(cls) if has_default(each)] if dataclasses.is_dataclass(cls) else ()
+    )
+    keeps_stored = set(stored) <= set(fields) if name.has_named_fields else fields[: len(stored)] == stored
+    return keeps_stored and set(fields) <= {*stored, *optional, *getattr(cls, "_field_defaults", ())}
 
 
 def _is_complete(cls: type) -> bool:

@@ -1,7 +1,8 @@
 """Pickles stored values so that a later job loads them as instances of its own classes (ADR 46).
 
 values.py and durable actors call `dumps` and `loads`. classes.py finds the reader's class for a stored name. If there
-is none, a *stand-in* class is built from the stored definition. Enums, exceptions and methods get special reductions.
+is none, a *stand-in* class is built from the stored definition. Enums, exceptions and methods get special reductions,
+and so do the classes in type_rules.py. A load gives new fields their defaults (new_fields.py).
 
 cloudpickle writes a class of the user's script into the pickle, and every load builds that class or overwrites it.
 Here the pickle calls `_load_class` with the class's name, and with a definition that only a reader without such a class
@@ -10,13 +11,14 @@ opens. Stored pickles name `_load_class`, `_call`, `_new_exception` and `_set_at
 
 from __future__ import annotations
 
-import contextlib
 import copyreg
+import inspect
 import io
 import operator
 import pickle
 import weakref
 import zlib
+from abc import ABCMeta
 from collections import deque
 from collections.abc import Callable
 from enum import Enum, Flag
@@ -24,8 +26,14 @@ from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import IO, Any, Final, TypeAlias
 
-from raft_actors.kv.protocol import classes, renamed
+from raft_actors import cpython
+from raft_actors.kv.protocol import classes, renamed, type_rules
+from raft_actors.kv.protocol.class_builder import BUILDER_STEPS, ClassBuilder, WrongClassMatched
 from raft_actors.kv.protocol.classes import ClassName
+from raft_actors.kv.protocol.new_fields import Defaults, add_defaults, defaults_of
+from raft_actors.kv.protocol.stored_names import new_record
+from raft_actors.kv.protocol.subclasses import attributes_of
+from raft_actors.kv.protocol.type_rules import reducers_of
 
 Reducer: TypeAlias = Callable[[Any], Any]
 """Sees each object first, like `pickle.Pickler.reducer_override`: returns a reduction or `NotImplemented`, or raises.
@@ -40,6 +48,8 @@ FORWARDED_MAX: Final = 1000
 _FORWARDED: Final[deque[type]] = deque()
 _DEFINITIONS: Final[weakref.WeakKeyDictionary[type, dict[Any, tuple[ClassName, bytes]]]] = weakref.WeakKeyDictionary()
 """The name and definition of each class, as of its first pickle, by copy of cloudpickle and reducer."""
+_UNTRIED: Final[weakref.WeakKeyDictionary[type, ClassName]] = weakref.WeakKeyDictionary()
+"""The classes that a new process may have to build from a definition which no trial has opened yet."""
 
 
 def _no_reduction(_: Any) -> Any:
@@ -56,19 +66,23 @@ def dumps(value: Any, reducer: Reducer = _no_reduction) -> bytes:
         return file.getvalue()
 
 
-def pickler(file: IO[bytes], reducer: Reducer = _no_reduction) -> pickle.Pickler:
-    """Returns a pickler, for several dumps that share objects. A plain `pickle.Unpickler` reads them."""
-    made: pickle.Pickler = _pickler_class(classes.library(), reducer)(file)
+def pickler(file: IO[bytes], reducer: Reducer = _no_reduction, *, is_state: bool = False) -> pickle.Pickler:
+    """Returns a pickler, for several dumps that share objects. A plain `pickle.Unpickler` reads them.
+
+    `is_state`: whether the rules for the state of a durable actor apply too."""
+    made: pickle.Pickler = _pickler_class(classes.library(), reducer, is_state)(file)
     return made
 
 
 @cache
-def _pickler_class(library: Any, reducer: Reducer) -> Any:
+def _pickler_class(library: Any, reducer: Reducer, is_state: bool) -> Any:
     class Pickler(library.Pickler):  # type: ignore[misc]
         def reducer_override(self, obj: Any) -> Any:
             if (reduction := reducer(obj)) is not NotImplemented:
                 return reduction
             kind = type(obj)
+            if reducers_of(kind) and (reduction := reduce_by_rule(obj, is_state=is_state)) is not NotImplemented:
+                return reduction
             if kind is FunctionType:
                 return super().reducer_override(obj)
             if not issubclass(kind, type):
@@ -80,12 +94,27 @@ def _pickler_class(library: Any, reducer: Reducer) -> Any:
     return Pickler
 
 
+def reduce_by_rule(obj: Any, *, is_state: bool) -> Any:
+    """Returns the reduction from the table of types, or `NotImplemented`. Raises `Rejected`.
+
+    A function that is registered with `copyreg` or with Ray takes precedence over a built-in rule."""
+    if (reducers := reducers_of(kind := type(obj))) is None:
+        return NotImplemented
+    if reducers.is_users or kind not in classes.library().Pickler.dispatch_table or kind in _FORWARDED:
+        for reduce in reducers.for_state if is_state else reducers.for_values:
+            if (reduction := reduce(obj)) is not NotImplemented:
+                return reduction
+    return NotImplemented
+
+
 def _reduce_class(cls: type, reducer: Reducer) -> tuple[Any, ...]:
     known, key = _DEFINITIONS.setdefault(cls, {}), (classes.library(), reducer)
     if key not in known:
         with io.BytesIO() as file:
-            _definition_pickler_class(*key)(file).dump(cls)
+            (writer := _definition_pickler_class(*key)(file)).dump(cls)
             known[key] = classes.name_of(cls), zlib.compress(file.getvalue())
+        if not writer.has_finalizer and not classes.is_global(cls):  # a trial's copy would run the finalizer
+            _UNTRIED[cls] = known[key][0]._replace(is_ambiguous=True)
     name, definition = known[key]
     if classes.is_ambiguous(cls, name):
         name = name._replace(is_ambiguous=True)
@@ -97,10 +126,15 @@ def _definition_pickler_class(library: Any, reducer: Reducer) -> Any:
     """A definition is what cloudpickle makes of the class, with all that the class's methods use."""
 
     class Pickler(library.Pickler):  # type: ignore[misc]
+        has_finalizer = False
+
         def reducer_override(self, obj: Any) -> Any:
             if type(obj) is _Forwarder:  # by name, it would need the definition that is being written
                 return operator.getitem, ([obj.cls], 0)
-            reduction = reducer(obj)
+            self.has_finalizer |= hasattr(type(obj), "__del__")
+            if (reduction := reducer(obj)) is NotImplemented:
+                is_member = isinstance(obj, Enum) and classes.is_importable(type(obj))
+                reduction = _reduce_member(obj) if is_member else reduce_by_rule(obj, is_state=False)
             return super().reducer_override(obj) if reduction is NotImplemented else reduction
 
     return Pickler
@@ -112,23 +146,30 @@ def _reduce_instance(obj: Any) -> Any:
     if issubclass(kind, BaseException):
         return _reduce_exception(obj)
     if issubclass(kind, Enum):
-        return NotImplemented if classes.is_importable(kind) else _reduce_member(obj)
+        return _reduce_member(obj)
     if kind is MethodType:  # cloudpickle would store the method's code
         name = getattr(obj.__func__, "__name__", "")
         if getattr(type(obj.__self__), name, None) is obj.__func__:
             return getattr, (obj.__self__, name)
-    elif kind.__dictoffset__ and "__slots__" in kind.__dict__ and not classes.is_importable(kind):
-        return _reduce_slots(obj)
+    elif "__slots__" in kind.__dict__:
+        if classes.is_pickled_by_position(kind):  # a new field in the middle would get the next field's value
+            return new_record, (kind, attributes_of(obj))
+        if kind.__dictoffset__ and not classes.is_importable(kind):
+            return _reduce_slots(obj)
     return NotImplemented
 
 
 def _reduce_member(member: Any) -> Any:
-    """Stores a member of an enum by its name: `auto()` gives it another value when the script gains a member."""
+    """Stores a member of an enum by its name: `auto()` gives it another value when the enum gains a member."""
     kind = type(member)
-    if member._name_ in kind._member_names_:
+    if kind.__members__.get(member._name_) is member and not isinstance(member, Flag):
         return operator.getitem, (kind, member._name_)
-    if isinstance(member, Flag) and member.value > 0 and (first := next(iter(member), None)) is not None:
-        return operator.or_, (first, member ^ first)
+    if isinstance(member, Flag) and member.value > 0:
+        # Single bits come first: an alias such as ALL may stand for more bits in the next release.
+        if member._name_ in kind._member_names_:
+            return operator.getitem, (kind, member._name_)
+        if (first := next(iter(member), None)) is not None:
+            return operator.or_, (first, member ^ first)
     return NotImplemented
 
 
@@ -188,138 +229,130 @@ def _set_attributes(obj: Any, attributes: dict[str, Any]) -> None:
 # -- reading ----------------------------------------------------------------------------------------------------------
 
 
-def loads(data: bytes) -> Any:
+def loads(data: bytes, *, is_trial: bool = False) -> Any:
     """Opens a pickle of `dumps` or of cloudpickle, and changes no class of this process. Runs the writer's code."""
-    return _load(data, {})
+    values: list[Any] = []
+    load_each(data, 1, values, is_trial=is_trial)
+    return values[0]
 
 
-def load_each(data: bytes, count: int, values: list[Any], find: Finder | None = None) -> None:
+def load_each(
+    data: bytes,
+    count: int,
+    values: list[Any],
+    find: Finder | None = None,
+    *,
+    is_trial: bool = False,
+    defined: ClassName | None = None,
+) -> bool:
     """Opens `count` dumps of one `pickler`, and puts their values into `values`. After a failure, `values` has those
-    before the dump that failed. Runs the writer's code, unless `find` replaces every class and function."""
-    names: dict[str, ClassName] = {}
-    while True:  # as in `_load`
-        with contextlib.suppress(_WrongClassMatched):
-            values.clear()
-            unpickler = _Unpickler(io.BytesIO(data))
-            builder = unpickler.builder = _Builder(names)
-            unpickler.find = find
+    before the dump that failed. Runs the writer's code, unless `find` replaces every class and function.
+
+    Returns whether an object has got the default of a new field. `is_trial`: the writer checks that a new process could
+    load the data. `defined`: the class whose definition the data is."""
+    names = {} if defined is None else {defined.tracker_id: defined}
+    needs_defaults_early = False
+    while True:  # each round but the last adds a class of the pickle to `names`, or sets the flag
+        values.clear()
+        load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(data)
+        unpickler: Any = cpython.ObservedUnpickler(file, load.on_state) if needs_defaults_early else _Unpickler(file)
+        unpickler.find_class = load.find_class
+        try:
             values.extend(unpickler.load() for _ in range(count))
-            builder.complete()
-            return
+        except WrongClassMatched:
+            continue
+        except AttributeError as failure:  # a hash or a `__setstate__` may have read a new field
+            if needs_defaults_early or failure.name not in defaults_of(type(failure.obj)):
+                raise
+            needs_defaults_early = True
+            continue
+        load.complete(unpickler)
+        return load.has_added_defaults
 
 
 def _load_class(definition: bytes, *fields: Any) -> type:
     name = ClassName(*fields[: len(ClassName._fields)])
     if (cls := classes.find(name)) is not None:
         return cls
-    built: type = _load(zlib.decompress(definition), {name.tracker_id: name})
+    built = _load_definition(definition, name)
     return classes.find(name) or built  # of two threads that built it, both take the first one's
 
 
-def _load(data: bytes, names: dict[str, ClassName]) -> Any:
-    while True:  # each round but the last adds a class of the pickle to `names`
-        with contextlib.suppress(_WrongClassMatched):
-            unpickler = _Unpickler(io.BytesIO(data))
-            builder = unpickler.builder = _Builder(names)
-            value = unpickler.load()
-            builder.complete()
-            return value
+def _load_definition(definition: bytes, name: ClassName) -> type:
+    values: list[type] = []
+    load_each(zlib.decompress(definition), 1, values, defined=name)
+    return values[0]
 
 
-class _WrongClassMatched(Exception):
-    """Restarts a load: a stored class's attributes show that it was matched to the wrong class of this process."""
+def _try_definition(cls: type, definition: bytes) -> None:
+    """Raises what a process without the class would. The class itself is not created again, because its metaclass or
+    base could register the copy in place of the original."""
+    if (name := _UNTRIED.get(cls)) is not None:
+        hook = super(cls, cls).__init_subclass__  # type: ignore[arg-type]
+        if type(hook) is MethodType and type(cls) in (type, ABCMeta):
+            inspect.signature(hook).bind()  # a definition lacks the keywords of the class statement
+        _load_definition(definition, name)
+        _UNTRIED.pop(cls, None)
 
 
 class _Unpickler(pickle.Unpickler):
-    """Puts a `_Builder` in place of cloudpickle's functions that create and fill a class."""
+    """Unlike its base, this class lets an instance have a `find_class` of its own."""
 
-    builder: _Builder
-    find: Finder | None = None
+
+class _Load:
+    """Decides what the names in one pickle mean.
+
+    It does not refer to the unpickler: a cycle would keep the loaded objects alive until the garbage collector runs."""
+
+    def __init__(self, builder: ClassBuilder, find: Finder | None, is_trial: bool) -> None:
+        self._builder = builder
+        self._find = find
+        self._is_trial = is_trial
+        self._classes: list[type] = []
+        self._defaults: dict[int, Defaults] = {}
+        self.has_added_defaults = False
 
     def find_class(self, module: str, name: str) -> Any:
         module, name = renamed.current_name(module, name)
-        if self.find is None:
-            return self._import(module, name)
-        return self.find(module, name, self._import)
+        return self._import(module, name) if self._find is None else self._find(module, name, self._import)
 
     def _import(self, module: str, name: str) -> Any:
-        found = super().find_class(module, name)
-        if name in _BUILDER_STEPS and "cloudpickle" in module:
-            return partial(_BUILDER_STEPS[name], self.builder, found)
-        if name == "subimport" and "cloudpickle" in module:  # how cloudpickle stores a module
+        if (found := type_rules.moved(module, name)) is None:
+            found = _IMPORTER.find_class(module, name)
+        if isinstance(found, type):
+            self._classes.append(found)
+        elif found is _load_class:
+            return self._load_class
+        elif found is new_record:
+            return lambda *arguments: self.on_state(new_record(*arguments))
+        elif name in BUILDER_STEPS and "cloudpickle" in module:
+            return partial(BUILDER_STEPS[name], self._builder, found)
+        elif name == "subimport" and "cloudpickle" in module:  # how cloudpickle stores a module
             return lambda stored: found(renamed.current_module(stored))
         return found
 
+    def _load_class(self, definition: bytes, *fields: Any) -> type:
+        self._classes.append(cls := _load_class(definition, *fields))
+        if self._is_trial:
+            _try_definition(cls, definition)
+        return cls
 
-class _Builder:
-    """Takes the reader's class for each class that one pickle defines, and builds a stand-in where there is none.
+    def on_state(self, obj: Any) -> Any:
+        """Completes an object that has just got its stored fields, and returns the object."""
+        if (key := id(type(obj))) not in self._defaults:
+            self._defaults[key] = defaults_of(type(obj))
+        self.has_added_defaults |= add_defaults([obj], self._defaults)
+        return obj
 
-    cloudpickle stores a class in two steps: first its short name and bases, then its attributes. Only the attributes
-    show the qualified name and the fields. If those lead to another class, the load starts again with that knowledge.
-    """
-
-    def __init__(self, names: dict[str, ClassName]) -> None:
-        self._names = names
-        """The classes that are known in full, by tracker id."""
-        self._classes: dict[str, type] = {}
-        self._stand_ins: dict[str, type] = {}
-        self._unfilled: list[tuple[str, Callable[[Any], ClassName]]] = []
-        """A stack: a class among the attributes of another class is filled first."""
-
-    def make_class(self, make: Any, metaclass: type, name: str, bases: Any, namespace: Any, *rest: Any) -> type:
-        tracker_id, extra = rest
-        describe = partial(classes.name_in_definition, namespace.get("__module__", ""), name, bases, tracker_id)
-        self._unfilled.append((tracker_id, describe))
-        found = classes.find(self._names.get(tracker_id) or describe(None))
-        return self._choose(tracker_id, found, partial(make, metaclass, name, bases, namespace, None, extra))
-
-    def make_enum(self, make: Any, bases: Any, name: str, qualname: str, members: Any, *rest: Any) -> type:
-        module, tracker_id, extra = rest
-        describe = partial(classes.name_in_definition, module, qualname, bases, tracker_id)
-        self._unfilled.append((tracker_id, describe))
-        found = classes.find(self._names.setdefault(tracker_id, describe({"_member_names_": list(members)})))
-        if found is not None and not _has_same_values(found, members):
-            self._names[tracker_id] = self._names[tracker_id]._replace(is_ambiguous=True)
-            found = classes.find(self._names[tracker_id])
-        return self._choose(tracker_id, found, partial(make, bases, name, qualname, members, module, None, extra))
-
-    def _choose(self, tracker_id: str, found: type | None, make: Callable[[], type]) -> type:
-        if tracker_id not in self._classes:  # a class comes twice if its base class refers to it
-            if found is None:
-                found = self._stand_ins[tracker_id] = classes.begin_stand_in(make)
-            self._classes[tracker_id] = found
-        return self._classes[tracker_id]
-
-    def fill(self, set_state: Any, cls: type, state: Any) -> None:
-        tracker_id, describe = self._unfilled.pop()
-        is_new = tracker_id not in self._names
-        if is_new:
-            self._names[tracker_id] = describe(state[0])
-        if tracker_id in self._stand_ins:
-            set_state(cls, state)
-        elif is_new and (found := classes.find(name := self._names[tracker_id])) is not cls:
-            self._names[tracker_id] = name._replace(is_ambiguous=found is None and name.is_partial)
-            raise _WrongClassMatched
-
-    def complete(self) -> None:
-        for tracker_id, cls in self._stand_ins.items():
-            _forward(cls)
-            classes.complete_stand_in(cls, self._names[tracker_id])
+    def complete(self, unpickler: pickle.Unpickler) -> None:
+        self._builder.complete(_forward)
+        defaults = {id(cls): defaults_of(cls) for cls in (*self._classes, *self._builder.chosen.values())}
+        if any(defaults.values()):
+            self.has_added_defaults |= add_defaults(cpython.loaded_by(unpickler), defaults)
 
 
-_BUILDER_STEPS: Final[dict[str, Callable[..., Any]]] = {
-    "_make_skeleton_class": _Builder.make_class,
-    "_make_skeleton_enum": _Builder.make_enum,
-    "_class_setstate": _Builder.fill,
-}
-
-
-def _has_same_values(cls: type, members: dict[str, Any]) -> bool:
-    """cloudpickle stores a member by its value, which must not mean another member to the reader's enum."""
-    if not issubclass(cls, Enum):
-        return False
-    values = {name: member.value for name, member in cls.__members__.items()}
-    return all(values[name] == old if name in values else old not in values.values() for name, old in members.items())
+_IMPORTER: Final = pickle.Unpickler(io.BytesIO(pickle.dumps(None)))
+_IMPORTER.load()  # tells the unpickler the protocol, without which its `find_class` rejects a nested name
 
 
 # -- passing on the instances of a stand-in ---------------------------------------------------------------------------

@@ -28,6 +28,7 @@ from raft_actors.kv.errors import (
 )
 from raft_actors.kv.protocol import pickles
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
+from raft_actors.kv.protocol.library_types import Rejected
 from raft_actors.protocol.codec import require_whole
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -105,7 +106,7 @@ def decode(encoded: Any, allow_pickle: bool = True) -> Any:
     except Exception as failure:  # a pickle runs its writer's code, which may raise anything
         raise ValueUnreadable(
             f"the pickled value cannot be opened ({_summary(failure)}): make sure that its writer's code is "
-            f"installed here"
+            "installed here, and pass a class that has moved to kv.register_types(kv.TypeRule(cls, old_names=[...]))"
         ) from failure
 
 
@@ -190,6 +191,8 @@ def _pickled(value: Any, foreign: str, allow_handles: bool, value_bytes_max: int
             "the value holds an ObjectRef, and a reference into Ray's object store is of no use after the process "
             "that created it exits: store the value itself"
         ) from None
+    except Rejected as rejected:
+        raise TypeMismatch(f"the value cannot be stored: {rejected}") from None
     except _Handle:
         raise TypeMismatch(
             "the value holds an actor's handle, which is of no use in a later Ray cluster: store the actor's name"
@@ -202,7 +205,7 @@ def _pickled(value: Any, foreign: str, allow_handles: bool, value_bytes_max: int
         raise VALUE_TOO_LARGE.of(size_bytes=len(pickled), size_bytes_max=value_bytes_max)
     try:
         if not has_finalizer:  # the trial's copy would delete the original's files, or close its descriptors
-            pickles.loads(pickled)
+            pickles.loads(pickled, is_trial=True)
     except Exception as failure:  # and so may its __setstate__
         raise TypeMismatch(
             f"the value holds {foreign}, and could be pickled but never read again ({_summary(failure)}): convert it"

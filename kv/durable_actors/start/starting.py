@@ -44,6 +44,7 @@ from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import StoreFull
 from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.protocol.type_rules import register_types
 
 T = TypeVar("T")
 
@@ -91,6 +92,7 @@ class ObjectBuilder:
         """Needed because a load continues after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
         self._has_reported = False
+        register_types(*settings.types)
 
     async def build(self, waiter: CallWaiter, on_close: Callable[[LiveObject], None], *, waits: bool) -> LiveObject:
         """`waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the store's
@@ -197,7 +199,8 @@ class ObjectBuilder:
             )
         return MigrationFailed(
             f"the state of {self.current.key!r} cannot be loaded into {self._class_name} ({cause}): restore what is "
-            "missing, or raise version= and replace the attribute in a migrate= function"
+            "missing, name a class that has moved in types=[kv.TypeRule(cls, old_names=[...])], "
+            "or raise version= and replace the attribute in a migrate= function"
         )
 
     def _install(

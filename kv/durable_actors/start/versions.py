@@ -98,7 +98,10 @@ def _migrated(
             "for one that is to be reset or removed"
         )
     if names := [name for name, value in migrated.items() if any(value is each for each in unreadable)]:
-        raise MigrationFailed(f"the classes of {', '.join(names)} are gone, and migrate has not replaced the value")
+        raise MigrationFailed(
+            f"the classes of {', '.join(names)} are gone, and migrate has not replaced the value; "
+            "name a class that has moved in types=[kv.TypeRule(cls, old_names=[...])]"
+        )
     return {name: value for name, value in migrated.items() if value is not MISSING and name not in settings.transient}
 
 

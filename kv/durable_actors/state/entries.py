@@ -124,14 +124,16 @@ class TableEntries:
     def _read(self, key: Any) -> Any:
         saved = self._saved[key]
         try:
-            value = self._codec.decode(saved.data)
-            saved.data = self._codec.encode(value, unless=saved.data)  # this process may order a set differently
+            value, has_new_fields = self._codec.decode_entry(saved.data)
+            if not has_new_fields:  # those are a change: after the next restart, a factory could return another default
+                saved.data = self._codec.encode(value, unless=saved.data)  # this process may order a set differently
         except PickleForbidden:
             raise
         except Exception as failure:  # a pickle runs its writer's code, which may raise anything
             raise ValueUnreadable(
                 f"the entry {key!r:.80} of a kv.Table cannot be loaded ({type(failure).__name__}: {failure!s:.200}): "
-                "make sure that the classes of its value are installed here, or delete the entry"
+                "make sure that the classes of its value are installed here, name a class that has moved in "
+                "types=[kv.TypeRule(cls, old_names=[...])], or delete the entry"
             ) from failure
         return value
 

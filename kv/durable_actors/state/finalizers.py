@@ -11,15 +11,18 @@ import io
 import pickle
 from typing import Any
 
+from raft_actors.kv.protocol.pickles import reduce_by_rule
+
 
 def has_finalizer(kind: type) -> bool:
     return hasattr(kind, "__del__") and kind not in (io.StringIO, io.BytesIO)  # these own nothing but memory
 
 
-def reduce_to_placeholder(obj: Any) -> Any:
+def reduce_to_placeholder(obj: Any, *, is_state: bool) -> Any:
     """Returns a reduction that loads all that the object holds, but not the object."""
-    reducer = copyreg.dispatch_table.get(type(obj))
-    reduction: Any = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    if (reduction := reduce_by_rule(obj, is_state=is_state)) is NotImplemented:
+        reducer = copyreg.dispatch_table.get(type(obj))
+        reduction = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if isinstance(reduction, str):  # the name of a global variable, which a load does not copy
         return reduction
     return _TrialPlaceholder, (), [*reduction[1:3], *(list(items or ()) for items in reduction[3:5])]

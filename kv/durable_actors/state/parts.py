@@ -68,7 +68,7 @@ def saved_among(
 
 
 def _search(values: list[Any], skipped: Collection[Any], separate_tables: Container[int]) -> pickle.Pickler:
-    pickler = pickles.pickler(_NoFile(), _reduce_to_parts)  # type: ignore[arg-type]
+    pickler = pickles.pickler(_NoFile(), _reduce_to_parts, is_state=True)  # type: ignore[arg-type]
     cpython.skip_objects(pickler, skipped)
     token = _SEPARATE_TABLES.set(separate_tables)
     try:

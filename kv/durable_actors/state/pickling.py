@@ -33,6 +33,7 @@ from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import PickleForbidden, TypeMismatch
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
+from raft_actors.kv.protocol.library_types import Rejected
 
 _OPAQUE: Final = bytes([ValueKind.OPAQUE])
 
@@ -43,17 +44,13 @@ class Unsaveable(Exception):
     def __init__(self, position: int, cause: Exception) -> None:
         self.position = position
         """The index of the value among those that were pickled together."""
-        self.reason = str(cause) if isinstance(cause, _Rejected) else f"{type(cause).__name__}: {cause!s:.200}"
+        self.reason = str(cause) if isinstance(cause, Rejected) else f"{type(cause).__name__}: {cause!s:.200}"
 
     def error(self, what: str, attribute: str) -> TypeMismatch:
         return TypeMismatch(
             f"{what} cannot be saved ({self.reason}): store something else there, or leave the attribute out with "
             f'@kv.durable(transient=("{attribute}",))'
         )
-
-
-class _Rejected(Exception):
-    """One of our own rules forbids a value. The message says which."""
 
 
 class _Pieces(list[bytes]):
@@ -120,7 +117,7 @@ class StateCodec:
         """Pickles the objects with one pickler, so that they may share parts. `after`: a dump to continue.
         `has_placeholders`: for the objects with a finalizer. Raises `Unsaveable`."""
         file = _Pieces()
-        pickled = after or Pickled(pickles.pickler(file, _reduce), file)  # type: ignore[arg-type]
+        pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file)  # type: ignore[arg-type]
         token = _WRITING.set(_Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
             for each in objects:
@@ -143,7 +140,7 @@ class StateCodec:
         if not self.allow_pickle:
             if obj is load_table:
                 return NotImplemented
-            raise _Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
+            raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
         match kind:
             case TypeKind.PRIMITIVE:
                 return self.primitives.reduce(obj)
@@ -151,21 +148,21 @@ class StateCodec:
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
             case TypeKind.REFERENCE:
                 if not writing.is_state:
-                    raise _Rejected("it holds an ObjectRef")
+                    raise Rejected("it holds an ObjectRef")
                 return load_reference, (ray_host.value_of(obj, self._timeout_s),)
             case TypeKind.HANDLE:
                 if (name := ray_host.name_of(obj)) is not None:
                     return load_handle, name
-                raise _Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
+                raise Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
             case TypeKind.ARRAY | TypeKind.DICT_VIEW:
                 # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
                 return NotImplemented if writing.number_of is None else reduce_view(obj)
             case TypeKind.TEXT_FILE:  # cloudpickle would save the file's text in place of the file
                 if obj not in (sys.stdout, sys.stderr):
-                    raise _Rejected("it holds an open file")
+                    raise Rejected("it holds an open file")
                 return NotImplemented
             case _ if writing.has_placeholders and has_finalizer(cls):
-                return reduce_to_placeholder(obj)
+                return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
                 writing.pickled.classes.add(cls)
                 return NotImplemented
@@ -210,7 +207,7 @@ class StateCodec:
             data = b"".join(piece for pieces in pickled.values for piece in pieces)
             self.load(data, len(pickled.values), loaded, lambda _: Table(), is_trial=True)
         except Exception as failure:  # an object's own methods may raise anything
-            reason = _Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
+            reason = Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
             raise Unsaveable(len(loaded), reason) from failure
 
     def encode(self, value: Any, *, is_state: bool = True, unless: bytes | None = None) -> bytes:
@@ -234,21 +231,26 @@ class StateCodec:
         *,
         find: pickles.Finder | None = None,
         is_trial: bool = False,
-    ) -> None:
+    ) -> bool:
         """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
         token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial))
         try:
-            pickles.load_each(data, count, loaded, find or (None if self.allow_pickle else find_only_tables))
+            find = find or (None if self.allow_pickle else find_only_tables)
+            return pickles.load_each(data, count, loaded, find, is_trial=is_trial)
         finally:
             LOAD_CONTEXT.reset(token)
 
     def decode(self, data: bytes) -> Any:
         """The reverse of `encode`."""
+        return self.decode_entry(data)[0]
+
+    def decode_entry(self, data: bytes) -> tuple[Any, bool]:
+        """Also returns whether the value has got the default of a new field."""
         if not data.startswith(_OPAQUE):
-            return values.decode(Encoded(data))
+            return values.decode(Encoded(data)), False
         loaded: list[Any] = []
-        self.load(data[1:], 1, loaded, lambda _: Table())
-        return loaded[0]
+        has_new_fields = self.load(data[1:], 1, loaded, lambda _: Table())
+        return loaded[0], has_new_fields
 
 
 def _depends_on_data(kind: type) -> bool:

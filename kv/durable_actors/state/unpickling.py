@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from raft_actors.kv.durable_actors.layout import damaged
@@ -16,6 +17,7 @@ from raft_actors.kv.durable_actors.state.parts import reachable
 from raft_actors.kv.durable_actors.state.pickling import find_only_tables
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.errors import PickleForbidden
+from raft_actors.kv.protocol import stored_names
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 
 
@@ -42,7 +44,7 @@ class _Absent(type):
     def __call__(cls, *_: Any, **__: Any) -> Any:
         return cls
 
-    __setstate__ = __setitem__ = append = extend = add = __call__
+    __setstate__ = __getitem__ = __or__ = __setitem__ = append = extend = add = __call__
 
 
 def _absent_class() -> type:
@@ -56,9 +58,18 @@ def _holds_absent(value: Any) -> bool:
 
 def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:
     try:
-        return find(module, name)
+        found = find(module, name)
     except (ImportError, AttributeError):
         return _absent_class()
+    if module == stored_names.__name__ and found is not stored_names.raise_graph_lost:
+        return partial(_unless_absent, found)
+    return found
+
+
+def _unless_absent(build: Callable[..., Any], *arguments: Any) -> Any:
+    """Calls a function that creates or fills an object, unless the object's class is missing."""
+    absent = [each for each in arguments if isinstance(each, _Absent)]
+    return absent[0] if absent else build(*arguments)
 
 
 def _import_nothing(module: str, name: str, find: Callable[[str, str], Any]) -> Any:

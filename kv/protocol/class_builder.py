@@ -1,0 +1,91 @@
+"""Reads the classes that cloudpickle has written into a pickle, without changing a class of this process (ADR 46).
+
+cloudpickle would build each such class again, or overwrite the reader's. The unpickler of pickles.py calls
+`BUILDER_STEPS` in place of cloudpickle's functions. They take the reader's class of that name, or build a *stand-in*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from functools import partial
+from typing import Any, Final
+
+from raft_actors.kv.protocol import classes
+from raft_actors.kv.protocol.classes import ClassName
+
+
+class WrongClassMatched(Exception):
+    """Restarts a load: a stored class's attributes show that it was matched to the wrong class of this process."""
+
+
+class ClassBuilder:
+    """Takes the reader's class for each class that one pickle defines, and builds a stand-in where there is none.
+
+    cloudpickle stores a class in two steps: first its short name and bases, then its attributes. Only the attributes
+    show the qualified name and the fields. If those lead to another class, the load starts again with that knowledge.
+    """
+
+    def __init__(self, names: dict[str, ClassName]) -> None:
+        self._names = names
+        """The classes that are known in full, by tracker id."""
+        self.chosen: dict[str, type] = {}
+        self._stand_ins: dict[str, type] = {}
+        self._unfilled: list[tuple[str, Callable[[Any], ClassName]]] = []
+        """A stack: a class among the attributes of another class is filled first."""
+
+    def make_class(self, make: Any, metaclass: type, name: str, bases: Any, namespace: Any, *rest: Any) -> type:
+        tracker_id, extra = rest
+        describe = partial(classes.name_in_definition, namespace.get("__module__", ""), name, bases, tracker_id)
+        self._unfilled.append((tracker_id, describe))
+        found = classes.find(self._names.get(tracker_id) or describe(None))
+        return self._choose(tracker_id, found, partial(make, metaclass, name, bases, namespace, None, extra))
+
+    def make_enum(self, make: Any, bases: Any, name: str, qualname: str, members: Any, *rest: Any) -> type:
+        module, tracker_id, extra = rest
+        describe = partial(classes.name_in_definition, module, qualname, bases, tracker_id)
+        self._unfilled.append((tracker_id, describe))
+        found = classes.find(self._names.setdefault(tracker_id, describe({"_member_names_": list(members)})))
+        if found is not None and not _has_same_values(found, members):
+            self._names[tracker_id] = self._names[tracker_id]._replace(is_ambiguous=True)
+            found = classes.find(self._names[tracker_id])
+        return self._choose(tracker_id, found, partial(make, bases, name, qualname, members, module, None, extra))
+
+    def _choose(self, tracker_id: str, found: type | None, make: Callable[[], type]) -> type:
+        if tracker_id not in self.chosen:  # a class comes twice if its base class refers to it
+            if found is None:
+                found = self._stand_ins[tracker_id] = classes.begin_stand_in(make)
+            self.chosen[tracker_id] = found
+        return self.chosen[tracker_id]
+
+    def fill(self, set_state: Any, cls: type, state: Any) -> None:
+        tracker_id, describe = self._unfilled.pop()
+        is_new = tracker_id not in self._names
+        if is_new:
+            self._names[tracker_id] = describe(state[0])
+        if tracker_id in self._stand_ins:
+            set_state(cls, state)
+        elif is_new and (found := classes.find(name := self._names[tracker_id])) is not cls:
+            self._names[tracker_id] = name._replace(is_ambiguous=found is None and name.is_partial)
+            raise WrongClassMatched
+
+    def complete(self, prepare: Callable[[type], None]) -> None:
+        """Lets other loads find the stand-ins, each after `prepare` has seen it."""
+        for tracker_id, cls in self._stand_ins.items():
+            prepare(cls)
+            classes.complete_stand_in(cls, self._names[tracker_id])
+
+
+BUILDER_STEPS: Final[dict[str, Callable[..., Any]]] = {
+    "_make_skeleton_class": ClassBuilder.make_class,
+    "_make_skeleton_enum": ClassBuilder.make_enum,
+    "_class_setstate": ClassBuilder.fill,
+}
+
+
+def _has_same_values(cls: type, members: dict[str, Any]) -> bool:
+    """cloudpickle stores a member by its value, which must not mean another member to the reader's enum."""
+    if not issubclass(cls, Enum):
+        return False
+    values = {name: member.value for name, member in cls.__members__.items()}
+    return all(values[name] == old if name in values else old not in values.values() for name, old in members.items())

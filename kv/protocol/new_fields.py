@@ -1,0 +1,67 @@
+"""Gives a loaded object the defaults of the fields that its class has gained since the object was stored.
+
+A dataclass gains `tags: list = field(default_factory=list)`. A load does not run `__init__`, so an old object would
+have no `tags`. The same holds for a plain default in a class with slots, and for the classes of attrs and Pydantic.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable
+from functools import partial
+from types import MemberDescriptorType
+from typing import Any, TypeAlias
+
+Defaults: TypeAlias = dict[str, Callable[[Any], Any]]
+"""By field: a function that is given the object, and returns the default."""
+
+
+def defaults_of(cls: type) -> Defaults:
+    """Returns the defaults that an object of the class does not find among the attributes of the class."""
+    defaults: Defaults = {}
+    if dataclasses.is_dataclass(cls):
+        defaults = {each.name: partial(_of_dataclass, each) for each in dataclasses.fields(cls) if has_default(each)}
+    elif type(fields := vars(cls).get("__pydantic_fields__")) is dict:  # Pydantic 2.14
+        defaults = {name: partial(_of_pydantic, each) for name, each in fields.items() if not each.is_required()}
+    elif isinstance(fields := getattr(cls, "__attrs_attrs__", None), tuple):  # attrs 26.1
+        defaults = {each.name: partial(_of_attrs, each) for each in fields if type(each.default).__name__ != "_Nothing"}
+    return {
+        name: default
+        for name, default in defaults.items()
+        if not hasattr(cls, name) or type(getattr(cls, name)) is MemberDescriptorType
+    }
+
+
+def add_defaults(objects: Iterable[Any], defaults: dict[int, Defaults]) -> bool:
+    """Returns whether any object lacked a field. `defaults`: by the id of the class."""
+    has_added = False
+    for obj in objects:
+        for name in defaults.get(id(type(obj)), ()):
+            try:
+                object.__getattribute__(obj, name)
+            except AttributeError:
+                object.__setattr__(obj, name, defaults[id(type(obj))][name](obj))
+                has_added = True
+    return has_added
+
+
+def has_default(field: dataclasses.Field[Any]) -> bool:
+    """In a class that cloudpickle has sent, `MISSING` is a copy."""
+    return callable(field.default_factory) or type(field.default) is not type(dataclasses.MISSING)
+
+
+def _of_dataclass(field: dataclasses.Field[Any], _: Any) -> Any:
+    return field.default_factory() if callable(field.default_factory) else field.default
+
+
+def _of_pydantic(field: Any, obj: Any) -> Any:
+    return field.get_default(call_default_factory=True, validated_data=vars(obj))
+
+
+def _of_attrs(field: Any, obj: Any) -> Any:
+    value = field.default
+    if type(value).__name__ == "Factory":
+        value = value.factory(obj) if value.takes_self else value.factory()
+    if type(field.converter).__name__ == "Converter":
+        return field.converter(value, obj, field)
+    return value if field.converter is None else field.converter(value)

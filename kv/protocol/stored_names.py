@@ -1,0 +1,84 @@
+"""The functions that pickles call when a rule has written them. Never rename or move one, or change its parameters.
+
+For example, a subclass of `Counter` is pickled as a call of `new_object` and a call of `fill_container`, and every
+later release has to find both here. The rules are in type_rules.py.
+"""
+
+from __future__ import annotations
+
+import sys
+from types import MemberDescriptorType
+from typing import Any
+
+from raft_actors.kv.errors import ValueUnreadable
+
+
+def new_object(cls: Any, base: Any, *arguments: Any) -> Any:
+    """Creates an instance of `cls` as `base(*arguments)` would, without the constructor of `cls`."""
+    obj = base.__new__(cls, *arguments)
+    if base.__init__ is not object.__init__:
+        base.__init__(obj, *arguments)
+    return obj
+
+
+def new_record(cls: Any, fields: dict[str, Any]) -> Any:
+    """Creates a frozen dataclass with slots. A field that the class no longer has is left out."""
+    record = object.__new__(cls)
+    set_attributes(record, {name: x for name, x in fields.items() if cls.__dictoffset__ or hasattr(cls, name)})
+    return record
+
+
+def set_attributes(obj: Any, attributes: dict[str, Any]) -> None:
+    """Runs no `__setattr__`, `__setstate__` or property."""
+    for name, value in attributes.items():
+        if name == "__dict__" or type(getattr(type(obj), name, None)) is MemberDescriptorType:
+            object.__setattr__(obj, name, value)
+        else:
+            vars(obj)[name] = value
+
+
+def fill_object(obj: Any, saved: tuple[Any, dict[str, Any]]) -> None:
+    """`saved`: the argument of `__setstate__` or None, and the attributes which that argument lacks."""
+    state, attributes = saved
+    set_attributes(obj, attributes)
+    if state is not None:
+        obj.__setstate__(state)
+
+
+def fill_container(container: Any, saved: tuple[Any, list[Any], Any]) -> None:
+    """`saved`: the standard class whose methods insert the items, the items, and the container's own state.
+
+    The items of a dict are its keys and values in turn."""
+    base, items, state = saved
+    if issubclass(base, dict):
+        for key, value in zip(items[::2], items[1::2], strict=True):
+            base.__setitem__(container, key, value)
+    else:
+        (base.update if base is set else base.extend)(container, items)
+    if state is not None:
+        getattr(type(container), "__setstate__", set_attributes)(container, state)
+
+
+# -- PyTorch ----------------------------------------------------------------------------------------------------------
+
+
+def fill_tensor(tensor: Any, saved: tuple[Any, dict[str, Any]]) -> None:
+    """`saved`: the gradient, and the dicts of hooks by attribute."""
+    tensor.grad, hooks = saved
+    for name, by_id in hooks.items():
+        setattr(tensor, name, by_id)
+
+
+def new_hook_holder(last_hook_id: int, make: Any, *arguments: Any) -> Any:
+    """Returns `make(*arguments)`. Each process numbers its hooks from 0, so a new hook would replace a loaded one."""
+    handle = sys.modules["torch"].utils.hooks.RemovableHandle
+    handle.next_id = max(handle.next_id, last_hook_id + 1)
+    return make(*arguments)
+
+
+def raise_graph_lost(_gradient: Any) -> None:
+    """The backward hook of a loaded tensor that was part of an autograd graph."""
+    raise ValueUnreadable(
+        "backward() has reached a tensor from before the actor's restart, whose autograd graph could not be saved: "
+        "keep the inputs in the attribute, and run the forward pass in the call that runs backward()"
+    )
