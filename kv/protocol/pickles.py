@@ -24,7 +24,7 @@ from collections.abc import Callable
 from enum import Enum, Flag
 from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
-from typing import IO, Any, Final, TypeAlias
+from typing import IO, Any, Final, NamedTuple, TypeAlias
 
 from raft_actors import cpython
 from raft_actors.kv.protocol import classes, renamed, type_rules
@@ -229,6 +229,15 @@ def _set_attributes(obj: Any, attributes: dict[str, Any]) -> None:
 # -- reading ----------------------------------------------------------------------------------------------------------
 
 
+class Outdated(NamedTuple):
+    """Why a loaded pickle should be written again."""
+
+    lacks_fields: bool = False
+    """An object has got the default of a new field, and the next load may get another one from the factory."""
+    has_old_names: bool = False
+    """The pickle has the old name of a class, or the value of an enum member in place of the member's name."""
+
+
 def loads(data: bytes, *, is_trial: bool = False) -> Any:
     """Opens a pickle of `dumps` or of cloudpickle, and changes no class of this process. Runs the writer's code."""
     values: list[Any] = []
@@ -244,12 +253,12 @@ def load_each(
     *,
     is_trial: bool = False,
     defined: ClassName | None = None,
-) -> bool:
+) -> Outdated:
     """Opens `count` dumps of one `pickler`, and puts their values into `values`. After a failure, `values` has those
     before the dump that failed. Runs the writer's code, unless `find` replaces every class and function.
 
-    Returns whether an object has got the default of a new field. `is_trial`: the writer checks that a new process could
-    load the data. `defined`: the class whose definition the data is."""
+    `is_trial`: the writer checks that a new process could load the data.
+    `defined`: the class whose definition the data is."""
     names = {} if defined is None else {defined.tracker_id: defined}
     needs_defaults_early = False
     while True:  # each round but the last adds a class of the pickle to `names`, or sets the flag
@@ -266,8 +275,7 @@ def load_each(
                 raise
             needs_defaults_early = True
             continue
-        load.complete(unpickler)
-        return load.has_added_defaults
+        return load.complete(unpickler)
 
 
 def _load_class(definition: bytes, *fields: Any) -> type:
@@ -310,7 +318,7 @@ class _Load:
         self._is_trial = is_trial
         self._classes: list[type] = []
         self._defaults: dict[int, Defaults] = {}
-        self.has_added_defaults = False
+        self._has_added_defaults = self._has_moved_class = self._has_member_names = False
 
     def find_class(self, module: str, name: str) -> Any:
         module, name = renamed.current_name(module, name)
@@ -319,6 +327,9 @@ class _Load:
     def _import(self, module: str, name: str) -> Any:
         if (found := type_rules.moved(module, name)) is None:
             found = _IMPORTER.find_class(module, name)
+        else:
+            self._has_moved_class = True
+        self._has_member_names |= found is operator.getitem
         if isinstance(found, type):
             self._classes.append(found)
         elif found is _load_class:
@@ -333,6 +344,7 @@ class _Load:
 
     def _load_class(self, definition: bytes, *fields: Any) -> type:
         self._classes.append(cls := _load_class(definition, *fields))
+        self._has_moved_class |= type_rules.moved(*fields[:2]) is cls
         if self._is_trial:
             _try_definition(cls, definition)
         return cls
@@ -341,14 +353,16 @@ class _Load:
         """Completes an object that has just got its stored fields, and returns the object."""
         if (key := id(type(obj))) not in self._defaults:
             self._defaults[key] = defaults_of(type(obj))
-        self.has_added_defaults |= add_defaults([obj], self._defaults)
+        self._has_added_defaults |= add_defaults([obj], self._defaults)
         return obj
 
-    def complete(self, unpickler: pickle.Unpickler) -> None:
+    def complete(self, unpickler: pickle.Unpickler) -> Outdated:
         self._builder.complete(_forward)
         defaults = {id(cls): defaults_of(cls) for cls in (*self._classes, *self._builder.chosen.values())}
         if any(defaults.values()):
-            self.has_added_defaults |= add_defaults(cpython.loaded_by(unpickler), defaults)
+            self._has_added_defaults |= add_defaults(cpython.loaded_by(unpickler), defaults)
+        has_member_values = not self._has_member_names and any(issubclass(cls, Enum) for cls in self._classes)
+        return Outdated(self._has_added_defaults, self._has_moved_class or has_member_values)
 
 
 _IMPORTER: Final = pickle.Unpickler(io.BytesIO(pickle.dumps(None)))

@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import pickle
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FunctionType
@@ -33,6 +34,7 @@ from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
+from raft_actors.kv.protocol.type_rules import reducers_of
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
@@ -173,15 +175,24 @@ _SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable co
 def _copied(value: Any) -> Any:
     """Copies by pickling, which is several times as fast as `copy.deepcopy`. A value that cannot be pickled is returned
     as it is: Ray may have a serializer for it."""
-    token = _SHARED.set(([], set()))
-    try:
-        with io.BytesIO() as file:
-            pickles.pickler(file, _reduce_shared).dump(value)
-            return pickles.loads(file.getvalue())
-    except Exception:  # the value's own methods may raise anything
-        return value
-    finally:
-        _SHARED.reset(token)
+    for reducer in (_reduce_shared, _reduce_without_rules):
+        token = _SHARED.set(([], set()))
+        try:
+            with io.BytesIO() as file:
+                pickles.pickler(file, reducer).dump(value)
+                return pickles.loads(file.getvalue())
+        except Exception:  # the value's own methods may raise anything
+            continue
+        finally:
+            _SHARED.reset(token)
+    return value
+
+
+def _reduce_without_rules(obj: Any) -> Any:
+    """Ray can send a result that a rule of type_rules.py rejects, so such a result needs a copy too."""
+    if (reduction := _reduce_shared(obj)) is NotImplemented and reducers_of(type(obj)):
+        return obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    return reduction
 
 
 def _reduce_shared(obj: Any) -> Any:

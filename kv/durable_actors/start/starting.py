@@ -138,7 +138,9 @@ class ObjectBuilder:
         with live.scheduler.hold():
             manifest = self._next_manifest(created, stored)
             remembered = RememberedCalls(self._settings, stored.records, time.monotonic())
-            write = partial(self._write_start, live, stored, manifest, changes, remembered)
+            write = partial(
+                self._write_start, live, stored, manifest, changes, remembered, has_new_fields=snapshots.has_new_fields
+            )
             deferred = await self._in_store(waiter, write, waits=waits)
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
         assert self.current is not None
@@ -281,7 +283,14 @@ class ObjectBuilder:
         )
 
     def _write_start(
-        self, live: LiveObject, stored: StoredState, manifest: ActorManifest, changes: Changes, calls: RememberedCalls
+        self,
+        live: LiveObject,
+        stored: StoredState,
+        manifest: ActorManifest,
+        changes: Changes,
+        calls: RememberedCalls,
+        *,
+        has_new_fields: bool,
     ) -> Changes:
         """Commits what the start has changed. Returns the changes that have to wait because the store is full."""
         assert self.current is not None
@@ -301,7 +310,7 @@ class ObjectBuilder:
                 area = StagingArea(keys, manifest.fields_generation)
                 write_atomically(self.current, area, writes, unsent.items if unsent else ())
         except StoreFull:
-            if is_needed:
+            if is_needed or has_new_fields:  # an answer could show a default that the next start would draw again
                 raise
             return changes
         if update is not None:

@@ -6,6 +6,7 @@
 - aliases.py: the objects that an attribute shares with the entry of a table.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
 - finalizers.py: keeps objects with a `__del__` out of a trial load.
+- losses.py: warns of a value that would come back changed. differences.py: compares a value with its loaded copy.
 - unpickling.py: reads attributes without their classes.
 - chunks.py: splits large values. fingerprints.py: hashes a value's content.
 """

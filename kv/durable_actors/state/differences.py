@@ -18,8 +18,8 @@ from collections.abc import Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.finalizers import TrialPlaceholder
+from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.protocol import type_rules
 from raft_actors.kv.protocol.subclasses import PICKLE_METHODS, attributes_of
 
@@ -32,7 +32,7 @@ ARRAY_ITEMS: Final = 10_000
 
 _CONTAINERS: Final[tuple[Any, ...]] = (OrderedDict, dict, list, tuple, deque, set, frozenset, bytearray, array.array)
 _COMPOUND: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
-_DATA: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.DATA_FRAME, *_COMPOUND)
+DATA: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.DATA_FRAME, *_COMPOUND)
 """The other kinds, such as locks, handles and tables, are saved in a way of their own, or are no state."""
 _ABSENT: Final = object()
 
@@ -58,7 +58,7 @@ class _Pair(NamedTuple):
     """False among the private attributes of `cause`."""
 
 
-def has_own_pickle(cls: type) -> bool:
+def _has_own_pickle(cls: type) -> bool:
     """False if the pickle of an instance is known to hold all its attributes and items."""
     reducers = type_rules.reducers_of(cls)
     if cls in copyreg.dispatch_table or (reducers is not None and reducers.is_users):
@@ -78,7 +78,7 @@ def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[
                 continue
             if kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
                 seen.add(key)
-            is_own = _is_of_one_class(pair) and _decides_its_pickle(pair.live)
+            is_own = _is_of_one_class(pair) and decides_its_pickle(pair.live)
             current = pair._replace(cause=type(pair.live)) if is_own else pair
             how = _how_it_differs(current)
             if how is None and kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
@@ -88,14 +88,12 @@ def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[
 
 
 def _is_compared(pair: _Pair) -> bool:
-    """A trial has a placeholder for an object with a finalizer."""
-    cls = type(pair.live)
-    is_data = pair.live is not pair.copy and kind_of(pair.live) in _DATA
-    return is_data and (cls in SCALARS or (not has_finalizer(cls) and type_rules.is_compared(cls)))
+    return pair.live is not pair.copy and kind_of(pair.live) in DATA and type(pair.copy) is not TrialPlaceholder
 
 
-def _decides_its_pickle(value: Any) -> bool:
-    return kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD, TypeKind.DATA_FRAME) and has_own_pickle(type(value))
+def decides_its_pickle(value: Any) -> bool:
+    """Whether the value is an object whose pickle may leave something out."""
+    return kind_of(value) in (TypeKind.MUTABLE, TypeKind.RECORD, TypeKind.DATA_FRAME) and _has_own_pickle(type(value))
 
 
 def _is_of_one_class(pair: _Pair) -> bool:
@@ -134,7 +132,7 @@ def _length(value: Any) -> int | None:
     if (base := _container_base(value)) is not None:
         return int(base.__len__(value))
     with contextlib.suppress(TypeError):
-        return len(value) if _decides_its_pickle(value) else None
+        return len(value) if decides_its_pickle(value) else None
     return None
 
 

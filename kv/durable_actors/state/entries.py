@@ -18,6 +18,7 @@ import json
 import weakref
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Final
 
 from raft_actors import cpython
@@ -25,6 +26,7 @@ from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import TABLES, Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.parts import saved_parts
 from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
 from raft_actors.kv.durable_actors.state.primitives import Author
@@ -83,6 +85,7 @@ class TableEntries:
         """The entries that saved attributes held at the last snapshot; True: they held a part (aliases.py)."""
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
+        self._loss_check = LossCheck()
         table._uses = self._new_uses
 
     def load(self, stored: Mapping[int, bytes]) -> None:
@@ -124,8 +127,8 @@ class TableEntries:
     def _read(self, key: Any) -> Any:
         saved = self._saved[key]
         try:
-            value, has_new_fields = self._codec.decode_entry(saved.data)
-            if not has_new_fields:  # those are a change: after the next restart, a factory could return another default
+            value, is_outdated = self._codec.decode_entry(saved.data)
+            if not is_outdated:  # an outdated entry counts as changed, so the call that takes it writes it again
                 saved.data = self._codec.encode(value, unless=saved.data)  # this process may order a set differently
         except PickleForbidden:
             raise
@@ -176,6 +179,9 @@ class TableEntries:
                     comparison.changed[key] = data
             except Unsaveable as failure:
                 raise failure.error(self.describe(key), self.attribute.partition(".")[2]) from failure.__cause__
+        if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
+            entries = ((f"{self.attribute}[{key!r:.40}]", value) for key, value in self.compared_values())
+            warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)
         return comparison
 
     def apply(self, changed: Mapping[Any, bytes], changes: Changes) -> None:

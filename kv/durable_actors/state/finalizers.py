@@ -25,17 +25,17 @@ def reduce_to_placeholder(obj: Any, *, is_state: bool) -> Any:
         reduction = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if isinstance(reduction, str):  # the name of a global variable, which a load does not copy
         return reduction
-    return _TrialPlaceholder, (), [*reduction[1:3], *(list(items or ()) for items in reduction[3:5])]
+    return TrialPlaceholder, (), [*reduction[1:3], *(list(items or ()) for items in reduction[3:5])]
 
 
 def is_due_to_placeholder(failure: BaseException | None) -> bool:
     """Whether a load has failed because some `__setstate__` or constructor needed the real object."""
     return failure is not None and (
-        _TrialPlaceholder.__name__ in str(failure) or is_due_to_placeholder(failure.__context__)
+        TrialPlaceholder.__name__ in str(failure) or is_due_to_placeholder(failure.__context__)
     )
 
 
-class _TrialPlaceholder:
+class TrialPlaceholder:
     """Any use raises an error that names this class. So does `isinstance`, which reads `__class__`."""
 
     def __getattribute__(self, name: str) -> Any:

@@ -19,6 +19,7 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.views import reduce_view
 from raft_actors.kv.durable_actors.stored_names import (
@@ -100,8 +101,14 @@ class StateCodec:
         """Whether the entry of a table has ever held another table."""
         self._timeout_s = timeout_s
         self.primitives: Final = primitives or PrimitiveReducer()
+        self._tried: set[type] = set()
         self._loadable: set[type] = set()
         """The classes that have passed a trial."""
+
+    @property
+    def class_count(self) -> int:
+        """How many classes have had a trial, up to about `CLASSES_MAX`."""
+        return len(self._tried)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -183,6 +190,8 @@ class StateCodec:
         untried = pickled.classes - self._loadable
         if not untried:
             return
+        if len(self._tried) < CLASSES_MAX:
+            self._tried |= untried
         if finalized := set(filter(has_finalizer, pickled.classes)):
             untried &= finalized | self._try_with_placeholders(list(objects), is_whole=is_whole)
         else:
@@ -231,7 +240,7 @@ class StateCodec:
         *,
         find: pickles.Finder | None = None,
         is_trial: bool = False,
-    ) -> bool:
+    ) -> pickles.Outdated:
         """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
         token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial))
         try:
@@ -245,12 +254,12 @@ class StateCodec:
         return self.decode_entry(data)[0]
 
     def decode_entry(self, data: bytes) -> tuple[Any, bool]:
-        """Also returns whether the value has got the default of a new field."""
+        """Also returns whether the value should be written again, because its classes have changed."""
         if not data.startswith(_OPAQUE):
             return values.decode(Encoded(data)), False
         loaded: list[Any] = []
-        has_new_fields = self.load(data[1:], 1, loaded, lambda _: Table())
-        return loaded[0], has_new_fields
+        outdated = self.load(data[1:], 1, loaded, lambda _: Table())
+        return loaded[0], any(outdated)
 
 
 def _depends_on_data(kind: type) -> bool:

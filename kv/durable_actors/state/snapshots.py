@@ -22,6 +22,7 @@ from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.kinds import SCALARS
+from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec, Unsaveable
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.table import Table
@@ -76,6 +77,9 @@ class ObjectSnapshots:
         self.pickled_bytes = 0
         """How much the last snapshot had to pickle outside tables."""
         self._slow_count = 0
+        self._loss_check = LossCheck()
+        self.has_new_fields = False
+        """Whether the load has given an object the default of a new field."""
         self._load_tables(values)
 
     # -- loading ------------------------------------------------------------------------------------------------------
@@ -107,7 +111,7 @@ class ObjectSnapshots:
         loaded: list[Any] = []
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
         try:
-            self._codec.load(
+            self.has_new_fields, _ = self._codec.load(
                 data, len(self._pickles), loaded, lambda number: self._stored_table(number).table, find=find
             )
         finally:
@@ -143,6 +147,9 @@ class ObjectSnapshots:
 
         changes: Changes = {}
         self._note_attributes(pickles, list(attributes), changes)
+        if pickled.classes and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
+            names = [name for name in reversed(pickles) if name in attributes]
+            warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         for key in self._tables.keys() - tables.keys():
             self._tables[key].remove(changes)
         self._tables, self._is_restart = tables, False

@@ -11,6 +11,7 @@ from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.calls import wrappers
+from raft_actors.kv.protocol import type_rules
 from tests.support.kv.durable import DurableRig
 from tests.support.kv.watched import WatchedServers
 
@@ -36,3 +37,12 @@ def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Du
 @pytest.fixture
 def store(rig: DurableRig) -> kv.Client:
     return kv.connect()
+
+
+@pytest.fixture
+def own_type_rules(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """The rules that the test registers end with the test."""
+    monkeypatch.setattr(type_rules, "_USER_RULES", {})
+    monkeypatch.setattr(type_rules, "_MOVED", {})
+    yield
+    type_rules._REDUCERS.clear()

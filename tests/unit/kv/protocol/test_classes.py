@@ -414,7 +414,7 @@ class TestAReaderWithoutTheClass:
         """Both threads are held inside the definition, until both have made a class."""
         job = run("class Slow:\n    def f(self): pass")
         job["Slow"].gate = Gate()
-        stored = put(job["Slow"]())
+        stored = Encoded(b"\x04" + pickles.dumps(job["Slow"]()))  # the trial of `put` would wait at the gate
         end_job(job)
         with ThreadPoolExecutor(2) as threads:
             first, second = threads.map(decode, [stored, stored])
