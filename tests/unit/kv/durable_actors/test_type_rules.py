@@ -111,12 +111,12 @@ def test_a_subclass_keeps_its_contents_and_attributes_whatever_its_constructor_t
         def __init__(self, *, name: str) -> None:
             if base.__init__ is not object.__init__:
                 base.__init__(self, *ARGUMENTS[base])
-            vars(self).update(name=name, itself=self)
+            vars(self).update(label=name, itself=self)
 
     original = Named(name="x")
     loaded = reloaded(original)
     show = Random.getstate if base is Random else repr
-    assert (type(loaded), loaded.name, show(loaded)) == (Named, "x", show(original))
+    assert (type(loaded), loaded.label, show(loaded)) == (Named, "x", show(original))
     assert loaded.itself is loaded
 
 
