@@ -14,6 +14,7 @@ import gc
 import inspect
 import io
 import pickle
+import queue
 import sys
 import threading
 from collections import Counter
@@ -170,6 +171,18 @@ def lock_of(condition: object) -> object:
     return vars(condition)["_lock"]
 
 
+def items_in_progress(items: queue.Queue[Any]) -> int:
+    """Counts the items that were taken from the queue, and await their `task_done`. The caller holds its mutex."""
+    return items.unfinished_tasks - items._qsize()
+
+
+def put_beyond_maxsize(items: queue.Queue[Any], added: Iterable[Any]) -> None:
+    """For a queue that no other thread uses."""
+    for each in added:
+        items._put(each)
+        items.unfinished_tasks += 1
+
+
 def permits_handed_over(semaphore: asyncio.Semaphore) -> int:
     """Counts the permits that waiters have received, and have not yet woken up to take."""
     return sum(waiter.done() and not waiter.cancelled() for waiter in semaphore._waiters or ())
@@ -207,3 +220,19 @@ def _exited_by(entry: object, following: object) -> object:
     if isinstance(entry, MethodType | FunctionType) and getattr(entry, "__name__", "") in ("__aexit__", "__exit__"):
         return getattr(entry, "__self__", following)
     return None
+
+
+# -- threads and tasks ------------------------------------------------------------------------------------------------
+
+_THREAD_ATTRIBUTES: Final = frozenset(vars(threading.Thread(name="sample")))
+
+
+def added_attributes(thread: threading.Thread) -> dict[str, Any]:
+    """Returns the attributes of a thread, without Python's own and without the function that a timer runs."""
+    work = ("function", "args", "kwargs") if isinstance(thread, threading.Timer) else ()
+    return {name: x for name, x in vars(thread).copy().items() if name not in _THREAD_ATTRIBUTES and name not in work}
+
+
+def result_and_exception(task: Any) -> tuple[Any, BaseException | None]:
+    """The public methods would keep asyncio from logging an exception that nobody retrieves."""
+    return task._result, task._exception

@@ -6,13 +6,18 @@ find that function here. kv/protocol/renamed.py has the names that release 1.0.0
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
 import contextlib
+import threading
 from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts import ray_host, ray_objects
 
 
 @dataclass(slots=True)
@@ -24,6 +29,10 @@ class LoadContext:
     """Returns the table with this number."""
     is_trial: bool
     """A trial only checks that the pickle loads, so a trial makes no request to Ray."""
+    reference_to: Callable[[bytes, Any], Any]
+    """Returns the `ObjectRef` for a token and an outcome."""
+    resolve: Callable[[str, Any], Any] | None
+    """Returns the object that stands for a loaded one of this attribute (state/in_place.py)."""
 
 
 LOAD_CONTEXT: Final[ContextVar[LoadContext]] = ContextVar("durable unpickler")
@@ -39,8 +48,28 @@ def load_table(number: int) -> Any:
 
 
 def load_reference(value: Any) -> Any:
-    """Returns a new `ObjectRef` to the saved value."""
-    return None if LOAD_CONTEXT.get().is_trial else ray_host.reference_to(value)
+    """Returns a new `ObjectRef` to the saved value. Only release 1.0.0 wrote this call."""
+    return None if LOAD_CONTEXT.get().is_trial else ray_objects.reference_to(("value", value))
+
+
+def load_outcome(token: bytes, kind: str, content: Any) -> Any:
+    """Returns an `ObjectRef` with the saved value or error (state/references.py)."""
+    context = LOAD_CONTEXT.get()
+    return None if context.is_trial else context.reference_to(token, (kind, content))
+
+
+def load_in_place(name: str, loaded: Any) -> Any:
+    """Returns the event, lock or queue that was directly in this attribute (state/in_place.py)."""
+    context = LOAD_CONTEXT.get(None)
+    return loaded if context is None or context.resolve is None else context.resolve(name, loaded)
+
+
+def load_unnamed_handle(cluster: str, actor_id: str, data: bytes) -> object:
+    """Returns the handle of an actor without a name. Ray must not see the bytes of another cluster."""
+    if (context := LOAD_CONTEXT.get(None)) and context.is_trial:
+        return None
+    handle = ray_objects.decode_handle(actor_id, data) if cluster == ray_objects.cluster_name() else None
+    return GoneActor(cluster, actor_id, data) if handle is None else handle
 
 
 def load_handle(name: str, namespace: str | None) -> object:
@@ -71,3 +100,75 @@ class AbsentActor:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return load_handle, self._name
+
+
+@dataclass(frozen=True, repr=False)
+class GoneActor:
+    """Stands for the handle of an unnamed actor that has ended with its job, or belongs to another Ray cluster."""
+
+    _cluster: str
+    _id: str
+    _data: bytes
+
+    def __getattr__(self, method: str) -> Any:
+        if method.startswith("__"):
+            raise AttributeError(method)
+        if self._cluster != ray_objects.cluster_name():
+            raise DurableActorError(
+                f"the handle of the actor {self._id} was saved on another Ray cluster, and the actor has no name to "
+                "find it by: replace the handle, and give a name to an actor that a later cluster has to find"
+            )
+        dead = SimpleNamespace(remote=lambda *_, **__: ray_objects.call_of_a_dead_actor())
+        dead.options = lambda **_: dead
+        return dead
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return load_unnamed_handle, (self._cluster, self._id, self._data)
+
+
+# -- what has ended with an earlier process (state/ended.py) ----------------------------------------------------------
+
+
+def ended_thread(cls: Any, name: str, is_daemon: bool) -> Any:
+    """Returns a thread of this class that has run nothing, and has ended."""
+    thread = threading.Thread(name=name, daemon=is_daemon)
+    thread.start()
+    thread.join()
+    ended = object.__new__(cls)
+    vars(ended).update(vars(thread))
+    return ended
+
+
+def cancelled_future() -> concurrent.futures.Future[Any]:
+    future = concurrent.futures.Future[Any]()
+    future.cancel()
+    future.set_running_or_notify_cancel()  # or `concurrent.futures.wait` would not count it as done
+    return future
+
+
+class EndedTask(asyncio.Future[Any]):
+    """Stands for an asyncio task. A load may run outside the actor's event loop, so this belongs to any loop."""
+
+    def __init__(self, name: str) -> None:
+        no_loop: Any = SimpleNamespace(get_debug=bool)
+        super().__init__(loop=no_loop)
+        self._name = name
+
+    def __setstate__(self, ending: tuple[Any, ...]) -> None:
+        """`ending`: the result and the exception; empty if none was saved."""
+        if not ending:
+            self.cancel(f"{self._name} has ended with an earlier process of its durable actor")
+        elif ending[1] is None:
+            self.set_result(ending[0])
+        else:
+            self.set_exception(ending[1])
+            self.exception()  # so that asyncio does not log it after every load
+
+    def get_name(self) -> str:
+        return self._name
+
+    def get_loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
+
+    def add_done_callback(self, callback: Callable[[Any], object], /, *, context: Any = None) -> None:
+        self.get_loop().call_soon(callback, self, context=context)

@@ -28,6 +28,11 @@ from raft_actors.kv.protocol.subclasses import PICKLE_METHODS, attributes_of, ov
 class Rejected(Exception):
     """A rule forbids a value. The message continues "the value cannot be saved:", and never quotes the value."""
 
+    def __init__(self, reason: str, advice: str | None = None) -> None:
+        """`advice`: what a durable actor's error recommends instead of `transient=`."""
+        super().__init__(reason)
+        self.advice = advice
+
 
 # -- ctypes and NumPy -------------------------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ import zlib
 from abc import ABCMeta
 from collections import deque
 from collections.abc import Callable
+from contextvars import ContextVar, copy_context
 from enum import Enum, Flag
 from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
@@ -44,6 +45,9 @@ Finder: TypeAlias = Callable[[str, str, Callable[[str, str], Any]], Any]
 
 FORWARDED_MAX: Final = 1000
 """Stand-ins whose instances other picklers, such as Ray's, write by name. These stand-ins stay in memory."""
+
+IN_DEFINITION: Final = ContextVar("in the definition of a class", default=False)
+"""Tells a `Reducer` that an object belongs to the program, such as a global variable that a method uses."""
 
 _FORWARDED: Final[deque[type]] = deque()
 _DEFINITIONS: Final[weakref.WeakKeyDictionary[type, dict[Any, tuple[ClassName, bytes]]]] = weakref.WeakKeyDictionary()
@@ -111,7 +115,9 @@ def _reduce_class(cls: type, reducer: Reducer) -> tuple[Any, ...]:
     known, key = _DEFINITIONS.setdefault(cls, {}), (classes.library(), reducer)
     if key not in known:
         with io.BytesIO() as file:
-            (writer := _definition_pickler_class(*key)(file)).dump(cls)
+            writer, context = _definition_pickler_class(*key)(file), copy_context()
+            context.run(IN_DEFINITION.set, True)
+            context.run(writer.dump, cls)
             known[key] = classes.name_of(cls), zlib.compress(file.getvalue())
         if not writer.has_finalizer and not classes.is_global(cls):  # a trial's copy would run the finalizer
             _UNTRIED[cls] = known[key][0]._replace(is_ambiguous=True)

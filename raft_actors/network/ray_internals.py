@@ -217,7 +217,7 @@ ACTOR_TABLE: Final = Ability(
     "ray.core.generated.gcs_pb2:ActorTableData",
     "ray._raylet:GlobalStateAccessor.get_actor_info",
     "ray.actor:ActorHandle._actor_id",
-    *_fields("ActorTableData", "name", "ray_namespace", "state", "node_id", "address"),
+    *_fields("ActorTableData", "name", "ray_namespace", "state", "node_id", "address", "owner_address", "is_detached"),
     *_fields("ActorTableData", "required_resources", "label_selector", "num_restarts", "max_restarts"),
     loss="the keeper cannot see that a member's actor crashes or waits for a lost node, and durable actors may fail",
 )
@@ -243,6 +243,8 @@ class ActorTableRow(NamedTuple):
     earlier_node_ids: frozenset[str]
     ended_worker_ids: Sequence[bytes]
     """The ids of the actor's processes that have ended, oldest first."""
+    owner_worker_id: bytes | None
+    """The id of the process with which the actor ends. None: the actor is detached."""
 
 
 def actor_id_of(handle: Any) -> str:
@@ -270,12 +272,36 @@ def actor_row(actor_id: str) -> ActorTableRow | None:
         max_restarts=row.max_restarts,
         earlier_node_ids=frozenset(process.node_id.hex() for process in earlier),
         ended_worker_ids=list(dict.fromkeys(process.worker_id for process in ended if process.worker_id)),
+        owner_worker_id=None if row.is_detached else row.owner_address.worker_id,
     )
 
 
 def find_actor_row(handle: Any) -> ActorTableRow | None:
     """Like `actor_row`, but also returns None if the table cannot be read with this release of Ray."""
     return None if ACTOR_TABLE.find() is None else actor_row(actor_id_of(handle))
+
+
+HANDLES: Final = Ability(
+    "ray.actor:ActorHandle._serialization_helper",
+    "ray.actor:ActorHandle._deserialization_helper",
+    "ray/actor.py:_ray_original_handle",
+    loss="a durable actor cannot save the handle of an actor without a name",
+)
+
+
+def is_creators_handle(handle: Any) -> bool:
+    """Whether this is the very object that `Actor.remote()` has returned."""
+    return HANDLES.find() is not None and bool(handle._ray_original_handle)
+
+
+def handle_to_bytes(handle: Any) -> bytes:
+    """Ray's own pickler would keep the actor alive for as long as this process lives."""
+    return bytes(HANDLES.require()[0](handle)[0])
+
+
+def handle_from_bytes(data: bytes) -> object:
+    """Returns a handle that does not keep its actor alive."""
+    return HANDLES.require()[1](data, weak_ref=True)
 
 
 WORKER_TABLE: Final = Ability(

@@ -16,20 +16,23 @@ import contextlib
 import threading
 import weakref
 from collections.abc import Collection, Iterator
+from functools import cached_property
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
-from raft_actors.kv.durable_actors.layout import Changes, RecordedEnding
+from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, is_on_event_loop, run_later
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.state.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state import resources
+from raft_actors.kv.durable_actors.state.attributes import all_attributes, saved_attributes
 from raft_actors.kv.durable_actors.state.class_attributes import ClassContainers
+from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
@@ -59,12 +62,15 @@ class LiveObject:
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
         self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
         """Open until the object has its state."""
-        self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self._has_threads)
+        self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self.has_threads)
         self.codec: Final = StateCodec(
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
         self.is_discarded = False
         self.has_blocks_in_threads = False
+        self.made_again = resources.ResourceAttributes(cls.__name__, {})
+        self.created_handles: list[Any] = []
+        """The handles that a load has replaced. Ray ends a named child when its creator drops the first handle."""
         self.unsent = StateCheckpoint()
         """Becomes the next checkpoint."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
@@ -83,11 +89,16 @@ class LiveObject:
         self._unscheduled: set[ActorCall] = set()
         """The calls for which code has run without the mutex since the last snapshot."""
         self._is_autosave_due = False
+        self._is_poll_due = False
+        """Whether the next snapshot polls all pending references, and not only those that it meets."""
         _BY_ID[id(self.actor)] = self
 
     def attributes(self) -> dict[str, Any]:
         self._primitives.begin_snapshot()
-        return saved_attributes(self.actor, self._settings.transient)
+        attributes = saved_attributes(self.actor, self._settings.transient)
+        if self.made_again.names:
+            self.made_again.leave_out(attributes)
+        return attributes
 
     def open(self, snapshots: ObjectSnapshots, committer: Committer, deferred: Changes) -> None:
         """Ends the start. `deferred`: changes of the stored bytes that leave the state the same, and did not fit into a
@@ -96,6 +107,7 @@ class LiveObject:
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
         self.constructor.is_open, self._unscheduled = False, set()
+        self._release_references()
         if self._threads.poll() or self._in_threads or self.scheduler.has_tasks:
             self.note_unscheduled()
 
@@ -106,9 +118,18 @@ class LiveObject:
 
     @property
     def has_background_work(self) -> bool:
-        return self.scheduler.has_tasks or self._has_threads()
+        return self.scheduler.has_tasks or self.has_threads()
 
-    def _has_threads(self) -> bool:
+    @cached_property
+    def has_resources(self) -> bool:
+        """Whether the successor of this discarded object needs a new process. The first use walks the attributes."""
+        if self.made_again.names or any(thread.is_alive() for thread in self._threads.running):
+            return True
+        saved = all_attributes(self.actor)
+        unsaved = [saved.pop(name, None) for name in self._settings.transient]
+        return resources.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.created_handles])
+
+    def has_threads(self) -> bool:
         return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads
 
     # -- who has changed what -----------------------------------------------------------------------------------------
@@ -186,11 +207,37 @@ class LiveObject:
             self._deferred = {}
             for author in authors | self._authors():
                 self._note_change(author)
-            if self._author is None and had_threads:
+            if self._author is None and had_threads and not self._only_signals(changes):
                 self._warn_of_threads()
         if self._shared is not None:
             self._record_sharers(self._shared, authors)
+        if self.codec.references.met or self._is_poll_due:
+            self._save_ready_references()
         return bool(changes)
+
+    def _save_ready_references(self) -> None:
+        """A snapshot of its own keeps a call that merely waits from becoming the author of a task's result."""
+        everywhere, self._is_poll_due = self._is_poll_due, False
+        if self.codec.references.poll(everywhere=everywhere):
+            for entries in self._snapshots.tables():
+                entries.note_ready_references()
+            if changes := self._snapshots.take(self.attributes(), self._unscheduled.copy()):
+                self.unsent.changes |= self._deferred | changes
+                self._deferred = {}
+                for author in (self.scheduler.background, *self._unscheduled.copy()):
+                    if author.is_open:
+                        self._note_change(author)
+        self._release_references()
+
+    def _release_references(self) -> None:
+        self.codec.references.end_snapshot()
+        if self.codec.references.pending or self.scheduler.background in self.unsent.authors:
+            self._schedule_autosave()
+
+    def _only_signals(self, changes: Changes) -> bool:
+        """A thread may use a queue or an event without `kv.atomic`, inside which it could not wait."""
+        signals = {name for name, x in all_attributes(self.actor).items() if kind_of(x) is TypeKind.THREAD_SIGNAL}
+        return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 
     def _call_that_ran(self) -> ActorCall | None:
         """The start is no author: a lock that it has loaded as acquired is state."""
@@ -350,6 +397,7 @@ class LiveObject:
         try:
             with self.scheduler.as_holder():
                 self.take_shared()
+                self._is_poll_due = True
                 self.snapshot(timer)
             self._author = None
             has_work = self.scheduler.background in self.unsent.authors
@@ -359,5 +407,6 @@ class LiveObject:
         if checkpoint is not None:
             await self.committer.wait(waiter, checkpoint)
         self._is_autosave_due = False
-        if self._unscheduled or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
+        is_waiting = self._unscheduled or self.codec.references.pending
+        if is_waiting or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
             self._schedule_autosave()

@@ -1,18 +1,15 @@
-"""Everything that durable actors need from Ray, including the `Host` (host.py) of a Ray actor.
+"""The `Host` (host.py) of a Ray actor.
 
-It provides the actor's identity and each call's id, resolves object references and actor handles, and restarts or ends
-the actor.
+It provides the actor's identity and each call's id, and restarts or ends the actor.
 """
 
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import re
 import threading
-from functools import lru_cache
-from typing import Any, Final
+from typing import Final
 
 import ray
 from ray.actor import ActorClass
@@ -34,29 +31,6 @@ left, and on a busy node that takes a while."""
 def is_actor_factory(cls: type) -> bool:
     """Whether this is the class of what `ray.remote` returns. Ray derives it from the user's class."""
     return issubclass(cls, ActorClass)
-
-
-# -- references and handles -------------------------------------------------------------------------------------------
-
-
-def value_of(reference: Any, timeout_s: float) -> Any:
-    return ray.get(reference, timeout=None if timeout_s == math.inf else timeout_s)
-
-
-def reference_to(value: Any) -> Any:
-    return ray.put(value)
-
-
-def name_of(handle: Any) -> tuple[str, str | None] | None:
-    """Returns an actor's name, and its namespace unless that is the job's. None: the actor has no name."""
-    return _name_by_id(ray_internals.actor_id_of(handle))
-
-
-@lru_cache(10_000)
-def _name_by_id(actor_id: str) -> tuple[str, str | None] | None:
-    if (row := _actor_row(actor_id)) is None or not row.name:
-        return None
-    return row.name, None if row.namespace == runtime_context().namespace else row.namespace
 
 
 def find_actor(name: str, namespace: str | None) -> object:

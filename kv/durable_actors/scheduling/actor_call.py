@@ -31,7 +31,8 @@ from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
-from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
 from raft_actors.kv.protocol.type_rules import reducers_of

@@ -1,8 +1,9 @@
 """The check that nothing still uses an object which a load has replaced (hazards.md#durable-constructor).
 
 `__init__` creates a model, and gives its parameters to an optimizer that is transient. Then the load replaces the
-model. The optimizer would continue to train the old one, without any error. The same happens to a queue that `__init__`
-has handed to a task, a thread or a callback.
+model. The optimizer would continue to train the old one, without any error. The same happens to a list that `__init__`
+has handed to a task, a thread or a callback. Each of those is a *holder*. The first start replaces nothing, and runs
+the check all the same, so that the user learns of a holder before the first crash.
 """
 
 from __future__ import annotations
@@ -10,65 +11,98 @@ from __future__ import annotations
 import gc
 import inspect
 import sys
+import threading
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from functools import partial
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, MethodWrapperType, ModuleType
 from typing import Any, Final
 
 from raft_actors import cpython
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.state.attributes import all_attributes
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant
-from raft_actors.kv.durable_actors.state.parts import reachable
-from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.table import Table, UnreadEntry
+from raft_actors.kv.durable_actors.state.kinds import FROZEN, RESOURCES, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.parts import NO_STATE, reachable, saved_parts
 
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
+_HARMLESS: Final = (*NO_STATE, *FROZEN, *RESOURCES, TypeKind.FUTURE)
+_THREAD: Final = "the thread"
+_RESOURCE: Final = "the resource in"
+_CALLBACK: Final = "a callback"
 
 
-def require_released(
-    actor: object,
-    codec: StateCodec,
-    created: dict[str, Any],
-    saved: Mapping[str, Any],
-    holders: Mapping[str, list[Any]],
-    arguments: Iterable[Any],
-) -> None:
-    """Raises `DurableActorError` if something still holds a mutable part of `created` that is not part of `saved`.
+class HolderSearch:
+    """Looks for the holders of one object's parts."""
 
-    `created`: the state that `__init__` had created. `saved`: the state after the load. `holders`: what the tasks and
-    threads refer to, by their description. `arguments`: those of `__init__`."""
-    parts = _parts(codec, created.values())
-    unsaved = {f"the attribute {name}": [value] for name, value in all_attributes(actor).items() if name not in saved}
-    roots = {**unsaved, **holders, "a callback": _callbacks(created, parts, [*arguments, *_enclosed(type(actor))])}
-    suspects = [
-        (holder, part)
-        for holder, objects in roots.items()
-        for part in reachable(objects, actor)
-        if id(part) in parts and type(part) not in (tuple, FunctionType, MethodType) and not is_constant(part)
-    ]
-    current = _parts(codec, saved.values()) if suspects else {}
-    for holder, part in suspects:
-        if id(part) not in current and not codec.is_saved_by_name(part):
-            name = next((name for name, value in created.items() if id(part) in _parts(codec, [value])), "the state")
-            raise DurableActorError(
+    def __init__(self, live: LiveObject, threads: list[threading.Thread], arguments: Iterable[Any]) -> None:
+        """`threads`: those that `__init__` has started. `arguments`: those of `__init__`."""
+        self._live = live
+        self._threads = threads
+        self._arguments = [*arguments, *_enclosed(type(live.actor))]
+
+    def require_none(
+        self,
+        replaced: dict[str, Any],
+        saved: Container[str],
+        staying: set[int],
+        state: Iterable[Any] = (),
+        *,
+        is_restart: bool,
+    ) -> None:
+        """Raises `DurableActorError` if `find` finds the holder of a part that is not also a part of `state`."""
+        actor, found = self._live.actor, list(self.find(replaced, saved, staying))
+        current = parts_of(state, actor) if found else {}
+        reported = set[str]()
+        for holder, part in found:
+            if holder in reported or id(part) in current or self._live.codec.is_saved_by_name(part):
+                continue
+            reported.add(holder)
+            name = next((name for name, x in replaced.items() if id(part) in parts_of([x], actor)), "the state")
+            problem = (
                 f"{type(actor).__name__}.__init__ lets {holder} share a {type(part).__name__} with the saved attribute "
-                f"{name}, but each start replaces {name} by its saved value, and {holder} would keep the old object: "
-                "connect the two in __setstate__, let a task reach the attribute through self, or make both "
-                "attributes saved or both transient"
+                f"{name}, but a restart replaces {name} by its saved value, and {holder} would keep the old object: "
+                "connect the two in __setstate__, let a task or thread reach the attribute through self, or make both "
+                "attributes saved"
             )
+            # What a thread holds depends on its timing, and a state that was committed must load.
+            if not (is_restart and self._threads and holder.startswith((_THREAD, _RESOURCE, _CALLBACK))):
+                raise DurableActorError(problem)
+            warn_once("%s", problem)
+
+    def find(self, replaced: dict[str, Any], saved: Container[str], staying: set[int]) -> Iterator[tuple[str, Any]]:
+        """Yields the description of each holder of a mutable part of the `replaced` attributes, with that part.
+
+        `saved`: the attributes that are no holders. `staying`: the ids of the parts that are loaded in place."""
+        actor = self._live.actor
+        parts = parts_of(replaced.values(), actor)
+        if not any(map(can_be_replaced, parts.values())):
+            return
+        in_callbacks = _callbacks(actor, replaced, parts, self._arguments)
+        roots = [
+            (f"{_RESOURCE if name in self._live.made_again.names else 'the attribute'} {name}", [value])
+            for name, value in all_attributes(actor).items()
+            if name not in saved
+        ]
+        roots += [(f"the task {getattr(x, '__qualname__', '')}", [x]) for x in self._live.scheduler.coroutines()]
+        roots += [(f"{_THREAD} {x.name!r}", [x, *cpython.variables_of_thread(x)]) for x in self._threads]
+        for holder, objects in (*roots, (_CALLBACK, in_callbacks)):
+            for part in reachable(objects, actor, skipped=staying):
+                if id(part) in parts and can_be_replaced(part):
+                    yield holder, part
 
 
-def _parts(codec: StateCodec, values: Iterable[Any]) -> dict[int, Any]:
-    """Returns the objects that a snapshot of these values would save, by id."""
-    pending = list(values)
+def can_be_replaced(part: Any) -> bool:
+    """Whether it matters that a holder has this object, and the state a copy. Its own parts are judged apart."""
+    return kind_of(part) not in _HARMLESS and type(part) is not CellType
 
-    def add_entries(table: Table[Any, Any]) -> int:
-        pending.append([value for value in table._entries.values() if type(value) is not UnreadEntry])
-        return 0
 
-    return {key: part for key, (_, part) in cpython.memo_of(codec.dump(pending, add_entries).pickler).items()}
+def parts_of(values: Iterable[Any], actor: object) -> dict[int, Any]:
+    """Like `saved_parts`, with the arrays inside data frames, of which a holder may have a view."""
+    parts = saved_parts(list(values), skipped=[actor])
+    frames = [part.__getstate__() for part in parts.values() if kind_of(part) is TypeKind.DATA_FRAME]
+    return parts | saved_parts(frames, skipped=[actor]) if frames else parts
 
 
 def _enclosed(cls: type) -> list[Any]:
@@ -77,28 +111,30 @@ def _enclosed(cls: type) -> list[Any]:
     return cpython.referents(*(cell for each in constructors for cell in getattr(each, "__closure__", None) or ()))
 
 
-def _callbacks(created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
+def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
     """Returns the parts that a callback anywhere in the process holds. That search takes some milliseconds, so it runs
     only for parts with references that the state itself does not explain."""
     attributes = set(map(id, created.values()))
-    shared = _unexplained(created, parts) - set(map(id, arguments))
+    shared = _unexplained(actor, created, parts) - set(map(id, arguments))
     if shared - attributes:
         shared -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
     if not shared or not _find_callbacks(shared, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
     # Deep in an attribute, a library's object may keep callbacks to its own parts, or use a global random generator.
-    internal = set(map(id, reachable(created.values())))
+    internal = set(map(id, reachable(created.values(), actor)))
     modules = [module for module in sys.modules.copy().values() if type(module) is ModuleType]
     variables = {id(value) for module in modules for value in vars(module).copy().values()}
+    # So may an attribute itself, but not through an object that was there before, such as an argument.
+    own = set(map(id, reachable(created.values(), actor, skipped=variables.union(map(id, arguments)))))
     return [
         parts[part]
         for callback, part in _find_callbacks(shared, parts)
-        if part in attributes or (callback not in internal and part not in variables)
+        if (callback not in own if part in attributes else callback not in internal and part not in variables)
     ]
 
 
-def _unexplained(created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
+def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     """Returns the ids of the mutable parts to which something outside the state refers."""
     unpickled = [  # such as the `__dict__` of an object whose pickle has a copy of it
         each for each in cpython.referents(*parts.values()) if type(each) is dict and id(each) not in parts
@@ -106,12 +142,9 @@ def _unexplained(created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
     holders = {id(each): each for each in unpickled}
     explained = Counter(map(id, cpython.referents(created, *parts.values(), *holders.values())))
     explained.update(map(id, created.values()))  # `created` is a selection from `CreatedState.attributes`
+    explained.update(id(value) for name, value in all_attributes(actor).items() if name in created)
     return {
-        key
-        for key in parts
-        if type(parts[key]) not in SCALARS
-        and cpython.outside_references(parts, key) > explained[key]
-        and not is_constant(parts[key])
+        key for key in parts if cpython.outside_references(parts, key) > explained[key] and can_be_replaced(parts[key])
     }
 
 

@@ -5,7 +5,7 @@ The steps, in `ObjectBuilder._give_state` (docs/internals/adr/0053, rule 4):
 1. Run `__init__`.
 2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.
 3. Take the *head*, the key that names the one process which may write the state, and read the state (loading.py).
-4. Give the object its saved attributes. Only now may `__setstate__` run, because it can start threads.
+4. Give the object its saved attributes, if any (installing.py). Only now may `__setstate__` run: it can start threads.
 5. Commit what has changed, with the class's version.
 """
 
@@ -16,12 +16,12 @@ import inspect
 import logging
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raft_actors import cpython
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
@@ -36,14 +36,12 @@ from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings
-from raft_actors.kv.durable_actors.start.holders import require_released
+from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
-from raft_actors.kv.durable_actors.state.attributes import set_attributes
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
-from raft_actors.kv.errors import StoreFull
-from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.kv.errors import StoreFull, TypeMismatch
 from raft_actors.kv.protocol.type_rules import register_types
 
 T = TypeVar("T")
@@ -122,19 +120,22 @@ class ObjectBuilder:
         threads = set(threading.enumerate())
         with live.scheduler.hold(), _blaming_the_class():
             await self._construct(live)
-            created = CreatedState.of(live.attributes())
-            first = ObjectSnapshots(self._class_name, live.codec, {}).take(created.attributes)
-        new_threads = [thread for thread in threading.enumerate() if thread not in threads]
+            new_threads = [thread for thread in threading.enumerate() if thread not in threads]
+            arguments = (*self._construction.args, *self._construction.kwargs.values())
+            installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
+        created = installer.created
         with live.scheduler.hold():
-            trial = partial(self._try_state, live, created, new_threads)
+            trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
-                snapshots, attributes = self._open(live, created, stored.manifest, stored.attributes)
+                snapshots, attributes = self._open(live, installer, stored.manifest, stored.attributes)
             with _blaming_the_class(_ROLL_BACK if stored.is_inherited else None):
-                if not stored.exists:  # the first start loads its state too, so that it fails if a restart would
-                    snapshots, attributes = ObjectSnapshots(self._class_name, live.codec, {}), {}
-                    ObjectSnapshots(self._class_name, live.codec, first).load(attributes)
-                changes = self._install(live, created, snapshots, attributes, new_threads)
+                if stored.exists:
+                    installer.install_saved(attributes, snapshots)
+                else:
+                    snapshots = ObjectSnapshots(self._class_name, live.codec, {})
+                    installer.keep_created()
+                changes = snapshots.take(live.attributes())
         with live.scheduler.hold():
             manifest = self._next_manifest(created, stored)
             remembered = RememberedCalls(self._settings, stored.records, time.monotonic())
@@ -145,6 +146,7 @@ class ObjectBuilder:
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
         assert self.current is not None
         live.open(snapshots, Committer(self.current, manifest, remembered, self._thread, on_close), deferred)
+        installer.in_place.wake(has_threads=bool(new_threads) or live.has_threads())
 
     # -- the object ---------------------------------------------------------------------------------------------------
 
@@ -156,33 +158,27 @@ class ObjectBuilder:
             await result
 
     def _try_state(
-        self,
-        live: LiveObject,
-        created: CreatedState,
-        threads: list[threading.Thread],
-        manifest: ActorManifest,
-        stored: dict[str, Any],
+        self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> None:
-        """Raises what the load of this state would. `__setstate__` is not tried, because it may start work."""
-        snapshots, attributes = self._open(live, created, manifest, stored)
-        if not hasattr(self._construction.cls, "__setstate__"):
-            with _blaming_the_class():
-                self._install(live, created, snapshots, attributes, threads)
-            set_attributes(live.actor, created.attributes, attributes)  # or a thread could keep an object of the trial
+        """Raises what the load of this state would."""
+        snapshots, attributes = self._open(live, installer, manifest, stored)
+        with _blaming_the_class():
+            installer.try_saved(attributes, snapshots)
 
     def _open(
-        self, live: LiveObject, created: CreatedState, manifest: ActorManifest, stored: dict[str, Any]
+        self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> tuple[ObjectSnapshots, dict[str, Any]]:
         """Returns the stored snapshot, and its attributes as they fit the class. Raises `MigrationFailed`."""
         allow_pickle, migrates = self._settings.allow_pickle, has_to_migrate(manifest, self._settings)
         snapshots = ObjectSnapshots(self._class_name, live.codec, stored)
         saved: dict[str, Any] = {}
+        installer.in_place.begin()
         try:
             if migrates:
                 saved = readable_attributes(snapshots, allow_pickle=allow_pickle)
             else:
-                snapshots.load(saved)
-            attributes = fit(saved, created, manifest, self._settings)
+                snapshots.load(saved, in_place=installer.in_place)
+            attributes = fit(saved, installer.created, manifest, self._settings)
             if migrates:
                 live.codec.dump(attributes.values(), lambda _: 0)
         except OUTAGES:
@@ -204,33 +200,6 @@ class ObjectBuilder:
             "missing, name a class that has moved in types=[kv.TypeRule(cls, old_names=[...])], "
             "or raise version= and replace the attribute in a migrate= function"
         )
-
-    def _install(
-        self,
-        live: LiveObject,
-        created: CreatedState,
-        snapshots: ObjectSnapshots,
-        attributes: dict[str, Any],
-        threads: list[threading.Thread],
-    ) -> Changes:
-        """Gives the object its attributes. Returns how they differ from the stored ones."""
-        new = {name for name, value in attributes.items() if created.attributes.get(name, MISSING) is value}
-        set_attributes(live.actor, attributes, created.attributes)
-        state = live.attributes()
-        changes = snapshots.take(state)
-        holders: dict[str, list[Any]] = {
-            f"the task {getattr(x, '__qualname__', '')}": [x] for x in live.scheduler.coroutines()
-        }
-        holders |= {f"the thread {thread.name!r}": [thread, *cpython.variables_of_thread(thread)] for thread in threads}
-        require_released(
-            live.actor,
-            live.codec,
-            {name: value for name, value in created.attributes.items() if name not in new},
-            {name: value for name, value in state.items() if name not in new},
-            holders,
-            (*self._construction.args, *self._construction.kwargs.values()),
-        )
-        return changes
 
     # -- the store ----------------------------------------------------------------------------------------------------
 
@@ -350,6 +319,14 @@ def _blaming_the_class(note: str | None = None) -> Iterator[None]:
     try:
         yield
     except Exception as failure:
+        if isinstance(failure, TypeMismatch | DurableActorError) and _is_raised_by_a_check(failure):
+            failure.__traceback__ = None  # the message says it all, and our frames would only bury it
         if note is not None:
             failure.add_note(note)
         raise ClassFailed(failure) from failure
+
+
+def _is_raised_by_a_check(failure: Exception) -> bool:
+    """Whether no code of the user is in the traceback."""
+    modules = [frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(failure.__traceback__)]
+    return all(name.startswith("raft_actors.") for name in modules)

@@ -14,6 +14,7 @@ from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFai
 from raft_actors.kv.durable_actors.layout import ActorManifest
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.fingerprints import differ, fingerprint
+from raft_actors.kv.durable_actors.state.resources import holds_only_resources
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.conditions import MISSING
 from raft_actors.kv.protocol.encoded import Encoded
@@ -46,10 +47,12 @@ class CreatedState:
 
     attributes: dict[str, Any]
     fingerprints: dict[str, str]
+    made_again: frozenset[str]
+    """The further attributes, which hold only resources and are not saved."""
 
     @staticmethod
-    def of(attributes: dict[str, Any]) -> CreatedState:
-        return CreatedState(attributes, {name: _fingerprint(value) for name, value in attributes.items()})
+    def of(attributes: dict[str, Any], made_again: frozenset[str]) -> CreatedState:
+        return CreatedState(attributes, {name: _fingerprint(value) for name, value in attributes.items()}, made_again)
 
     def differences(self, manifest: ActorManifest) -> list[str]:
         """Returns the attributes to which an earlier `__init__` gave other values."""
@@ -60,7 +63,8 @@ class CreatedState:
         """Returns `initial` for the manifest after this start."""
         if has_to_migrate(manifest, settings):
             return self.fingerprints
-        earlier = {name: each for name, each in manifest.initial.items() if name not in settings.transient}
+        unsaved = settings.transient | self.made_again
+        earlier = {name: each for name, each in manifest.initial.items() if name not in unsaved}
         return earlier | {name: x for name, x in self.fingerprints.items() if x == A_TABLE or not earlier.get(name)}
 
 
@@ -77,6 +81,9 @@ def fit(
     deleted = manifest.initial.keys() - saved.keys()
     if has_to_migrate(manifest, settings):
         saved = _migrated(saved, created, manifest, settings)
+    for name in created.made_again:
+        if holds_only_resources(saved.get(name)):  # release 1.0.0 saved metrics
+            del saved[name]
     for name in saved.keys() & created.attributes.keys():
         saved[name] = _converted(name, saved[name], created.attributes[name], manifest)
     return saved | {name: x for name, x in created.attributes.items() if name not in saved and name not in deleted}

@@ -5,6 +5,8 @@
 - snapshots.py: what has changed in the attributes. entries.py: what has changed in a table.
 - aliases.py: the objects that an attribute shares with the entry of a table.
 - pickling.py: how a value is pickled. primitives.py: locks, events and queues. views.py: views of arrays and dicts.
+- resources.py: threads, executors and child actors. ended.py: saved threads and tasks. references.py: `ObjectRef`s.
+- in_place.py: the queues and events that a restart does not replace. unsaveable.py: the error for all other objects.
 - finalizers.py: keeps objects with a `__del__` out of a trial load.
 - losses.py: warns of a value that would come back changed. differences.py: compares a value with its loaded copy.
 - unpickling.py: reads attributes without their classes.

@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import weakref
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
@@ -28,8 +28,10 @@ from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.parts import saved_parts
-from raft_actors.kv.durable_actors.state.pickling import StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.primitives import Author
+from raft_actors.kv.durable_actors.state.references import SavedReference
+from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable, cannot_be_saved
 from raft_actors.kv.durable_actors.state.views import same_memory
 from raft_actors.kv.durable_actors.table import Table, TableUses, UnreadEntry
 from raft_actors.kv.errors import PickleForbidden, ValueUnreadable
@@ -58,6 +60,8 @@ class Comparison:
     """The encoded values that are new or have changed, by key."""
     shared: set[Any]
     """The keys of the mutable entries to which something outside the table refers."""
+    references: dict[Any, list[SavedReference]] = field(default_factory=dict)
+    """The `ObjectRef`s in each compared entry that has any, or had any."""
 
 
 class TableEntries:
@@ -86,6 +90,9 @@ class TableEntries:
         self._in_background: dict[Any, None] = {}
         """The last entries that background work has taken, oldest first."""
         self._loss_check = LossCheck()
+        self._references: dict[Any, list[SavedReference]] = {}
+        self._pending: dict[Any, list[SavedReference]] = {}
+        """Those of each entry's references that its last pickle holds as lost, because they were pending."""
         table._uses = self._new_uses
 
     def load(self, stored: Mapping[int, bytes]) -> None:
@@ -171,31 +178,49 @@ class TableEntries:
         """Notes nothing, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
         # The holders are counted first. Otherwise a thread could change an entry that is already pickled, and drop it.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
+        met = self._codec.references.met
         for key, value in self.compared_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
-            old = None if saved is None else saved.data
+            old, met_before = None if saved is None else saved.data, len(met)
             try:
                 if (data := self._codec.encode(value, unless=old)) != old:
                     comparison.changed[key] = data
             except Unsaveable as failure:
-                raise failure.error(self.describe(key), self.attribute.partition(".")[2]) from failure.__cause__
+                raise cannot_be_saved({self.describe(key): failure}) from None
+            if len(met) > met_before or key in self._references:
+                comparison.references[key] = met[met_before:]
         if self._loss_check.is_due(self._codec.class_count, has_changed=bool(comparison.changed)):
             entries = ((f"{self.attribute}[{key!r:.40}]", value) for key, value in self.compared_values())
             warn_of_losses(islice(entries, ENTRIES_MAX), self._codec.actor)
         return comparison
 
-    def apply(self, changed: Mapping[Any, bytes], changes: Changes) -> None:
+    def apply(self, comparison: Comparison, changes: Changes) -> None:
         """Adds the changes for the result of `compare`, and for the removed entries."""
         for key in self._uses.removed:
             if (saved := self._saved.pop(key, None)) is not None:
                 self._chunks.remove(self._path(saved), changes)
+            self._keep_references(key, [])
         self._uses.removed.clear()
-        for key, data in changed.items():
+        for key, references in comparison.references.items():
+            self._keep_references(key, references)
+        for key, data in comparison.changed.items():
             if (saved := self._saved.get(key)) is None:
                 saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), data)
                 self._next_number += 1
             saved.data = data
             self._chunks.put(self._path(saved), [saved.key_text + b"\n" + data], changes)
+
+    def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
+        self._references.pop(key, None)
+        self._pending.pop(key, None)
+        if references:
+            self._references[key] = references
+        if pending := [each for each in references if each.outcome is None]:
+            self._pending[key] = pending
+
+    def note_ready_references(self) -> None:
+        """Makes the next snapshot compare the entries in which a reference is no longer pending."""
+        self._uses.touched |= {key: None for key, pending in self._pending.items() if any(x.outcome for x in pending)}
 
     def watch(self, shared: set[Any], authors: Collection[Author]) -> None:
         """Decides which entries the next snapshot compares. `authors`: the calls that have used the table."""

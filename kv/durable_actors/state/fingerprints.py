@@ -70,7 +70,7 @@ def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
 
 def _parts(value: Any) -> list[Any]:
     """Returns what a pickle of the object would hold. An object that cannot be pickled has only its type."""
-    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE):  # a restarted caller passes new ones
+    if kind_of(value) in (TypeKind.REFERENCE, TypeKind.HANDLE, TypeKind.THREAD):  # new ones in each process
         return []
     try:
         return [list(part) if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)]

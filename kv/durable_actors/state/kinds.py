@@ -27,9 +27,9 @@ class TypeKind(Enum):
     CODE = auto()
     """Belongs to the program and not to the state: a class or a module."""
     REFERENCE = auto()
-    """Ray's `ObjectRef`. It is saved as its value."""
+    """Ray's `ObjectRef`. It is saved as its value or error (references.py)."""
     HANDLE = auto()
-    """The handle of a Ray actor. It is saved as the actor's name."""
+    """The handle of a Ray actor. It is saved as the actor's name or id, unless the actor is a child (resources.py)."""
 
     TUPLE = auto()
     """A tuple or a frozenset. It is constant if its items are."""
@@ -44,16 +44,30 @@ class TypeKind(Enum):
     """A `kv.Table`."""
     PRIMITIVE = auto()
     """A lock, an event, a semaphore or a queue (primitives.py)."""
+    THREAD_SIGNAL = auto()
+    """An event or a queue for threads. It consists of primitives and plain values (in_place.py)."""
     ARRAY = auto()
     """A NumPy array, which may be a view of another array (views.py)."""
     DICT_VIEW = auto()
     """The keys, values or items of a dict (views.py)."""
     DATA_FRAME = auto()
     """A pandas frame or series. Even independent ones share internal objects, so those do not count as aliases."""
-    TEXT_FILE = auto()
-    """An open file, which cannot be saved."""
+    THREAD = auto()
+    """A resource (resources.py) that can be saved as ended."""
+    TASK = auto()
+    """An asyncio task: a resource that can be saved as ended."""
+    FUTURE = auto()
+    """The future of an executor. It is saved as cancelled until it is done."""
+    EXECUTOR = auto()
+    """A resource with threads or processes of its own."""
+    EVENT_LOOP = auto()
+    """A resource that refers to much of the process."""
+    RESOURCE = auto()
+    """Any other resource, such as a metric."""
+    OS_OBJECT = auto()
+    """A file, a socket or a subprocess. It has state that can be neither saved nor made again."""
     PROCESS = auto()
-    """Belongs to the process and refers to much of it, such as a logger or an event loop."""
+    """Belongs to the process and refers to much of it, such as a logger."""
     MUTABLE = auto()
     """Every other class."""
 
@@ -87,7 +101,7 @@ _ROWS: Final = (
     (TypeKind.CODE, "types", "ModuleType+ CodeType MethodDescriptorType WrapperDescriptorType"),
     (TypeKind.REFERENCE, "ray", "ObjectRef+"),
     (TypeKind.HANDLE, "ray.actor", "ActorHandle+"),
-    (TypeKind.CONSTANT, "raft_actors.kv.durable_actors.stored_names", "AbsentActor"),
+    (TypeKind.CONSTANT, "raft_actors.kv.durable_actors.stored_names", "AbsentActor GoneActor"),
     (TypeKind.TUPLE, "builtins", "tuple frozenset"),
     (TypeKind.FUNCTION, "types", "FunctionType BuiltinFunctionType MethodType"),
     (TypeKind.CONTAINER, "builtins", "list dict set"),
@@ -98,13 +112,25 @@ _ROWS: Final = (
     (TypeKind.ARRAY, "numpy", "ndarray"),
     (TypeKind.DICT_VIEW, "_collections_abc", "dict_keys dict_values dict_items"),
     (TypeKind.DATA_FRAME, "pandas", "DataFrame+ Series+"),
-    (TypeKind.TEXT_FILE, "io", "TextIOWrapper"),
+    (TypeKind.THREAD_SIGNAL, "threading", "Event+"),
+    (TypeKind.THREAD_SIGNAL, "queue", "Queue+"),
+    (TypeKind.THREAD, "threading", "Thread+"),
+    (TypeKind.TASK, "asyncio", "Task+"),
+    (TypeKind.TASK, "raft_actors.kv.durable_actors.stored_names", "EndedTask"),
+    (TypeKind.FUTURE, "concurrent.futures", "Future"),
+    (TypeKind.EXECUTOR, "concurrent.futures", "Executor+"),
+    (TypeKind.EVENT_LOOP, "asyncio", "AbstractEventLoop+"),
+    (TypeKind.RESOURCE, "threading", "local+"),
+    (TypeKind.RESOURCE, "ray.util.metrics", "Metric+"),
+    (TypeKind.OS_OBJECT, "io", "TextIOWrapper BufferedReader BufferedWriter BufferedRandom FileIO"),
+    (TypeKind.OS_OBJECT, "socket", "socket+"),
+    (TypeKind.OS_OBJECT, "subprocess", "Popen+"),
     (TypeKind.PROCESS, "types", "FrameType"),
     (TypeKind.PROCESS, "contextvars", "Context"),
     (TypeKind.PROCESS, "logging", "Logger+"),
-    (TypeKind.PROCESS, "asyncio", "AbstractEventLoop+"),
 )
 ALWAYS_CONSTANT: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.CODE, TypeKind.REFERENCE, TypeKind.HANDLE)
+RESOURCES: Final = (TypeKind.THREAD, TypeKind.TASK, TypeKind.EXECUTOR, TypeKind.EVENT_LOOP, TypeKind.RESOURCE)
 FROZEN: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.FUNCTION)
 """These values cannot change themselves, but may hold something that can."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pickle
+import sys
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from contextvars import ContextVar
@@ -15,6 +16,7 @@ from raft_actors import cpython
 from raft_actors.kv.durable_actors.state.kinds import (
     ALWAYS_CONSTANT,
     FROZEN,
+    RESOURCES,
     SCALARS,
     TypeKind,
     contents,
@@ -22,11 +24,10 @@ from raft_actors.kv.durable_actors.state.kinds import (
     kind_of,
 )
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.table import UnreadEntry
 from raft_actors.kv.protocol import pickles
 
-OBJECTS_MAX: Final = 100_000
-"""The most objects that `reachable` visits by default."""
-NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.TEXT_FILE)
+NO_STATE: Final = (*ALWAYS_CONSTANT, TypeKind.PROCESS, TypeKind.EVENT_LOOP, TypeKind.OS_OBJECT)
 """The kinds whose values hold nothing that a call could change and a snapshot would save."""
 _OUR_PACKAGE: Final = "raft_actors.kv.durable_actors"
 
@@ -90,6 +91,14 @@ def _reduce_to_parts(value: Any) -> Any:
         return NotImplemented
     if kind in NO_STATE or kind is TypeKind.DATA_FRAME or id(value) in _SEPARATE_TABLES.get():
         return object, ()
+    if kind is TypeKind.THREAD:
+        return object, (), cpython.added_attributes(value)
+    if kind in RESOURCES or (kind is TypeKind.FUTURE and not value.done()):
+        return object, ()
+    if kind is TypeKind.THREAD_SIGNAL and type(items := vars(value).get("queue")) is deque:
+        return object, (), vars(value) | {"queue": items.copy()}  # a thread may take an item during the search
+    if kind is TypeKind.TABLE:  # nothing can share a part with an entry that is not loaded yet
+        return object, (), [each for each in value._entries.copy().values() if type(each) is not UnreadEntry]
     if type(value) is FunctionType and "<locals>" not in value.__qualname__:  # its variables are the program's
         return object, ()
     if kind is TypeKind.RECORD and _has_own_pickle(type(value)) and not is_constant(value):
@@ -112,12 +121,17 @@ def _has_own_pickle(cls: type) -> bool:
 
 
 def reachable(
-    roots: Iterable[Any], actor: object = None, limit: int = OBJECTS_MAX, leaves: Container[type] = ()
+    roots: Iterable[Any],
+    actor: object = None,
+    limit: int = sys.maxsize,
+    leaves: Container[type] = (),
+    skipped: Iterable[int] = (),
 ) -> Iterator[Any]:
     """Yields the objects that the roots refer to, nearest first, whether or not they can be pickled.
 
-    The walk does not enter the actor, the program's globals, or objects of the classes in `leaves`."""
-    pending, seen = deque(roots), {id(actor)}
+    The walk does not enter the actor, the program's globals, objects of the classes in `leaves`, or those whose ids
+    are in `skipped`. It ends after `limit` objects."""
+    pending, seen = deque(roots), {id(actor), *skipped}
     while pending and len(seen) < limit:
         if type(each := pending.popleft()) in SCALARS or id(each) in seen:
             continue

@@ -7,51 +7,40 @@ value which no restart could load fails the call that made it.
 
 from __future__ import annotations
 
+import contextlib
 import pickle
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum
 from types import FunctionType
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.state import ended, resources
+from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
-from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad, InPlaceReducer
+from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.state.references import SavedReferences
+from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
 from raft_actors.kv.durable_actors.state.views import reduce_view
 from raft_actors.kv.durable_actors.stored_names import (
     LOAD_CONTEXT,
     LoadContext,
     load_actor,
-    load_handle,
-    load_reference,
     load_table,
 )
 from raft_actors.kv.durable_actors.table import Table
-from raft_actors.kv.errors import PickleForbidden, TypeMismatch
+from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
 from raft_actors.kv.protocol.library_types import Rejected
 
 _OPAQUE: Final = bytes([ValueKind.OPAQUE])
-
-
-class Unsaveable(Exception):
-    """A value cannot be pickled, or its pickle cannot be loaded."""
-
-    def __init__(self, position: int, cause: Exception) -> None:
-        self.position = position
-        """The index of the value among those that were pickled together."""
-        self.reason = str(cause) if isinstance(cause, Rejected) else f"{type(cause).__name__}: {cause!s:.200}"
-
-    def error(self, what: str, attribute: str) -> TypeMismatch:
-        return TypeMismatch(
-            f"{what} cannot be saved ({self.reason}): store something else there, or leave the attribute out with "
-            f'@kv.durable(transient=("{attribute}",))'
-        )
+_OF_THE_PROCESS: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.OS_OBJECT, TypeKind.REFERENCE, TypeKind.HANDLE)
 
 
 class _Pieces(list[bytes]):
@@ -81,11 +70,13 @@ class _Writing:
     number_of: Callable[[Table[Any, Any]], int] | None
     """None: a table is pickled with its entries."""
     is_state: bool
-    """False for a result, which must not wait for the value of a reference."""
+    """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
+    in_place: InPlaceReducer | None = None
 
 
 _WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
+_SHARED: Final[ContextVar[dict[int, Any]]] = ContextVar("objects that a copy shares, by id")
 
 
 class StateCodec:
@@ -94,12 +85,16 @@ class StateCodec:
     def __init__(
         self, actor: object, *, allow_pickle: bool, timeout_s: float, primitives: PrimitiveReducer | None = None
     ) -> None:
-        """`timeout_s`: for the value of a reference."""
+        """`timeout_s`: for the transfer of a reference's value."""
         self.allow_pickle: Final = allow_pickle
         self.actor: Final = actor
         self.has_nested_tables = False
         """Whether the entry of a table has ever held another table."""
-        self._timeout_s = timeout_s
+        self.references: Final = SavedReferences(
+            None if actor is None else type(actor).__name__, timeout_s, self.encode
+        )
+        self._tasks = ended.TaskReducer(self.encode)
+        self._shared: dict[int, Any] = {}
         self.primitives: Final = primitives or PrimitiveReducer()
         self._tried: set[type] = set()
         self._loadable: set[type] = set()
@@ -149,30 +144,55 @@ class StateCodec:
                 return NotImplemented
             raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
         match kind:
-            case TypeKind.PRIMITIVE:
-                return self.primitives.reduce(obj)
+            case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
+                return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
-            case TypeKind.REFERENCE:
-                if not writing.is_state:
-                    raise Rejected("it holds an ObjectRef")
-                return load_reference, (ray_host.value_of(obj, self._timeout_s),)
-            case TypeKind.HANDLE:
-                if (name := ray_host.name_of(obj)) is not None:
-                    return load_handle, name
-                raise Rejected("it holds the handle of an actor without a name, which a later cluster could not find")
+            case _ if kind in _OF_THE_PROCESS:
+                return self._reduce_process_object(obj, is_state=writing.is_state)
             case TypeKind.ARRAY | TypeKind.DICT_VIEW:
                 # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
                 return NotImplemented if writing.number_of is None else reduce_view(obj)
-            case TypeKind.TEXT_FILE:  # cloudpickle would save the file's text in place of the file
-                if obj not in (sys.stdout, sys.stderr):
-                    raise Rejected("it holds an open file")
-                return NotImplemented
             case _ if writing.has_placeholders and has_finalizer(cls):
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
                 writing.pickled.classes.add(cls)
                 return NotImplemented
+
+    def _reduce_primitive(self, obj: Any, writing: _Writing) -> Any:
+        if writing.number_of is not None:  # only the attributes are loaded during a start
+            writing.in_place = writing.in_place or InPlaceReducer(all_attributes(self.actor), self.primitives)
+            if (reduction := writing.in_place.reduce(obj)) is not None:
+                return reduction
+        return self.primitives.reduce(obj) if kind_of(obj) is TypeKind.PRIMITIVE else NotImplemented
+
+    def _reduce_process_object(self, obj: Any, *, is_state: bool) -> Any:
+        match kind_of(obj):
+            case TypeKind.HANDLE:
+                return resources.reduce_handle(obj, is_state=is_state)
+            case TypeKind.REFERENCE if is_state:
+                return self.references.reduce(obj)
+            case TypeKind.THREAD if is_state:
+                return ended.reduce_thread(obj)
+            case TypeKind.TASK if is_state:
+                return self._tasks.reduce(obj)
+            case TypeKind.FUTURE:
+                return ended.reduce_future(obj)
+            case kind if obj in (sys.stdout, sys.stderr) or (kind is TypeKind.RESOURCE and pickles.IN_DEFINITION.get()):
+                return NotImplemented
+            case _:
+                raise resources.rejection(obj)
+
+    @contextlib.contextmanager
+    def sharing(self, objects: Iterable[Any]) -> Iterator[None]:
+        """A pickle that is written and loaded inside the block gives these very objects. It must not be stored."""
+        self._shared = {id(each): each for each in objects}
+        token = _SHARED.set(self._shared)
+        try:
+            yield
+        finally:
+            _SHARED.reset(token)
+            self._shared = {}
 
     def is_saved_by_name(self, value: object) -> bool:
         """Whether a load returns this very object, as it does for a logger."""
@@ -240,9 +260,11 @@ class StateCodec:
         *,
         find: pickles.Finder | None = None,
         is_trial: bool = False,
+        in_place: InPlaceLoad | None = None,
     ) -> pickles.Outdated:
         """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
-        token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial))
+        resolve = None if in_place is None else in_place.resolve
+        token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial, self.references.load, resolve))
         try:
             find = find or (None if self.allow_pickle else find_only_tables)
             return pickles.load_each(data, count, loaded, find, is_trial=is_trial)
@@ -276,7 +298,13 @@ def _is_int64(number: int) -> bool:
 
 def _reduce(obj: Any) -> Any:
     writing = _WRITING.get()
+    if writing.codec._shared and id(obj) in writing.codec._shared:
+        return _shared_object, (id(obj),)
     return NotImplemented if type(obj) in writing.pickled.classes else writing.codec._reduce_first(obj, writing)
+
+
+def _shared_object(key: int) -> Any:
+    return _SHARED.get()[key]
 
 
 def find_only_tables(module: str, name: str, _: object) -> Any:

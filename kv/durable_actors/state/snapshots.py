@@ -19,12 +19,17 @@ from typing import Any, Final, TypeAlias
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
 from raft_actors.kv.durable_actors.state.aliases import find_aliases
+from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
-from raft_actors.kv.durable_actors.state.kinds import SCALARS
+from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
-from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec, Unsaveable
+from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.state.primitives import Author
+from raft_actors.kv.durable_actors.state.references import SavedReference
+from raft_actors.kv.durable_actors.state.resources import holds_only_resources
+from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable, cannot_be_saved
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder
 
@@ -74,6 +79,8 @@ class ObjectSnapshots:
         self._next_table = 0
         self._constants: list[Any] | None = None
         """The attributes at the last snapshot, if each was immutable or a table."""
+        self._references: list[SavedReference] = []
+        """Keeps the outcomes of the attributes' `ObjectRef`s."""
         self.pickled_bytes = 0
         """How much the last snapshot had to pickle outside tables."""
         self._slow_count = 0
@@ -105,6 +112,7 @@ class ObjectSnapshots:
         attributes: dict[str, Any],
         find: Finder | None = None,
         is_readable: Callable[[Any], bool] = lambda _: True,
+        in_place: InPlaceLoad | None = None,
     ) -> None:
         """Puts the stored attributes into the dict. After a failure the dict has those before the one that failed.
         `is_readable`: whether `find` has found a value's classes. Raises whatever the objects' own methods raise."""
@@ -112,7 +120,12 @@ class ObjectSnapshots:
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
         try:
             self.has_new_fields, _ = self._codec.load(
-                data, len(self._pickles), loaded, lambda number: self._stored_table(number).table, find=find
+                data,
+                len(self._pickles),
+                loaded,
+                lambda number: self._stored_table(number).table,
+                find=find,
+                in_place=in_place,
             )
         finally:
             found = dict(zip(self._pickles, loaded, strict=False))
@@ -137,7 +150,9 @@ class ObjectSnapshots:
             compared = _compare_entries(self._tables)
             if not self._codec.has_nested_tables:  # or else an attribute's table may be an entry too
                 return self._take_numbers(attributes, numbers, compared, authors)
+        met_before = len(met := self._codec.references.met)
         pickled, pickles, tables = self._pickle_attributes(attributes)
+        references = met[met_before:]
         compared = _compare_entries(tables)
         if aliases := find_aliases(attributes, pickled, tables, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
@@ -152,7 +167,7 @@ class ObjectSnapshots:
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         for key in self._tables.keys() - tables.keys():
             self._tables[key].remove(changes)
-        self._tables, self._is_restart = tables, False
+        self._tables, self._is_restart, self._references = tables, False, references
         self._stored_tables.clear()
         self._constants = list(attributes.values()) if _CONSTANT.issuperset(map(type, attributes.values())) else None
         _save_entries(compared, authors, changes)
@@ -232,17 +247,34 @@ class ObjectSnapshots:
         try:
             return self._codec.dump(each_value(), number_of), found
         except Unsaveable as failure:
-            raise self._error(failure, order) from failure.__cause__
+            raise self._error(attributes, order[failure.position], failure) from None
 
     def _require_loadable(self, pickled: Pickled, attributes: Mapping[str, Any], order: list[str]) -> None:
         try:
             self._codec.require_loadable(pickled, map(attributes.get, order), is_whole=False)
         except Unsaveable as failure:
-            raise self._error(failure, order) from failure.__cause__
+            raise self._error(attributes, order[failure.position], failure) from None
 
-    def _error(self, failure: Unsaveable, order: list[str]) -> Exception:
-        name = order[failure.position]
-        return failure.error(f"the attribute {self._class_name}.{name}", name)
+    def _error(self, attributes: Mapping[str, Any], failed: str, failure: Unsaveable) -> Exception:
+        """Returns the error for the attribute that has failed, and for every other one that would."""
+        if failed == WHOLE:  # `transient=` has no effect on such a state
+            failure.advice = failure.advice or "leave that object out in __getstate__"
+            return cannot_be_saved({f"the state of {self._class_name}": failure})
+        failures, dispensable = {}, {}
+        for name, value in attributes.items():
+            if (found := failure if name == failed else self._try_alone(value)) is not None:
+                failures[what := f"the attribute {self._class_name}.{name}"] = found
+                is_from_init = self._index is None
+                if is_from_init or kind_of(value) is TypeKind.OS_OBJECT or holds_only_resources(value):
+                    dispensable[what] = name
+        return cannot_be_saved(failures, dispensable)
+
+    def _try_alone(self, value: Any) -> Unsaveable | None:
+        try:
+            self._codec.require_loadable(self._codec.dump([value], lambda _: 0), [value], is_whole=False)
+        except Unsaveable as failure:
+            return failure
+        return None
 
     def _note_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
         for name, pieces in pickles.items():
@@ -278,7 +310,7 @@ def _compare_entries(tables: Mapping[int, TableEntries]) -> _Compared:
 
 def _save_entries(compared: _Compared, authors: Collection[Author], changes: Changes) -> None:
     for entries, comparison in compared:
-        entries.apply(comparison.changed, changes)
+        entries.apply(comparison, changes)
         entries.watch(comparison.shared, authors)
 
 

@@ -7,7 +7,6 @@ replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute 
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -53,7 +52,7 @@ def _absent_class() -> type:
 
 
 def _holds_absent(value: Any) -> bool:
-    return any(isinstance(each, _Absent) for each in reachable([value], limit=sys.maxsize))
+    return any(isinstance(each, _Absent) for each in reachable([value]))
 
 
 def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) -> Any:

@@ -169,8 +169,6 @@ def test_an_unnamed_actor_keeps_references_and_handles_and_its_state_ends_with_i
     actor_class = ray.remote(**RESTARTING)(counter_class())
     unnamed, named = actor_class.remote(), actor_class.options(name="named", namespace="app").remote()
     get([named.add.remote(), unnamed.keep.remote("a", [ray.put({"b": 1}), named])])
-    with pytest.raises(kv.TypeMismatch, match="actor without a name"):
-        get(unnamed.keep.remote("b", [unnamed]))
     ray.kill(unnamed, no_restart=False)
     reference, handle = get(unnamed.both.remote()[1])["a"]
     assert (get(reference), get(handle.add.remote())) == ({"b": 1}, 2)

@@ -244,8 +244,8 @@ def open_a_file(self: Any) -> None:
 
 
 BAD: dict[str, tuple[Callable[[Any], Any], error_cases.Expected, str]] = {
-    "generator": (lambda self: self.log.append(x for x in ()), kv.TypeMismatch, r'Tracker.log .*transient=\("log",\)'),
-    "file": (open_a_file, kv.TypeMismatch, "Tracker.log .*open file"),
+    "generator": (lambda self: self.log.append(x for x in ()), kv.TypeMismatch, "Tracker.log .*attribute of its own"),
+    "file": (open_a_file, kv.TypeMismatch, "Tracker.log .*closed file"),
     "does not load": (lambda self: self.set(other=Unloadable(1)), kv.TypeMismatch, "Tracker.other .*loaded again"),
     "entry": (lambda self: self.tasks.update(a=Unloadable(1)), kv.TypeMismatch, "entry 'a' .* Tracker.tasks"),
     "no queue": (lambda self: kv.enqueue(self, "", 1), kv.InvalidArgument, ""),

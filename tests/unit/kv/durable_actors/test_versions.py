@@ -23,7 +23,7 @@ from raft_actors import IncompatibleVersion, kv
 from raft_actors.kv.durable_actors import inspection
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
-from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.hosts import ray_host, ray_objects
 from tests.support import error_cases
 from tests.support.kv.durable import DurableRig, Exited, PlayedHost, after, call, die, passes
 
@@ -177,7 +177,7 @@ def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, mo
 
     stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
     store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
-    monkeypatch.setattr(ray_host, "reference_to", lambda value: f"reference to {value}")
+    monkeypatch.setattr(ray_objects, "reference_to", lambda outcome: f"reference to {outcome[1]}")
     monkeypatch.setattr(ray_host, "find_actor", lambda name, _: f"handle of {name}")
     assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
     assert Released().describe() == (True, True, "reference to 5", "handle of other", "Helper")

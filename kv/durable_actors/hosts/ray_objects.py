@@ -1,0 +1,120 @@
+"""What saving and loading an `ObjectRef` or an actor handle needs from Ray (docs/internals/adr/0055, rules 8 to 10)."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection
+from functools import lru_cache
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
+
+import ray
+from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError
+
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import head_timeout, runtime_context
+
+REGISTRATION_S: Final = 10.0
+"""Seconds within which Ray's head must learn of an actor that this process has created."""
+
+ReferenceOutcome: TypeAlias = tuple[Literal["value", "raised", "lost"], Any]
+"""What `ray.get` gives: a value; a task's exception and Ray's text for it; or the reason why nothing was saved. Ray's
+own errors, such as `ActorDiedError`, count as values, because `ray.get` raises any value of those classes."""
+
+
+def cluster_name() -> str | None:
+    """Returns a name that no other Ray cluster has, or None if this process is not connected."""
+    return runtime_context().get_session_name() if ray.is_initialized() else None
+
+
+# -- references -------------------------------------------------------------------------------------------------------
+
+
+def ready_among(references: list[Any]) -> Collection[Any]:
+    """Does not wait. A value counts as ready on whichever node it is."""
+    return set(ray.wait(references, num_returns=len(references), timeout=0, fetch_local=False)[0])
+
+
+def outcome_of(reference: Any, timeout_s: float) -> ReferenceOutcome | None:
+    """Fetches a reference that is ready. Returns None if the value does not arrive in time."""
+    try:
+        with ray_internals.no_blocking_get_warning():
+            return "value", ray.get(reference, timeout=timeout_s)
+    except RayTaskError as failure:  # first, because the task itself may have raised a `GetTimeoutError`
+        return "raised", (failure.cause, str(failure))
+    except GetTimeoutError:
+        return None
+    except RayError as failure:
+        return "value", failure.with_traceback(None)
+
+
+def reference_to(outcome: ReferenceOutcome) -> Any:
+    """Returns a new `ObjectRef` with this outcome."""
+    kind, content = outcome
+    if kind == "value":
+        return ray.put(content)
+    if kind == "raised":
+        return ray.put(RayTaskError("", content[1], content[0]))
+    text = f"this ObjectRef was lost when its durable actor restarted, because {content}: submit the task again"
+    return ray.put(RayTaskError("", text, DurableActorError(text, outcome="unknown")))
+
+
+def call_of_a_dead_actor() -> Any:
+    """Returns the `ObjectRef` that Ray returns for such a call."""
+    return ray.put(ActorDiedError())
+
+
+# -- handles ----------------------------------------------------------------------------------------------------------
+
+
+class KnownActor(NamedTuple):
+    """The facts about an actor that never change."""
+
+    name: tuple[str, str | None] | None
+    """The name, and the namespace unless that is the job's. None: the actor has no name."""
+    is_owned: bool
+    """Whether a process of the present actor has created it, and it ends with that process."""
+
+
+def identify(handle: Any) -> KnownActor:
+    """Raises `HeadUnreachable`."""
+    return _identify(ray_internals.actor_id_of(handle), is_new=ray_internals.is_creators_handle(handle))
+
+
+@lru_cache(100_000)
+def _identify(actor_id: str, *, is_new: bool) -> KnownActor:
+    context, deadline_s = runtime_context(), time.monotonic() + REGISTRATION_S
+    with head_timeout():
+        # `Actor.remote()` may return before the head knows of an actor without a name.
+        while (row := ray_internals.actor_row(actor_id)) is None and is_new and time.monotonic() < deadline_s:
+            time.sleep(0.005)
+        if row is None:
+            return KnownActor(None, is_owned=is_new)
+        name = row.name, None if row.namespace == context.namespace else row.namespace
+        return KnownActor(name if row.name else None, row.owner_worker_id in _own_processes(context.get_worker_id()))
+
+
+@lru_cache(1)
+def _own_processes(worker_id: str) -> Collection[bytes]:
+    """Includes the earlier processes, because a caller may give a child back that it has borrowed before a crash."""
+    actor_id = runtime_context().get_actor_id() if ray_internals.is_worker_process() else None
+    row = None if actor_id is None else ray_internals.actor_row(actor_id)
+    return {bytes.fromhex(worker_id), *(row.ended_worker_ids if row else ())}
+
+
+def encode_handle(handle: Any) -> tuple[str | None, str, bytes]:
+    """Returns the cluster's name, the actor's id, and the argument for `decode_handle`."""
+    return cluster_name(), ray_internals.actor_id_of(handle), ray_internals.handle_to_bytes(handle)
+
+
+def decode_handle(actor_id: str, data: bytes) -> object | None:
+    """Returns the handle of an actor of this cluster. None: the actor is dead, and Ray can no longer build a handle.
+    Raises `HeadUnreachable`."""
+    with head_timeout():
+        row = ray_internals.actor_row(actor_id)
+    if row is not None and row.state != "DEAD":
+        return ray_internals.handle_from_bytes(data)
+    with contextlib.suppress(Exception):  # Ray fails an assertion if it has dropped the class with the actor's job
+        return None if row is None else ray_internals.handle_from_bytes(data)
+    return None

@@ -1,0 +1,162 @@
+"""Gives a new object its state, after `__init__` has run (docs/internals/adr/0055, rules 1 to 5).
+
+At the first start, the object keeps what `__init__` has made (`keep_created`). At any other, the saved attributes
+replace those objects (`install_saved`). Both check that nothing would be left with a replaced object (holders.py).
+"""
+
+from __future__ import annotations
+
+import queue
+import threading
+from collections.abc import Collection, Iterable
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
+from raft_actors.kv.durable_actors.start.versions import CreatedState
+from raft_actors.kv.durable_actors.state.attributes import all_attributes, set_attributes
+from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
+from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.parts import saved_among
+from raft_actors.kv.durable_actors.state.resources import ResourceAttributes, releases_something
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.protocol.conditions import MISSING
+
+_NEVER_COPIED: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.REFERENCE, TypeKind.HANDLE)
+
+
+class StateInstaller:
+    """For one object, whose `__init__` has just returned."""
+
+    def __init__(
+        self, live: LiveObject, transient: Collection[str], threads: list[threading.Thread], arguments: Iterable[Any]
+    ) -> None:
+        """`threads`: those that `__init__` has started. `arguments`: those of `__init__`. Raises `TypeMismatch` if the
+        state that `__init__` has created cannot be saved."""
+        self._live = live
+        self._class_name = type(live.actor).__name__
+        self._has_setstate = hasattr(type(live.actor), "__setstate__")
+        self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
+        live.made_again = ResourceAttributes(self._class_name, live.attributes())
+        ObjectSnapshots(self._class_name, live.codec, {}).take(live.attributes())
+        self.created: Final = CreatedState.of(live.attributes(), live.made_again.names)
+        self._holders = HolderSearch(live, threads, arguments)
+
+    # -- the first start ----------------------------------------------------------------------------------------------
+
+    def keep_created(self) -> None:
+        """Raises `DurableActorError` if a restart would fail, and whatever `__setstate__` raises."""
+        created, staying = dict(self.created.attributes), _with_insides(self.in_place.originals.values())
+        if not self._has_setstate:
+            self._holders.require_none(created, created, staying, is_restart=False)
+            return
+        # Only a copy shows whether `__setstate__` connects a holder to the object that it is given.
+        held = {id(part) for _, part in self._holders.find(created, created, staying)}
+        replaced = self._attributes_around(held, staying) if held else {}
+        self._set(self._live.attributes() | (replaced and self._copy(replaced)))
+        if replaced:
+            self._require_released(replaced, self._live.attributes(), is_restart=False)
+
+    def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
+        """Returns the attributes with one of these parts, and all attributes that share something with those."""
+        others = {
+            name: {key for key, part in parts_of([value], self._live.actor).items() if can_be_replaced(part)} - staying
+            for name, value in self.created.attributes.items()
+        }
+        while names := [name for name, parts in others.items() if parts & ids]:
+            ids = ids.union(*map(others.pop, names))
+        return {name: value for name, value in self.created.attributes.items() if name not in others}
+
+    def _copy(self, attributes: dict[str, Any]) -> dict[str, Any]:
+        """Saves and loads the attributes, except for the parts whose copies would not work as the originals do."""
+        codec, copies = self._live.codec, dict[str, Any]()
+        parts = parts_of(attributes.values(), self._live.actor).values()
+        shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
+        shared += [each for each in self.in_place.originals.values() if not _has_mutable_items(each)]
+        with codec.sharing(shared):
+            stored = ObjectSnapshots(self._class_name, codec, {}).take(attributes)
+            snapshots = ObjectSnapshots(self._class_name, codec, stored)
+            snapshots.load(copies, in_place=self.in_place)
+            for entries in snapshots.tables():
+                list(entries.table.values())  # an entry is loaded on its first use, which must be inside this block
+        return copies
+
+    # -- any other start ----------------------------------------------------------------------------------------------
+
+    def try_saved(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> None:
+        """Raises what `install_saved` would, and changes nothing. `__setstate__` is not tried: it may start work."""
+        if not self._has_setstate:
+            attributes = self._with_originals(attributes, snapshots)
+            snapshots.take(attributes)
+            new = self._new_among(attributes)
+            self._require_released(_without(self.created.attributes, new), _without(attributes, new), is_restart=True)
+
+    def install_saved(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> None:
+        """`snapshots`: from which the attributes were loaded. Raises `DurableActorError`, and whatever `__setstate__`
+        raises."""
+        live, created = self._live, self.created.attributes
+        live.created_handles = [
+            part for part in parts_of(created.values(), live.actor).values() if kind_of(part) is TypeKind.HANDLE
+        ]
+        attributes = self._with_originals(attributes, snapshots)
+        new = self._new_among(attributes)
+        self._set(attributes)
+        self._require_released(_without(created, new), _without(live.attributes(), new), is_restart=True)
+
+    def _with_originals(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> dict[str, Any]:
+        """A migration, or a pickle of release 1.0.0, gives a new queue where `__init__`'s should stay. That one can
+        still stay if no other attribute refers to the new queue."""
+        attributes, tables = dict(attributes), {id(entries.table) for entries in snapshots.tables()}
+        originals = self.in_place.originals
+        for name in originals.keys() & attributes.keys():
+            value, others = attributes[name], list(_without(attributes, [name]).values())
+            is_new = type(value) is type(originals[name]) and id(value) not in map(id, originals.values())
+            if is_new and not saved_among(
+                set(parts_of([value], self._live.actor)) if type(value) is threading.Condition else {id(value)},
+                others,
+                skipped=[self._live.actor],
+                separate_tables=tables,
+            ):
+                attributes[name] = self.in_place.resolve(name, value)
+        return attributes
+
+    def _new_among(self, attributes: dict[str, Any]) -> set[str]:
+        """Returns the attributes that no saved value has replaced."""
+        same = {name for name, value in attributes.items() if self.created.attributes.get(name, MISSING) is value}
+        return same - self.in_place.originals.keys()
+
+    # -- both ---------------------------------------------------------------------------------------------------------
+
+    def _set(self, attributes: dict[str, Any]) -> None:
+        actor = self._live.actor
+        if self._has_setstate:  # the method may read a queue, and may replace the whole `__dict__`
+            self.in_place.fill()
+            resources = {name: x for name, x in all_attributes(actor).items() if name in self._live.made_again.names}
+            set_attributes(actor, resources | attributes, self.created.attributes)
+        else:  # a thread that polls a queue must find the other attributes loaded
+            set_attributes(actor, attributes, self.created.attributes)
+            self.in_place.fill()
+
+    def _require_released(self, replaced: dict[str, Any], state: dict[str, Any], *, is_restart: bool) -> None:
+        in_state = {id(value) for value in state.values()}
+        staying = _with_insides(each for each in self.in_place.originals.values() if id(each) in in_state)
+        self._holders.require_none(replaced, {*replaced, *state}, staying, state.values(), is_restart=is_restart)
+
+
+def _with_insides(primitives: Iterable[Any]) -> set[int]:
+    """Returns the ids of the primitives, and of the locks and conditions in them, which a waiting thread holds."""
+    ids, pending = set[int](), list(primitives)
+    while pending:
+        ids.add(id(each := pending.pop()))
+        if (members := getattr(each, "__dict__", None)) is not None:
+            ids |= {id(members), id(members.get("queue"))}
+            pending += [x for x in members.values() if kind_of(x) is TypeKind.PRIMITIVE and id(x) not in ids]
+    return ids
+
+
+def _has_mutable_items(primitive: Any) -> bool:
+    return isinstance(primitive, queue.Queue) and not is_constant(tuple(getattr(primitive, "queue", ())))
+
+
+def _without(attributes: dict[str, Any], names: Collection[str]) -> dict[str, Any]:
+    return {name: value for name, value in attributes.items() if name not in names}

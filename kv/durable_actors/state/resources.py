@@ -1,0 +1,127 @@
+"""*Resources*: threads, tasks, executors, child actors and the like, which end with the process (ADR 55, rules 5 to 7).
+
+    self.pool = ThreadPoolExecutor()  # in `__init__`: not saved, because a restart's `__init__` makes it again
+    self.jobs["a"].thread = Thread()  # anywhere else, a thread or task is saved as ended (ended.py)
+    self.jobs["a"].pool = ThreadPoolExecutor()  # and any other resource is an error
+
+The table of types (kinds.py) says which classes are resources.
+"""
+
+from __future__ import annotations
+
+import io
+import weakref
+from collections.abc import Collection, Iterable, Mapping
+from types import FunctionType
+from typing import Any, Final
+
+from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.hosts import ray_objects
+from raft_actors.kv.durable_actors.state.attributes import WHOLE
+from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, kind_of
+from raft_actors.kv.durable_actors.state.parts import reachable
+from raft_actors.kv.durable_actors.stored_names import load_handle, load_unnamed_handle
+from raft_actors.kv.protocol.library_types import Rejected
+
+_SAVE_AN_INDEX: Final = (
+    "let __init__ create the children in an attribute that holds only children, such as a list, and save a child's "
+    "index instead of its handle (for an object that wraps children, such as an ActorPool, use transient=)"
+)
+
+
+def holds_only_resources(value: Any) -> bool:
+    """Whether the value is a resource, or a plain container of resources. Raises `HeadUnreachable`."""
+    members = _members(value)
+    if not members or not all(kind_of(each) in RESOURCES or _is_child(each) for each in members):
+        return False
+    return type(value) is not dict or all(map(is_constant, list(value)))
+
+
+def _members(value: Any) -> Collection[Any]:
+    if type(value) is dict:
+        return list(value.values())
+    return list(value) if type(value) in (list, tuple, set, frozenset) else [value]
+
+
+def _is_child(value: Any) -> bool:
+    return kind_of(value) is TypeKind.HANDLE and (actor := ray_objects.identify(value)).is_owned and not actor.name
+
+
+class ResourceAttributes:
+    """The attributes that `__init__` has filled only with resources."""
+
+    def __init__(self, class_name: str, created: Mapping[str, Any]) -> None:
+        self.names: Final = frozenset(name for name, x in created.items() if name != WHOLE and holds_only_resources(x))
+        self._class_name = class_name
+        self._keys = {name: set(created[name]) for name in self.names if _is_dict_of_work(created[name])}
+        for name in sorted(self.names):
+            if any(map(_is_child, _members(created[name]))):
+                warn_once(
+                    "%s holds child actors, which end with this actor's process, so after a crash the attribute "
+                    "returns to what __init__ makes: if the children have state, make them durable too, each with its "
+                    "own key=; listing the attribute in transient= silences this warning",
+                    f"{class_name}.{name}",
+                )
+
+    def leave_out(self, attributes: dict[str, Any]) -> None:
+        """Removes those of these attributes that still hold only resources."""
+        for name in self.names:
+            if holds_only_resources(value := attributes.get(name)):
+                del attributes[name]
+                if name in self._keys and type(value) is dict and not self._keys[name].issuperset(value):
+                    warn_once(
+                        "%s has got a new key, but after a crash the attribute returns to the threads or tasks that "
+                        "__init__ makes: keep those that methods start in another dict, which __init__ leaves empty",
+                        f"{self._class_name}.{name}",
+                    )
+
+
+def _is_dict_of_work(value: Any) -> bool:
+    return type(value) is dict and any(kind_of(each) in (TypeKind.THREAD, TypeKind.TASK) for each in _members(value))
+
+
+def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
+    """`is_state`: False for a call's result, which may be a child."""
+    actor = ray_objects.identify(handle)
+    if actor.name is not None:
+        return load_handle, actor.name
+    if actor.is_owned and is_state:
+        raise Rejected("it holds a child actor, which ends with this actor's process", _SAVE_AN_INDEX)
+    return load_unnamed_handle, ray_objects.encode_handle(handle)
+
+
+def rejection(value: Any) -> Rejected:
+    """Returns the error for an object that cannot outlive its process."""
+    if isinstance(value, io.IOBase):
+        return Rejected("it holds a closed file" if value.closed else "it holds an open file")
+    if kind_of(value) is TypeKind.EVENT_LOOP:
+        return Rejected("it holds an event loop")
+    name = f"{type(value).__module__}.{type(value).__name__}".replace("_thread._local", "threading.local")
+    return Rejected(f"it holds a {name}")
+
+
+def releases_something(value: Any) -> bool:
+    """Whether Python code runs when the object is dropped, as it does to delete a `TemporaryDirectory`."""
+    if kind_of(value) is not TypeKind.MUTABLE:
+        return False
+    callbacks = [each.__callback__ for each in weakref.getweakrefs(value) if type(each) is weakref.ref]
+    return isinstance(getattr(type(value), "__del__", None), FunctionType) or weakref.finalize in map(type, callbacks)
+
+
+def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[Any]) -> bool:
+    """Whether these values hold something that would run beside a second object, or that the first object would take
+    away from the second. Tasks do not count, because they can be cancelled."""
+    try:
+        return any(map(_keeps_running, reachable(unsaved, actor))) or any(
+            _keeps_running(each) or releases_something(each) for each in reachable(saved, actor)
+        )
+    except HeadUnreachable:
+        return True
+
+
+def _keeps_running(value: Any) -> bool:
+    kind = kind_of(value)
+    if kind is TypeKind.HANDLE:
+        return ray_objects.identify(value).is_owned
+    return kind is TypeKind.EXECUTOR or (kind is TypeKind.THREAD and value.is_alive())

@@ -1,0 +1,286 @@
+"""Durable actors with children, threads, metrics, `ObjectRef`s and handles, on real Ray and across a SIGKILL.
+
+The cases that need no Ray are in tests/unit/kv/durable_actors/test_process_objects.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import queue
+import signal
+import socket
+import tempfile
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+from ray.exceptions import ActorDiedError, RayActorError
+from ray.util import ActorPool, metrics
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors import advice
+from raft_actors.kv.durable_actors.hosts import ray_objects
+from raft_actors.network import ray_internals
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
+
+pytestmark = pytest.mark.cluster
+
+STORE = "objects"
+restarting: Any = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)
+
+
+@pytest.fixture(scope="module")
+def store(ray_cluster: None, module_data_dir: str) -> Iterator[kv.Client]:
+    with shutting_down(STORE):
+        yield kv.start(STORE, members=1, data_dir=module_data_dir, config=kv.Config(raft=FAST))
+
+
+def get(reference: Any) -> Any:
+    return ray.get(reference, timeout=PATIENCE_S)
+
+
+def do(actor: Any, body: Any) -> Any:
+    return get(actor.do.remote(body))
+
+
+def crash(actor: Any) -> None:
+    os.kill(pid := do(actor, lambda _: os.getpid()), signal.SIGKILL)
+    assert do(actor, lambda _: os.getpid()) != pid
+
+
+def warnings_of(actor: Any) -> str:
+    return str(do(actor, lambda _: [message % arguments for (message, _), arguments in advice.GIVEN.items()]))
+
+
+def local_classes() -> Any:
+    """Local classes are pickled by value, so no worker has to import this file."""
+
+    class Doing:
+        def do(self, body: Any) -> Any:
+            return body(self)
+
+    class Tally:
+        def __init__(self, number: int = 0) -> None:
+            self.count = 0
+
+        def add(self) -> int:
+            self.count += 1
+            return self.count
+
+    class Gates:
+        def __init__(self) -> None:
+            self.opened = {"soon": asyncio.Event(), "never": asyncio.Event()}
+
+        async def open(self, gate: str) -> None:
+            self.opened[gate].set()
+
+        async def after(self, gate: str, body: Any) -> Any:
+            await self.opened[gate].wait()
+            return body()
+
+    return Doing, Tally, ray.remote(num_cpus=0)(Gates)
+
+
+Doing, Tally, Gates = local_classes()
+
+
+@pytest.mark.parametrize("has_hook", [True, pytest.param(False, marks=pytest.mark.slow_cluster)])
+def test_the_objects_of_init_work_before_and_after_a_crash(store: kv.Client, has_hook: bool, tmp_path: Path) -> None:
+    plain_child = ray.remote(num_cpus=0)(Tally)
+    durable_child = restarting(kv.durable(STORE, key=lambda n: f"child/{has_hook}/{n}")(type("Child", (Tally,), {})))
+    global_metric = metrics.Counter("global_calls")
+
+    class Helper:
+        def count(self) -> None:
+            global_metric.inc()
+
+    @restarting
+    @kv.durable(STORE)
+    class Parent(Doing):
+        def __init__(self) -> None:
+            self.named = plain_child.options(name=f"named-{has_hook}").remote()
+            self.children = [durable_child.remote(0)]  # as the warning advises
+            self.chosen = 0  # an index, as the error advises
+            self.calls = metrics.Counter("calls", tag_keys=("tag",)).set_default_tags({"tag": "a"})
+            self.folder = tempfile.TemporaryDirectory(dir=tmp_path)
+            self.pool, self.helper = ThreadPoolExecutor(1), Helper()
+            self.jobs, self.go, self.done = queue.Queue[str](), threading.Event(), list[str]()
+            self.thread = threading.Thread(target=self._work, args=(self.go, self.jobs), daemon=True)
+            self.thread.start()
+
+        if has_hook:
+
+            def __setstate__(self, state: dict[str, Any]) -> None:
+                self.__dict__ = state
+
+        def _work(self, go: Any, jobs: Any) -> None:
+            while go.wait():
+                job = jobs.get()
+                with kv.atomic(self):
+                    self.done.append(job)
+
+        def use(self, job: str) -> Any:
+            gc.collect()
+            self.calls.inc()
+            self.jobs.put(job)
+            counts = ray.get([self.named.add.remote(), self.children[self.chosen].add.remote()])
+            return *counts, self.pool.submit(Path(self.folder.name).exists).result()
+
+    parent = Parent.remote()
+    assert get(parent.use.remote("a")) == (1, 1, True)
+    assert warnings_of(parent).count("Parent.children holds child actors") == 1
+    crash(parent)
+    assert get(parent.use.remote("b")) == (1, 2, True)
+    do(parent, lambda self: self.go.set())
+    eventually(lambda: do(parent, lambda self: self.done) == ["a", "b"])
+    assert "share a" not in warnings_of(parent)
+    with pytest.raises(kv.TypeMismatch, match=r"Parent\.chosen .*child actor.*index"):
+        do(parent, lambda self: setattr(self, "chosen", self.children[0]))
+    ray.kill(parent)
+
+
+@pytest.mark.slow_cluster
+def test_the_error_is_short_and_complete_and_its_advice_works(store: kv.Client) -> None:
+    child = ray.remote(num_cpus=0)(Tally)
+
+    class Server(Doing):
+        def __init__(self) -> None:
+            self.listener = socket.create_server(("127.0.0.1", 0))
+            self.port = self.listener.getsockname()[1]
+            self.pool = ActorPool([child.remote()])
+            self.idle = [child.remote(), child.remote()]
+            self.served = 0
+
+        def serve(self) -> int:
+            socket.create_connection(("127.0.0.1", self.port)).close()
+            self.served += len(list(self.pool.map(lambda actor, _: actor.add.remote(), "a")))
+            return self.served
+
+    def create(*transient: str) -> Any:
+        return restarting(kv.durable(STORE, transient=transient)(type("Server", (Server,), {}))).remote()
+
+    with pytest.raises(ActorDiedError, match=r"Server\.listener .*socket.*Server\.pool .*ActorPool.*port") as raised:
+        get(create().serve.remote())
+    assert len(str(raised.value).splitlines()) <= 20, raised.value
+    server = create("listener", "port", "pool")
+    assert get(server.serve.remote()) == 1
+    assert "Server.pool" not in warnings_of(server)
+    borrowed = do(server, lambda self: self.idle.pop())
+    crash(server)
+    assert get(server.serve.remote()) == 2
+    if ray_internals.EARLIER_PROCESSES.problem() is None:
+        assert do(server, lambda self: self.idle.append(borrowed) or len(self.idle)) == 3
+
+
+def outcome(reference: Any) -> Any:
+    try:
+        return get(reference)
+    except KeyError:
+        return "failed"
+    except kv.DurableActorError as failure:
+        return str(failure).partition("because ")[2][:9]
+
+
+@pytest.mark.parametrize("is_async", [True, pytest.param(False, marks=pytest.mark.slow_cluster)])
+def test_no_call_waits_for_a_reference_and_an_idle_actor_saves_its_outcome(store: kv.Client, is_async: bool) -> None:
+    key = f"references-{is_async}"
+
+    @restarting
+    @kv.durable(STORE, key=key)
+    class Submitting(Doing):
+        def submit(self, gates: Any) -> None:
+            def references() -> list[Any]:
+                bodies = (lambda: 1), (lambda: dict[str, int]()["a"]), (lambda: metrics.Counter("unsaveable"))
+                soon = [gates.after.remote("soon", body) for body in bodies]
+                return [ray.put(0), *soon, gates.after.remote("never", int)]
+
+            self.gates, self.open, self.table = gates, references(), kv.Table(enumerate(references()))
+            self.twin = self.table[1]
+
+        if is_async:
+
+            async def wait(self) -> Any:
+                while not hasattr(self, "is_done"):
+                    await asyncio.sleep(0.05)
+                return await self.open[1]
+
+    def saved() -> list[Any]:
+        state = kv.read_durable(store, key)
+        return [outcome(each) for each in (*state["open"], *state["table"].values())]
+
+    actor, gates = Submitting.remote(), Gates.remote()
+    get(actor.submit.remote(gates))
+    waiting = actor.wait.remote() if is_async else ray.put(1)
+    assert saved() == [0, *["its task "] * 4] * 2
+    get(gates.open.remote("soon"))
+    expected = [0, 1, "failed", "its value", "its task "] * 2
+    eventually(lambda: saved() == expected)
+    assert "whose value cannot be saved" in warnings_of(actor)
+
+    crash(actor)
+    assert list(map(outcome, do(actor, lambda self: [*self.open, *self.table.values()]))) == expected == saved()
+    assert do(actor, lambda self: (self.twin == self.table[1], len(ray.wait(self.open, num_returns=5)[0]))) == (True, 5)
+    assert "has lost an ObjectRef" in warnings_of(actor)
+    assert do(actor, lambda self: ray.get(self.gates.after.remote("soon", lambda: "again"))) == "again"
+    do(actor, lambda self: setattr(self, "is_done", True))
+    assert get(waiting) == 1  # and not `Interrupted`: the results were not this call's changes
+
+
+@pytest.fixture
+def local(store: kv.Client, request: pytest.FixtureRequest) -> Any:
+    """A durable class whose objects live in the test's process."""
+    return kv.durable(STORE, key=request.node.name)(type("Local", (Doing,), {}))
+
+
+def test_saving_pins_nothing(local: Any) -> None:
+    def is_pinned(ray_id: str) -> bool:
+        return ray_id in ray._private.worker.global_worker.core_worker.get_all_reference_counts().__repr__()
+
+    actor, gates = local(), Gates.remote()
+    references = [ray.put(1), gates.after.remote("never", int)]
+    ids = [each.hex() for each in references]
+    actor.do(lambda self: vars(self).update(open=list(references), table=kv.Table(enumerate(references))))
+    references.clear()
+    assert all(map(is_pinned, ids))
+    actor.do(lambda self: (self.open.clear(), self.table.clear()))
+    assert not any(map(is_pinned, ids))
+
+
+def test_a_value_that_is_slow_to_arrive_is_saved_later_and_outlives_its_owner(
+    store: kv.Client, local: Any, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> None:
+    actor, owner = local(), ray.remote(num_cpus=0)(Doing).remote()
+    references = do(owner, lambda _: [ray.put("value")])
+    with monkeypatch.context() as patch:
+        patch.setattr(ray_objects, "outcome_of", lambda *_: None)
+        actor.do(lambda self: setattr(self, "open", references))
+    eventually(lambda: outcome(kv.read_durable(store, request.node.name)["open"][0]) == "value")
+    ray.kill(owner)
+    with pytest.raises(RayActorError):
+        do(owner, lambda _: threading.Event().wait())
+    actor.do(id)
+    assert get(local().open) == ["value"]
+
+
+def test_an_unnamed_handle_loads_when_its_actor_is_gone_and_raises_on_another_cluster(
+    local: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer = Gates.options(lifetime="detached").remote()  # and so no child of this process
+    local().do(lambda self: vars(self).update(peers={peer: 1}))
+    with monkeypatch.context() as patch:
+        patch.setattr(ray_objects, "cluster_name", lambda: "another")
+        with pytest.raises(kv.DurableActorError, match="another Ray cluster"):
+            local().do(lambda self: [each.open.remote("soon") for each in self.peers])
+    assert local().peers == {peer: 1}
+    ray.kill(peer)
+    eventually(lambda: ray_internals.find_actor_row(peer).state == "DEAD")
+    for _ in range(2):
+        with pytest.raises(RayActorError):
+            get([each.open.options(name="a").remote("soon") for each in local().peers])
+        monkeypatch.setattr(ray_internals, "actor_row", lambda _: None)  # Ray forgets old dead actors

@@ -1,0 +1,300 @@
+"""What a start does with the objects of `__init__`, and what a restart does with threads, tasks and their queues.
+
+Creating a second object of a class plays a restart. Children and `ObjectRef`s need Ray, and are tested in
+tests/integration/cluster/test_durable_objects.py.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import gc
+import queue
+import socket
+import subprocess
+import tempfile
+import threading
+import traceback
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raft_actors import kv
+from tests.support.kv.durable import DurableRig, after, live, on_a_loop
+from tests.support.kv.waiters import LONG_S, until
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+SENTINEL = object()
+
+
+def start(create: Callable[[Any], Any], hook: Callable[[Any], Any] | None = None, **settings: Any) -> Any:
+    """Starts an actor. `create` returns the attributes of its `__init__`, and `hook` runs in its `__setstate__`."""
+
+    class Subject:
+        def __init__(self) -> None:
+            vars(self).update(create(self))
+
+        def do(self, body: Callable[[Any], Any]) -> Any:
+            return body(self)
+
+        def set(self, **attributes: Any) -> None:
+            vars(self).update(attributes)
+
+        if hook is not None:
+
+            def __setstate__(self, state: dict[str, Any]) -> None:
+                vars(self).update(state)
+                hook(self)
+
+    return kv.durable(**settings)(Subject)()
+
+
+def running(target: Callable[..., Any], *args: Any) -> threading.Thread:
+    thread = threading.Thread(target=target, args=args, daemon=True)
+    thread.start()
+    return thread
+
+
+@pytest.fixture
+def block() -> Iterator[Callable[..., Any]]:
+    """A function that returns when the test ends."""
+    ended = threading.Event()
+    yield lambda *_: ended.wait(10 * LONG_S)
+    ended.set()
+
+
+# -- the first start --------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("hook", [None, id])
+def test_the_first_start_keeps_the_objects_of_init(hook: Any) -> None:
+    assert start(lambda _: {"value": [SENTINEL]}, hook).value[0] is SENTINEL
+
+
+def test_the_copy_for_a_holder_keeps_aliases_and_temporary_folders() -> None:
+    def create(_: Any) -> Any:
+        model = SimpleNamespace(body=[0], head=[1], folder=tempfile.TemporaryDirectory())
+        (free := queue.Queue[Any]()).put(model.head)
+        return {"model": model, "head": model.head, "free": free, "optimizer": [model.body]}
+
+    with pytest.raises(kv.DurableActorError, match="optimizer share a list"):
+        start(create, id, transient=("optimizer",))
+    actor = start(create, lambda self: self.set(optimizer=[self.model.body]), transient=("optimizer",))
+    gc.collect()
+    assert actor.head is actor.model.head is actor.free.get_nowait()
+    assert actor.free.empty()
+    assert Path(actor.model.folder.name).exists()
+    actor.model.folder.cleanup()
+
+
+class Expiring(OrderedDict[str, int]):
+    """Like an `ExpiringDict`: a closure refers to the object, and the pickle leaves the closure out."""
+
+    def __init__(self, items: Any = (), registry: Any = None) -> None:
+        super().__init__(items)
+        self.callbacks = [] if registry is None else registry
+        self.callbacks.append(lambda: list(self))
+
+    def __reduce__(self) -> Any:
+        return Expiring, (list(self.items()),)
+
+
+REGISTRY: list[Any] = []
+
+
+def test_an_attributes_own_callback_is_no_holder_unless_it_is_registered_outside() -> None:
+    with pytest.raises(kv.DurableActorError, match="a callback share"):
+        start(lambda _: {"cache": Expiring(registry=REGISTRY)})
+    start(lambda _: {"cache": Expiring()}).do(lambda self: self.cache.update(a=1))
+    assert start(lambda _: {"cache": Expiring()}).cache.callbacks[0]() == ["a"]
+
+
+def test_a_holder_is_found_behind_any_number_of_objects() -> None:
+    with pytest.raises(kv.DurableActorError, match="index share a list"):
+        start(lambda _: {"words": (words := ["a"]), "index": [[words], *zip(range(110_000))]}, transient=("index",))
+
+
+def test_a_holder_in_a_thread_is_only_logged_at_a_restart(block: Any, caplog: pytest.LogCaptureFixture) -> None:
+    start(lambda _: {"items": [1]})
+    assert start(lambda _: {"items": (items := [0]), "thread": running(block, items)}).items == [1]
+    assert "share a list with the saved attribute items" in caplog.text
+
+
+# -- events, locks and queues -----------------------------------------------------------------------------------------
+
+
+def primitives(_: Any = None) -> dict[str, Any]:
+    lock = threading.Lock()
+    return {"jobs": queue.Queue(), "go": threading.Event(), "lock": lock, "changed": threading.Condition(lock)}
+
+
+@pytest.mark.parametrize("settings", [{}, {"hook": id}, {"version": 2, "migrate": lambda saved, _: saved}])
+def test_a_restart_fills_the_queue_and_event_of_init_and_wakes_their_waiters(
+    settings: Any, rig: DurableRig, caplog: pytest.LogCaptureFixture
+) -> None:
+    def create(_: Any) -> Any:
+        made = primitives()
+        jobs, go = made["jobs"], made["go"]
+        threads = [running(lambda: got.append(jobs.get())), running(lambda: got.append(go.wait()))]
+        until(lambda: jobs.not_empty._waiters and go._cond._waiters)
+        return made | {"threads": threads}
+
+    got: list[Any] = []
+    start(primitives).do(lambda self: (self.jobs.put("a"), self.jobs.put("b"), self.go.set()))
+    rig.actor = 2  # another actor first loads the state on trial
+    actor = start(create, **settings)
+    until(lambda: len(got) == 2)
+    assert (set(got), list(actor.jobs.queue)) == ({"a", True}, ["b"])
+    assert actor.changed._lock is actor.lock
+    assert "share a" not in caplog.text
+
+
+def test_saved_aliases_get_the_objects_of_init_too(store: kv.Client) -> None:
+    made = primitives()
+    start(primitives).do(lambda self: (self.jobs.put([self.jobs]), self.set(all=dict(vars(self)))))
+    actor = start(lambda _: made)
+    assert all(actor.all[name] is getattr(actor, name) is each for name, each in made.items())
+    assert actor.jobs.get_nowait() == [made["jobs"]]
+    assert kv.read_durable(store, "it")["jobs"].qsize() == 1
+
+
+def test_what_a_new_thread_does_before_the_load_is_kept_and_a_dead_threads_item_is_not_awaited(
+    rig: DurableRig, block: Any
+) -> None:
+    made = primitives()
+    start(primitives).do(lambda self: (self.jobs.put("taken"), self.jobs.put("saved"), self.jobs.get()))
+    assert start(primitives).jobs.unfinished_tasks == 2
+    made["jobs"].put("from __init__")
+    rig.writes.append(after(lambda: (made["go"].set(), made["jobs"].put("new"))))
+    actor = start(lambda _: made | {"thread": running(block)})
+    assert (actor.go.is_set(), list(actor.jobs.queue), actor.jobs.unfinished_tasks) == (True, ["saved", "new"], 2)
+
+
+# -- resources --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("wrap", [lambda x: x, lambda x: [x], lambda x: (x,), lambda x: {x}, lambda x: {"a": x}])
+@on_a_loop
+async def test_an_attribute_with_only_resources_is_made_again(wrap: Any, store: kv.Client) -> None:
+    def task() -> Any:
+        return asyncio.create_task(asyncio.sleep(0))
+
+    for _ in range(2):
+        makers = (threading.Thread, ThreadPoolExecutor, threading.local, asyncio.get_running_loop, task)
+        made = {make.__name__: wrap(make()) for make in makers}
+        actor = start(lambda _, made=made: made | {"empty": []})  # type: ignore[misc]
+        assert all(getattr(actor, name) is each for name, each in made.items())
+        assert await asyncio.to_thread(kv.read_durable, store, "it") == {"empty": []}
+
+
+def test_such_an_attribute_is_saved_while_it_holds_something_else() -> None:
+    def restart() -> Any:
+        return start(lambda _: {"pool": ThreadPoolExecutor(1)})
+
+    for data in (None, list[int]()):
+        restart().set(pool=data)
+        assert restart().pool == data
+    restart().set(pool=ThreadPoolExecutor(2))
+    assert restart().pool._max_workers == 1
+    with pytest.raises(kv.TypeMismatch, match=r"Subject\.pool .*ThreadPoolExecutor"):
+        restart().set(pool=[ThreadPoolExecutor(), 1])
+
+
+def test_a_new_key_among_the_threads_of_init_warns_and_the_advice_keeps_it(caplog: pytest.LogCaptureFixture) -> None:
+    def restart() -> Any:
+        return start(lambda _: {"threads": {"heartbeat": threading.Thread()}, "jobs": {}})
+
+    restart().do(lambda self: self.jobs.update(a=threading.Thread()))
+    assert (list(restart().jobs), caplog.text) == (["a"], "")
+    restart().do(lambda self: self.threads.update(a=threading.Thread()))
+    assert "Subject.threads has got a new key" in caplog.text
+
+
+class Download(threading.Thread):
+    url = ""
+
+
+@pytest.mark.parametrize("container", [dict, kv.Table])
+def test_a_thread_elsewhere_comes_back_as_ended(container: Any, block: Any) -> None:
+    thread, pool = Download(target=block, name="download", daemon=True), ThreadPoolExecutor()
+    thread.url = "a"
+    thread.start()
+    jobs = container({1: thread, 2: threading.Timer(1, block), 3: pool.submit(block)})
+    pool.shutdown(wait=False)
+    start(lambda _: {}).set(jobs=jobs)
+    for _ in range(2):
+        ended, timer, future = start(lambda _: {}).do(lambda self: (each for each in self.jobs.values()))
+        ended.join(), timer.cancel()
+        assert (type(ended), ended.name, ended.url, ended.is_alive()) == (Download, "download", "a", False)
+        assert concurrent.futures.wait([future], timeout=0).done == {future}
+
+
+@on_a_loop
+async def test_a_task_elsewhere_comes_back_with_its_ending_or_as_cancelled() -> None:
+    async def fail() -> None:
+        raise KeyError("a")
+
+    bodies = asyncio.sleep(0, "result"), fail(), asyncio.sleep(0, (x for x in "unsaveable")), asyncio.sleep(LONG_S)
+    tasks = [asyncio.create_task(body) for body in bodies]
+    await asyncio.gather(*tasks[:3], return_exceptions=True)
+    start(lambda _: {}).set(tasks=tasks)
+    for _ in range(2):
+        ended = start(lambda _: {}).tasks
+        assert (await ended[0], ended[3].cancel(), (await asyncio.wait(ended))[1]) == ("result", False, set())
+        results = await asyncio.gather(*ended, return_exceptions=True)
+        assert list(map(type, results)) == [str, KeyError, asyncio.CancelledError, asyncio.CancelledError]
+
+
+class Closing:
+    def __del__(self) -> None:
+        """Would release something."""
+
+
+def test_which_objects_need_a_new_process(block: Any) -> None:
+    def needs(key: str, make: Callable[[], Any]) -> bool:
+        return live(start(lambda _: {key: make()}, key=key, transient=("client",))).has_resources
+
+    assert not needs("data", lambda: [threading.Lock(), threading.Thread(), 1])
+    assert needs("pool", ThreadPoolExecutor)
+    assert needs("nested", lambda: [running(block), 1])
+    assert needs("client", lambda: SimpleNamespace(pool=ThreadPoolExecutor()))
+    assert needs("finalizer", lambda: [Closing()])
+
+
+# -- the error --------------------------------------------------------------------------------------------------------
+
+
+def test_one_short_error_names_all_attributes_and_its_advice_works() -> None:
+    with open(__file__, "rb") as file, socket.socket() as listener, subprocess.Popen(["true"]) as process:
+        made = {"file": file, "n": 0, "socket": listener, "process": process, "mixed": [threading.local(), 1]}
+        with pytest.raises(kv.TypeMismatch) as raised:
+            start(lambda _: made)
+        raised.match(r"open file.*socket\.socket.*subprocess\.Popen.*threading\.local")
+        raised.match(r'transient=\("file", "socket", "process", "mixed"\).*loses the contents.*such as a port')
+        assert "".join(traceback.format_exception(raised.value)).count('  File "') <= 8
+        start(lambda _: made, transient=("file", "socket", "process", "mixed")).set(n=1)
+        assert vars(start(lambda _: made, transient=("file", "socket", "process", "mixed"))) == made | {"n": 1}
+
+
+def test_transient_is_not_advised_for_the_data_of_a_call() -> None:
+    pool = ThreadPoolExecutor()
+    with pytest.raises(kv.TypeMismatch, match=r'attribute of its own.*transient=\("lazy",\)'):
+        start(lambda _: {}).set(job={"done": 3, "pool": pool}, lazy=pool)
+    start(lambda _: {}, transient=("pool", "lazy")).set(job={"done": 3}, pool=pool, lazy=pool)
+    assert start(lambda _: {}, transient=("pool", "lazy")).job == {"done": 3}
+
+
+def test_a_state_that_is_too_deep_is_saved_once_it_is_linked_by_ids() -> None:
+    chain: Any = None
+    for _ in range(100_000):
+        chain = [chain]
+    with pytest.raises(kv.TypeMismatch, match=r"flat dict, and link them by their ids$"):
+        start(lambda _: {}).do(lambda self: setattr(self, "chain", chain))
+    start(lambda _: {}).set(chain={number: number - 1 for number in range(100_000)})
+    assert start(lambda _: {}).chain[99_999] == 99_998
