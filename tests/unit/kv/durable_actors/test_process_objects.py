@@ -84,7 +84,7 @@ def test_the_copy_for_a_holder_keeps_aliases_and_temporary_folders() -> None:
         return {"model": model, "head": model.head, "free": free, "optimizer": [model.body]}
 
     with pytest.raises(kv.DurableActorError, match="optimizer share a list"):
-        start(create, id, transient=("optimizer",))
+        start(lambda _: {"model": (model := [0]), "optimizer": [model]}, id, transient=("optimizer",))
     actor = start(create, lambda self: self.set(optimizer=[self.model.body]), transient=("optimizer",))
     gc.collect()
     assert actor.head is actor.model.head is actor.free.get_nowait()
