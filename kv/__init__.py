@@ -17,8 +17,9 @@ Example:
 Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by purpose:
 
 - Run a store: `start`, `connect`, `status`, `membership`, `shutdown`; `Config` and `Limits` are its settings.
-- Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `atomic` and
-  `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and `delete_durable`.
+- Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `resumable`,
+  `atomic` and `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and
+  `delete_durable`.
 - Read and write: `Client`, and `AsyncClient` (`store.aio`) for coroutines.
 - Store a class that has moved, or whose pickle loses something: `TypeRule`, `register_types`.
 - Change several keys at once: `Transaction`; `version_of` and `value_of` build the conditions of a commit.
@@ -107,6 +108,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.decorator import enqueue as enqueue
     from raft_actors.kv.durable_actors.decorator import exclusive as exclusive
     from raft_actors.kv.durable_actors.decorator import once as once
+    from raft_actors.kv.durable_actors.decorator import resumable as resumable
     from raft_actors.kv.durable_actors.decorator import stale as stale
     from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
     from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError

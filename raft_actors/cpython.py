@@ -140,6 +140,11 @@ def may_suspend(function: Any) -> bool:
     return _yields(function) or not _AWAIT_YIELDS
 
 
+def uses_name(function: Any, name: str) -> bool:
+    """Whether the function's own code reads a global variable or an attribute of this name."""
+    return name in getattr(getattr(inspect.unwrap(function), "__code__", None), "co_names", ())
+
+
 def _yields(function: Any) -> bool:
     return any(each.opname == "YIELD_VALUE" for each in dis.get_instructions(function))
 
@@ -181,6 +186,11 @@ def put_beyond_maxsize(items: queue.Queue[Any], added: Iterable[Any]) -> None:
     for each in added:
         items._put(each)
         items.unfinished_tasks += 1
+
+
+def may_hold(lock: Any) -> bool:
+    """Whether this thread holds an `RLock`, or any thread a `Lock`."""
+    return bool(lock._is_owned() if hasattr(lock, "_is_owned") else lock.locked())
 
 
 def permits_handed_over(semaphore: asyncio.Semaphore) -> int:

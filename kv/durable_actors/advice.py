@@ -13,6 +13,16 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 WARNINGS_MAX: Final = 1000
 """The most warnings that one process logs and remembers."""
 
+RESUME: Final = (
+    "mark the method with @kv.resumable, so that Ray's retry starts it again on the saved state, and in __setstate__ "
+    "repair the counts, slots and flags that an unfinished call leaves behind"
+)
+"""The mark is never advised without the repair: alone, it can give wrong results without any error."""
+RESUME_A_LOOP: Final = (
+    "keep its position in an attribute, make each step's changes inside `with kv.atomic(self):` (in an async method, "
+    "`async with`), " + RESUME
+)
+
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
 """The arguments of this process's warnings, by message and subject."""
 

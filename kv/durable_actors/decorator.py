@@ -1,7 +1,8 @@
 """The public API for writing a durable actor: a Ray actor whose attributes survive a restart.
 
-`durable` makes a class save its attributes in a store. `once`, `stale` and `exclusive` mark its methods, and `atomic`
-and `enqueue` are used inside them. calls/wrappers.py turns the methods into calls that commit their changes.
+`durable` makes a class save its attributes in a store. `once`, `stale`, `exclusive` and `resumable` mark its methods,
+and `atomic` and `enqueue` are used inside them. calls/wrappers.py turns the methods into calls that commit their
+changes.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.calls.wrappers import MARKS, make_durable, target_of
+from raft_actors.kv.durable_actors.calls.methods import is_generator, target_of
+from raft_actors.kv.durable_actors.calls.wrappers import MARKS, make_durable
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -112,8 +114,8 @@ def durable(
             result above 256 bytes expires after this time, unless its method has `once`.
 
     Raises:
-        ConfigError: An argument is invalid, or the decorator is written above `@ray.remote`. Or the class has a public
-            generator method, has a `Table` as a class attribute, or is a subclass of a built-in container.
+        ConfigError: An argument is invalid, or the decorator is written above `@ray.remote`. Or the class has a `Table`
+            as a class attribute, or is a subclass of a built-in container.
 
     Example:
         @ray.remote
@@ -172,11 +174,12 @@ def once(*, by: str) -> Callable[[F], F]:
             independently.
 
     Raises:
-        ConfigError: The method has no such argument, or already has `once`, `stale` or `exclusive`.
+        ConfigError: The method has no such argument, is a generator, or already has a mark such as `stale`.
     """
 
     def mark(method: F) -> F:
         _require_unmarked(method)
+        _require_no_generator(method, "once")
         parameters = list(inspect.signature(method).parameters.values())[1:]
         if not any(each.name == by and each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
             raise ConfigError(
@@ -200,7 +203,7 @@ def stale(method: F) -> F:
         method: A method of a `durable` class.
 
     Raises:
-        ConfigError: The method already has `once`, `stale` or `exclusive`.
+        ConfigError: The method already has a mark such as `once`.
     """
     return _mark(method, is_stale=True)
 
@@ -216,9 +219,46 @@ def exclusive(method: F) -> F:
         method: A method of a `durable` class.
 
     Raises:
-        ConfigError: The method already has `once`, `stale` or `exclusive`.
+        ConfigError: The method is a generator, or already has a mark such as `once`.
     """
+    _require_no_generator(method, "exclusive")
     return _mark(method, is_exclusive=True)
+
+
+def resumable(method: F) -> F:
+    """Marks a method that may start again after a crash, from its first line, on the saved attributes.
+
+    Ray's retry of an unfinished call then runs the method, instead of raising `Interrupted`. A finished call never runs
+    again. Local variables are lost, so keep a loop's position in an attribute. No `finally` block runs in a crash, so
+    repair in `__setstate__` the counts, slots and flags that an unfinished call leaves behind.
+
+    In a sync method, the outermost `with kv.atomic(self):` block commits at its end. If the actor has `max_concurrency`
+    and no async method, waiting calls run there, unless one of the actor's `threading` locks is held.
+
+    Args:
+        method: A method of a `durable` class. The mark has no effect when another method invokes this one.
+
+    Raises:
+        ConfigError: The method is a generator, or already has a mark such as `once` or `exclusive`.
+
+    Example:
+        @kv.resumable
+        def train(self, steps):
+            while self.step < steps:
+                with kv.atomic(self):
+                    self.model.update()
+                    self.step += 1
+    """
+    _require_no_generator(method, "resumable")
+    return _mark(method, is_resumable=True)
+
+
+def _require_no_generator(method: Callable[..., Any], mark: str) -> None:
+    if is_generator(method):
+        raise ConfigError(
+            f"{method.__name__} is a generator, which commits at each item and cannot send an item again: remove "
+            f"@kv.{mark}, or return a list"
+        )
 
 
 def _mark(method: F, **marks: bool) -> F:
@@ -230,8 +270,8 @@ def _mark(method: F, **marks: bool) -> F:
 def _require_unmarked(method: object) -> None:
     if not inspect.isfunction(method) or hasattr(method, MARKS):
         raise ConfigError(
-            "kv.once, kv.stale and kv.exclusive each mark an ordinary method, and cannot be combined: use only "
-            "one of them, directly above `def`"
+            "kv.once, kv.stale, kv.exclusive and kv.resumable each mark an ordinary method, and cannot be combined: "
+            "use only one of them, directly above `def`"
         )
 
 
@@ -277,7 +317,8 @@ class atomic:
 
     A thread of the actor must make its changes inside such a block, or a commit could hold half of them. An async
     method or a background task uses it to keep several changes together across an `await`, or to have them committed
-    before it continues. Inside a sync method, an `exclusive` method or another block, the block is part of that.
+    before it continues. Inside a sync method, an `exclusive` method or another block, the block is part of that. The
+    exception is the outermost block of a sync `resumable` method, which commits. A generator must not yield in a block.
 
     An exception undoes nothing. If the commit is rejected, leaving the block raises the store's error. If the actor has
     loaded its state again since the thread or task was started, the block raises `Conflict`, and the thread should end.
@@ -298,12 +339,13 @@ class atomic:
         """
         self._actor = actor
         self._function = cpython.caller_name()
-        self._block: nested.AtomicBlock | None = None
-        """None: the block is part of a step or a hold."""
+        self._block: nested.AtomicBlock | nested.InnerBlock | None = None
+        """None: the block is an `async with` inside a hold."""
 
     def __enter__(self) -> None:
         live = run(_live_object(self._actor, Blocking()))
         if live.scheduler.holds_mutex():
+            self._block = nested.InnerBlock(live)
             return
         if live.is_async and is_on_event_loop():
             raise UseAio("`with kv.atomic(...)` would block the event loop, so nothing was done: write `async with`")

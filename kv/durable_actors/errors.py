@@ -24,11 +24,11 @@ class ActorReplaced(DurableActorError):
 class Interrupted(DurableActorError):
     """A call of a durable actor has taken effect, in part or in whole, but has no result. It was not run again.
 
-    Either the actor was restarted while an async method was waiting, after some of the method's changes had been
-    committed. Or the call was repeated when its result was no longer stored.
+    Either the actor was restarted in the middle of an async method or a generator, after some of the method's changes
+    had been committed. Or the call was repeated when its result was no longer stored.
 
-    What to do: Read the actor's state to see what the call did. Mark an async method with `@kv.exclusive` if it must
-    take effect as a whole.
+    What to do: Read the actor's state to see what the call did. To let an async method start again instead, mark it
+    with `@kv.resumable`, and repair in `__setstate__` what an unfinished call leaves behind.
     """
 
     default_outcome: ClassVar[Outcome] = "unknown"

@@ -1,4 +1,4 @@
-"""The validated arguments of `kv.durable`, and a method's *marks*: `kv.once`, `kv.stale` and `kv.exclusive`."""
+"""The validated arguments of `kv.durable`, and a method's *marks*, such as `kv.once`."""
 
 from __future__ import annotations
 
@@ -76,6 +76,10 @@ class Method:
     is_async: bool
     may_suspend: bool = False
     """False for a sync method, and for an async method without an `await`."""
+    is_generator: bool = False
+    names_atomic: bool = False
+    """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
+    is_resumable: bool = False
     is_stale: bool = False
     is_exclusive: bool = False
     once_by: str | None = None
@@ -83,5 +87,19 @@ class Method:
 
     @property
     def runs_alone(self) -> bool:
-        """Whether the method keeps the mutex from its beginning to its end."""
-        return not self.is_async or self.is_exclusive or self.once_by is not None
+        """Whether the method keeps the mutex from its beginning to its end, or to its next commit."""
+        return not self.is_async or self.is_all_or_nothing
+
+    @property
+    def is_all_or_nothing(self) -> bool:
+        """Whether a mark demands that no commit holds a part of a call."""
+        return self.is_exclusive or self.once_by is not None
+
+    @property
+    def can_be_resumable(self) -> bool:
+        return not (self.is_all_or_nothing or self.is_generator)
+
+    @property
+    def may_commit_midway(self) -> bool:
+        """Whether the method can commit, and let other calls run, without an `await`."""
+        return self.is_resumable or self.is_generator

@@ -1,7 +1,9 @@
 """The path of a durable actor's call, from the method's wrapper to the answer.
 
-- wrappers.py: how a method becomes a call.
+- wrappers.py: how a class becomes durable. methods.py: how a method becomes a call.
 - instance.py: runs one call, waits for its commit, and runs the call again if the commit was undone.
 - nested.py: methods and blocks that run inside a call, or as background work.
-- hints.py: the advice to let calls overlap.
+- progress.py: commits in the middle of a body, as in a resumable loop.
+- streams.py: the body of a generator's call. generators.py: hands its items to the consumer.
+- hints.py: the advice to let calls overlap. watchdog.py: the warnings about long calls and background work.
 """

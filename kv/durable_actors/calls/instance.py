@@ -2,23 +2,27 @@
 
 An *instance* is one durable actor in one process. If a checkpoint cannot be committed, the instance discards the user's
 object, builds a new one from the store, and runs the calls again that were not at fault. A call's *ending* is its
-result or exception. wrappers.py sends the calls here, and docs/internals/adr/0053 has the safety argument.
+result or exception. methods.py sends the calls here, and docs/internals/adr/0053 has the safety argument.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import logging
 import time
 import weakref
 from collections.abc import Callable
+from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
-from raft_actors.errors import OperationError, RaftActorsError, Superseded, UnknownGroup
+from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
 from raft_actors.kv.calls import discard_coroutine
+from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
+from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
+from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
@@ -28,9 +32,9 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ENDINGS,
     ActorCall,
     BodyEnding,
-    interrupted,
+    StreamItems,
+    own_copy,
     replay,
-    undone,
 )
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
@@ -65,31 +69,51 @@ class DurableInstance:
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         self._outage: tuple[float, Exception] | None = None
         """When a build last failed because the store was down, and how."""
-        self._open: dict[str, Latch | None] = {}
-        """The ids of the open async calls, each with what its repeats wait for."""
+        self._open: dict[str, Latch] = {}
+        """The ids of the open calls that let others run, each with what its repeats wait for."""
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
     async def call(
-        self, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self,
+        waiter: CallWaiter,
+        method: Method,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        items: StreamItems | None = None,
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor."""
         name = f"{self._class_name}.{method.name}"
         if method.once_by is not None:
-            return await self._call(waiter, method, ActorCall(name, *identify(method, args, kwargs)), (args, kwargs))
-        call = ActorCall(name, self._host.call_id(method.name))
-        if call.id is None or method.runs_alone:  # the mutex keeps a repeat of such a call waiting
+            call = ActorCall(name, *identify(method, args, kwargs), method)
             return await self._call(waiter, method, call, (args, kwargs))
-        while call.id in self._open:
+        call = ActorCall(name, self._host.call_id(method.name), None, method, items)
+        if call.id is None or (method.runs_alone and not method.may_commit_midway):  # the mutex keeps a repeat waiting
+            return await self._call(waiter, method, call, (args, kwargs))
+        ended = Latch()
+        while (first := self._open.setdefault(call.id, ended)) is not ended:
             call.is_duplicate = True
-            ended = self._open[call.id] = self._open[call.id] or Latch()
-            await waiter.wait(ended)
-        self._open[call.id] = None
+            await waiter.wait(first)
         try:
             return await self._call(waiter, method, call, (args, kwargs))
         finally:
-            if (waited_for := self._open.pop(call.id)) is not None:
-                waited_for.open()
+            self._open.pop(call.id).open()
+
+    async def stream(
+        self, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> BodyEnding:
+        """Like `call` for a generator, whose items it emits (generators.py)."""
+        items = StreamItems()
+        try:
+            ending = await self.call(waiter, method, args, kwargs, items)
+        except Exception as failure:
+            ending = BodyEnding(failure=failure)
+        if isinstance(ending.failure, Exception):
+            # Ray drops as many results of a retry as the caller already has, even an error, and then ends normally.
+            for _ in range(items.sent, items.earlier):
+                if (reply := await emit(self._host.failed_item(method.name, ending.failure))).failure is not None:
+                    return reply
+        return ending
 
     async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
         """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
@@ -107,10 +131,11 @@ class DurableInstance:
             await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
             if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
                 return ending
-            if call.failure is not None:
-                if call.is_committed and not call.has_run:  # a repeat, which must not fail as not done
-                    return ending
-                raise interrupted(call.name, call.failure) if call.is_committed else _own_copy(call.failure)
+            if call.failure is not None and call.is_committed and not call.has_run:
+                return ending  # a repeat, which must not fail as not done
+            resumes = method.is_resumable and call.is_committed and isinstance(call.failure, OUTAGES)
+            if (call.failure is not None and not resumes) or call.has_sent_items:
+                raise _final_error(call)
             spare = spare if call.has_run else given
             call = call.next_run()
 
@@ -134,7 +159,7 @@ class DurableInstance:
         ending may leave."""
         scheduler = live.scheduler
         with scheduler.scoped(Scope(call, None, frozenset() if call.arguments is None else frozenset({str(call.id)}))):
-            await scheduler.mutex.acquire(waiter, call.name)
+            await scheduler.mutex.acquire(waiter, call.name, call)
             try:
                 if call.is_rerun:  # at the front of the queue, no other call's rejection can undo it again
                     with scheduler.as_holder():
@@ -148,13 +173,17 @@ class DurableInstance:
                 recorded, is_committed = (None, False) if call.id is None else live.find(call.id)
                 if live.is_discarded:
                     return BodyEnding(), live.checkpoint(call)
-                if recorded is not None and not _may_run_again(call, recorded):
+                if recorded is not None and call.items is not None:
+                    call.items.earlier = call.items.covered = recorded.item_count or 0
+                if recorded is not None and recorded.kind == "partial" and method.is_resumable:
+                    call.is_committed = is_committed
+                elif recorded is not None and not _may_run_again(call, recorded):
                     call.is_committed = is_committed  # it still compares the head: a restore may have undone it
                     return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
                 _require_runnable(call, arguments)
                 assert arguments is not None
                 began_s = time.monotonic()
-                ending = await self._run_body(live, method, call, arguments)
+                ending = await self._run_body(waiter, live, method, call, arguments)
                 took_s = time.monotonic() - began_s
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
                 checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
@@ -165,11 +194,16 @@ class DurableInstance:
                 live.close_call(call)
                 scheduler.leave()
 
-    async def _run_body(self, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
+    async def _run_body(
+        self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments
+    ) -> BodyEnding:
         call.has_run = True
+        live.running.add(call)
         try:
             with live.scheduler.hold() if method.runs_alone else contextlib.nullcontext():
                 result = method.function(live.actor, *arguments[0], **arguments[1])
+                if method.is_generator:
+                    return (await StreamBody(live, waiter, call, result).run()).copy()
                 if method.is_async:
                     result = await live.scheduler.run_body(result)
             if discard_coroutine(result):  # it would run after the commit, and beside other calls
@@ -177,6 +211,13 @@ class DurableInstance:
                     f"{call.name} has returned a coroutine, which has not run: give its decorator an `async def` "
                     "wrapper that awaits the method"
                 )
+            if type(result) in (GeneratorType, AsyncGeneratorType):
+                raise InvalidArgument(
+                    f"{call.name} has returned a generator, which would run after the call's commit: let the method, "
+                    "and the wrapper of each decorator on it, `yield` the items instead"
+                )
+        except ObjectDiscarded:
+            return BodyEnding(failure=call.error())
         except ENDINGS as failure:
             return BodyEnding(failure=failure).copy()
         except BaseException:  # the body was abandoned half-way, as by a crash
@@ -216,7 +257,7 @@ class DurableInstance:
                 await old.committer.drain(waiter)
             may_have_run = self._may_have_run(call)
             if not may_have_run and self._outage is not None and self._outage[0] > arrived_s:
-                raise _own_copy(self._outage[1])  # the call has waited for that build, and does not wait again
+                raise own_copy(self._outage[1])  # the call has waited for that build, and does not wait again
             return await self._build_for_a_call(waiter, may_have_run=may_have_run)
         finally:
             self._build_mutex.release()
@@ -253,6 +294,7 @@ class DurableInstance:
         old, instance = self.live, weakref.ref(self)
         self.live = await self._builder.build(waiter, lambda live: _discard(live, instance), waits=waits)
         self._on_built(self.live.actor)
+        watchdog.watch(self.live)
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
             LOG.warning(
@@ -282,7 +324,7 @@ def _discard(live: LiveObject, instance: weakref.ref[DurableInstance]) -> None:
         run_later(live.scheduler.loop, REBUILD_S, rebuild)
 
 
-_STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit)
+_STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)
 """A call that ends with one of these never runs again."""
 
 
@@ -301,12 +343,12 @@ def _note_raised(live: LiveObject, call: ActorCall, ending: BodyEnding) -> None:
 
 def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
     """A call without an id has no record that could show what became of its earlier run."""
-    if call.id is None and call.had_committed_part:
-        raise interrupted(call.name)
     if arguments is None or (call.id is None and call.may_have_committed_part):
-        raise undone(is_in_doubt=call.may_have_committed_part)
+        raise _final_error(call)
 
 
-def _own_copy(failure: Exception) -> Exception:
-    """Several calls may fail for one reason, and each gives the error its own traceback."""
-    return copy.copy(failure) if isinstance(failure, OperationError) and not failure.__cause__ else failure
+def _final_error(call: ActorCall) -> Exception:
+    error = call.error()
+    if call.is_resumable:  # often nobody waits for the result of a loop
+        LOG.error("%s has ended, and does not resume: %s", call.name, error)
+    return error

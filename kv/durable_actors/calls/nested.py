@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.calls.progress import commit_block
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
@@ -24,10 +26,10 @@ from raft_actors.kv.durable_actors.settings import Method
 def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     if method.once_by is not None:
         return run(_run_once(live, Blocking(), method, args, kwargs)).unwrap()
-    if live.scheduler.holds_mutex():
-        return method.function(live.actor, *args, **kwargs)
     if method.is_exclusive:
         return run(_run_alone(live, Blocking(), method, args, kwargs)).unwrap()
+    if live.scheduler.holds_mutex():
+        return method.function(live.actor, *args, **kwargs)
     with live.unscheduled():
         return method.function(live.actor, *args, **kwargs)
 
@@ -50,7 +52,17 @@ async def _alone(live: LiveObject, waiter: CallWaiter, name: str) -> contextlib.
         await live.scheduler.enter(waiter, name)
         stack.callback(live.scheduler.leave)
     stack.enter_context(live.scheduler.hold())
+    stack.enter_context(_counted(live.scheduler.call))
     return stack
+
+
+@contextlib.contextmanager
+def _counted(call: ActorCall) -> Iterator[None]:
+    call.open_blocks += 1
+    try:
+        yield
+    finally:
+        call.open_blocks -= 1
 
 
 async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> BodyEnding:
@@ -108,8 +120,28 @@ async def enqueue(live: LiveObject, item: OutgoingItem) -> None:
         live.enqueue(item)
 
 
+class InnerBlock:
+    """One use of `with kv.atomic` by code that has the mutex already. Only a sync resumable call commits there."""
+
+    def __init__(self, live: LiveObject) -> None:
+        self._live = live
+        self._call = call = live.scheduler.call
+        is_resumable = call.method is not None and call.method.is_resumable and not call.method.is_async
+        self._commits = is_resumable and call.has_run and not call.open_blocks and live.scheduler.is_step_thread()
+        call.has_blocks |= self._commits
+        call.open_blocks += 1
+
+    async def end(self, failure: BaseException | None) -> None:
+        """Raises `ObjectDiscarded`."""
+        try:
+            if self._commits and self._call.is_open and isinstance(failure, Exception | None):
+                await commit_block(self._live, self._call)
+        finally:
+            self._call.open_blocks -= 1
+
+
 class AtomicBlock:
-    """One use of `kv.atomic`."""
+    """One use of `kv.atomic` that begins a hold."""
 
     _hold: contextlib.ExitStack
 
@@ -122,6 +154,7 @@ class AtomicBlock:
     async def begin(self) -> None:
         """Raises `Conflict` if the object is discarded."""
         self._hold = await _alone(self._live, self._waiter, self._name)
+        self._live.scheduler.call.has_blocks = True
         if self._live.is_discarded:
             self._hold.close()
             raise undone(is_in_doubt=False)
@@ -142,4 +175,5 @@ class AtomicBlock:
 
     async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
         self._live.snapshot(block)
-        return self._live.checkpoint(block)
+        # An outage must not end a resumable loop at a step that has changed nothing.
+        return self._live.checkpoint(block, is_stale=self._live.scheduler.call.is_resumable)

@@ -21,9 +21,9 @@ from typing import Any, Final, TypeVar
 from raft_actors import cpython
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
-from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
-from raft_actors.kv.durable_actors.commit.live import LiveObject, live_object_of
+from raft_actors.kv.durable_actors.calls.methods import INSTANCES, WRAPPED, is_async_function, is_generator, wrap
+from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import creation, libraries, ray_host
 from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
 from raft_actors.kv.durable_actors.scheduling.scheduler import running_object
@@ -39,8 +39,6 @@ SETTINGS: Final = "_kv_durable_settings"
 """The attribute of a durable class that holds its `DurableSettings`."""
 MARKS: Final = "_kv_durable_marks"
 """The attribute of a function that holds its marks, as fields of `Method`."""
-WRAPPED: Final = "_kv_durable_method"
-"""The attribute of a wrapper that holds its `Method`."""
 FORWARDS: Final = "_kv_durable_forwards"
 """The attribute of an inherited method's wrapper that holds that method."""
 FINALIZED: Final = "_kv_durable_finalized"
@@ -50,12 +48,9 @@ SPECIAL_METHODS: Final = frozenset(
 )
 """The special methods that can be calls. Ray itself invokes some of the others, such as `__len__` and `__repr__`."""
 
-_INSTANCES: Final[dict[int, DurableInstance]] = {}
-"""By the id of the facade."""
-
 
 def instance_of(facade: object) -> DurableInstance | None:
-    return _INSTANCES.get(id(facade))
+    return INSTANCES.get(id(facade))
 
 
 def choose_host(cls: type) -> Host:
@@ -103,9 +98,9 @@ def _adapt_subclass(cls: Any) -> None:
     if _is_async(cls):
         # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
         methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
-        plain = {name: each for name, each in methods.items() if not inspect.iscoroutinefunction(each)}
+        plain = {name: each for name, each in methods.items() if not is_async_function(each)}
         for name, wrapper in plain.items():
-            setattr(cls, name, _suspending(getattr(wrapper, WRAPPED)))
+            setattr(cls, name, wrap(getattr(wrapper, WRAPPED), is_async=True))
 
 
 def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
@@ -138,7 +133,7 @@ def _is_async(cls: type) -> bool:
     """Whether Ray runs the class on an event loop."""
     members = [inspect.getattr_static(cls, name, None) for name in dir(cls)]
     functions = [getattr(member, "__func__", member) for member in members]
-    return any(inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each) for each in functions)
+    return any(map(is_async_function, functions))
 
 
 def _wrap_methods(cls: type[Any]) -> None:
@@ -155,15 +150,17 @@ def _wrap_methods(cls: type[Any]) -> None:
         function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
         if name == "__init__":
             setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
-        elif not (inspect.isgeneratorfunction(definition) or inspect.isasyncgenfunction(definition)):
-            marks = {"may_suspend": cpython.may_suspend(definition), **getattr(definition, MARKS, {})}
-            method = Method(name=name, function=function, is_async=inspect.iscoroutinefunction(definition), **marks)
-            setattr(cls, name, _suspending(method) if method.is_async else _blocking(method))
-        elif name == "__call__" or not name.startswith("_"):  # a helper is part of the call that iterates over it
-            raise ConfigError(
-                f"{cls.__name__}.{name} is a generator, whose items would reach the caller before the call is "
-                "committed: return a list, or begin its name with _ if only other methods use it"
+        else:
+            method = Method(
+                name=name,
+                function=function,
+                is_async=is_async_function(definition),
+                may_suspend=cpython.may_suspend(definition),
+                is_generator=is_generator(definition),
+                names_atomic=cpython.uses_name(definition, "atomic"),
+                **getattr(definition, MARKS, {}),
             )
+            setattr(cls, name, wrap(method, is_async=method.is_async))
 
 
 def _replace_descriptors(cls: type) -> None:
@@ -281,7 +278,7 @@ async def _start(
     host = choose_host(cls)
     try:
         reference: Callable[[], Any] = weakref.ref(facade)
-        weakref.finalize(facade, _INSTANCES.pop, id(facade), None).atexit = False
+        weakref.finalize(facade, INSTANCES.pop, id(facade), None).atexit = False
     except TypeError:  # a class with `__slots__`, outside Ray: the facade stays alive, so that its id stays its own
 
         def reference() -> Any:
@@ -291,7 +288,7 @@ async def _start(
         with contextlib.suppress(AttributeError, TypeError):  # there is no `__dict__`, or no facade any more
             object.__setattr__(reference(), "__dict__", vars(actor))
 
-    instance = _INSTANCES[id(facade)] = DurableInstance(construction, settings, host, share_attributes)
+    instance = INSTANCES[id(facade)] = DurableInstance(construction, settings, host, share_attributes)
     await instance.start(waiter)
 
 
@@ -334,45 +331,3 @@ async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
     instance = instance_of(facade)
     if instance is not None and instance.live is not None and not instance.live.is_discarded:
         await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})
-
-
-# -- methods ----------------------------------------------------------------------------------------------------------
-
-
-def target_of(actor: object) -> DurableInstance | LiveObject | None:
-    """Returns the instance if a method of this object is a new call, and the live object if it is part of one. None:
-    the object is a copy, or has been discarded, and is an ordinary object."""
-    if (instance := _INSTANCES.get(id(actor))) is None:
-        return live_object_of(actor)
-    live = instance.live
-    return live if live is not None and live.scheduler.has_scope else instance
-
-
-def _blocking(method: Method) -> Callable[..., Any]:
-    @functools.wraps(method.function)
-    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        target = target_of(self)
-        if isinstance(target, DurableInstance):
-            return run(target.call(Blocking(), method, args, kwargs)).unwrap()
-        if target is None:
-            return method.function(self, *args, **kwargs)
-        return nested.run_sync(target, method, args, kwargs)
-
-    setattr(call, WRAPPED, method)
-    return call
-
-
-def _suspending(method: Method) -> Callable[..., Any]:
-    @functools.wraps(method.function)
-    async def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        target = target_of(self)
-        if isinstance(target, DurableInstance):
-            return (await target.call(Suspending(), method, args, kwargs)).unwrap()
-        if target is None:
-            return await method.function(self, *args, **kwargs)
-        if not method.is_async:  # in Ray's subclass
-            return nested.run_sync(target, method, args, kwargs)
-        return await nested.run_async(target, method, args, kwargs)
-
-    setattr(call, WRAPPED, method)
-    return call

@@ -34,7 +34,7 @@ from raft_actors.kv.durable_actors.state.attributes import all_attributes, saved
 from raft_actors.kv.durable_actors.state.class_attributes import ClassContainers
 from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
+from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer, is_held
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 
 AUTOSAVE_S: Final = 1.0
@@ -73,6 +73,8 @@ class LiveObject:
         """The handles that a load has replaced. Ray ends a named child when its creator drops the first handle."""
         self.unsent = StateCheckpoint()
         """Becomes the next checkpoint."""
+        self.running: Final[set[ActorCall]] = set()
+        """The calls whose bodies have begun and not ended."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
         """The nested async `once` methods that are running, by id."""
         self._settings = settings
@@ -86,6 +88,9 @@ class LiveObject:
         self._threads = ActorThreads(self.actor)
         self._callers: dict[int, list[ActorCall]] = {}
         """By thread: the calls that may have started its outermost method, if the thread does not know its call."""
+        self._last_call = self.constructor
+        self._pool_starters: dict[int, ActorCall] = {}
+        """By thread of a pool: the call that ran last before the thread's outermost method began."""
         self._unscheduled: set[ActorCall] = set()
         """The calls for which code has run without the mutex since the last snapshot."""
         self._is_autosave_due = False
@@ -132,6 +137,16 @@ class LiveObject:
     def has_threads(self) -> bool:
         return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads
 
+    def starters(self) -> set[ActorCall]:
+        """Returns the calls that have started the tasks and threads which use the object now. Any thread may ask."""
+        known = {thread.ident for thread in self._threads.running}
+        pooled = [call for thread, call in self._pool_starters.copy().items() if thread not in known]
+        return {*self.scheduler.task_starters(), *self._threads.starters(), *pooled}
+
+    def has_held_lock(self) -> bool:
+        """Whether a `threading` lock is held: one that the last snapshot has met, or a transient attribute."""
+        return self._primitives.has_met_held_lock or any(map(is_held, all_attributes(self.actor).values()))
+
     # -- who has changed what -----------------------------------------------------------------------------------------
 
     def before_step(self, call: ActorCall) -> None:
@@ -141,7 +156,7 @@ class LiveObject:
         if call is not self._author:
             if self._author is not None or self._unscheduled:
                 self.snapshot(call)
-            self._author = call
+            self._author = self._last_call = call
         if call.is_background:
             self._schedule_autosave()
 
@@ -158,6 +173,7 @@ class LiveObject:
         calls, is_thread, thread = [self.scheduler.call], not is_on_event_loop(), threading.get_ident()
         if is_guessed := is_thread and not self.scheduler.has_scope and thread not in self._callers:
             self._callers[thread] = self.scheduler.open_calls()
+            self._pool_starters[thread] = self._last_call
             calls += self._callers[thread]
         if is_thread:
             self._in_threads += calls
@@ -170,7 +186,7 @@ class LiveObject:
             for call in calls if is_thread else ():
                 self._in_threads.remove(call)
             if is_guessed:
-                del self._callers[thread]
+                del self._callers[thread], self._pool_starters[thread]
             self._schedule_autosave()
 
     def snapshot(self, waiting: ActorCall) -> bool:
@@ -191,7 +207,7 @@ class LiveObject:
         earlier, self._unscheduled = self._unscheduled, set()
         self._unscheduled.update(self._in_threads)
         authors, had_threads = self._authors(earlier), bool(self._in_threads)
-        if self._threads.poll():
+        if self._threads.poll(self._author):
             had_threads = True
             if self._threads.running:
                 self._unscheduled.add(self.scheduler.background)
@@ -254,9 +270,16 @@ class LiveObject:
     def _note_change(self, author: ActorCall) -> None:
         """An open call is recorded with its first change, so that no commit holds a part of it without a record."""
         self.unsent.authors.add(author)
-        if author.id is not None and not author.has_changed:
-            self.unsent.endings[author.id] = RecordedEnding("partial", None, author.arguments)
+        if not author.has_changed:
+            self.record_part(author)
         author.has_changed = True
+
+    def record_part(self, call: ActorCall) -> None:
+        """Adds the partial record of an open call to the next checkpoint."""
+        if call.id is not None:
+            count = None if call.items is None else call.items.covered
+            self.unsent.authors.add(call)
+            self.unsent.endings[call.id] = RecordedEnding("partial", None, call.arguments, item_count=count)
 
     def _note_own_change(self) -> None:
         """Notes a change of the running code that no snapshot shows."""
@@ -296,12 +319,13 @@ class LiveObject:
         self.snapshot(call)
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
-            self.unsent.endings[call.id] = ending.record(self.codec, call.arguments)
-        return self.checkpoint(call, is_stale=is_stale)
+            self.unsent.endings[call.id] = call.final_record(ending, self.codec)
+        return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)  # an item has compared the head
 
     def close_call(self, call: ActorCall) -> None:
         """From now on the call's tasks are background work."""
         call.is_open = False
+        self.running.discard(call)
         if self._author is call:
             self._author = None
 
@@ -309,6 +333,9 @@ class LiveObject:
         """Puts all changes up to the last snapshot into the committer's queue."""
         checkpoint, self.unsent = self.unsent, StateCheckpoint()
         checkpoint.call = waiting
+        for author in checkpoint.authors:
+            if author.is_open and not self.is_discarded:
+                author.note_partial_checkpoint()
         shared, self._shared = self._shared, None
         self.committer.add(checkpoint, is_stale=is_stale)
         if shared is not None:

@@ -90,9 +90,8 @@ class RememberedCalls:
         self._large: dict[RecordedEnding, int] = {}
         """The sizes of the results that have keys of their own, oldest first."""
         self._large_bytes = 0
-        self._open: set[str] = set()
-        """The ids of this instance's calls with a partial ending. These calls are still open, and are never
-        forgotten."""
+        self._open: dict[str, RecordedEnding] = {}
+        """The partial endings of this instance's calls, by id. These calls are still open, and are never forgotten."""
         self._reserve = {each: RecordedEnding("returned") for each in _hashes(stored.get(RESERVE, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._found = _Records()
@@ -126,7 +125,7 @@ class RememberedCalls:
         )
         expired = list(islice(surplus, FORGOTTEN_AT_ONCE * (1 + len(endings) // RECORD_CALLS_MAX)))
         still_open = {
-            each: RecordedEnding("partial") for record in expired for each in record.endings if each in self._open
+            each: replace(self._open[each]) for record in expired for each in record.endings if each in self._open
         }
         update = RecordsUpdate(endings=endings, expired=expired)
         for record in expired:
@@ -169,8 +168,12 @@ class RememberedCalls:
         update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
 
     def prepare_in_reserve(self, endings: Mapping[str, RecordedEnding]) -> RecordsUpdate | None:
-        """Returns an update that remembers the ids without growing the store. None: they are too many."""
-        newest = {_hash(call_id): RecordedEnding("partial") for call_id in self._open}
+        """Returns an update that remembers the ids without growing the store. None: they are too many, or one is a
+        stream's, whose count of items the reserve cannot hold."""
+        if any(ending.item_count is not None for ending in endings.values()):
+            return None
+        # The other open calls keep their records, which say more than a hash does after a restart.
+        newest = {_hash(each): ending for each, ending in self._open.items() if _hash(each) in self._reserve}
         newest |= {_hash(call_id): replace(ending, data=None) for call_id, ending in endings.items()}
         if len(newest) > RESERVE_CALLS // 2:
             return None
@@ -197,9 +200,9 @@ class RememberedCalls:
             self._reserve = update.reserve
         for call_id, ending in update.endings.items():
             if ending.kind == "partial":
-                self._open.add(call_id)
+                self._open[call_id] = ending
             else:
-                self._open.discard(call_id)
+                self._open.pop(call_id, None)
             if update.added and self._reserve and _hash(call_id) in self._reserve:
                 self._reserve[_hash(call_id)] = self._endings[call_id]
 

@@ -36,6 +36,9 @@ class Host(Protocol):
     def takes_one_call_at_a_time(self) -> bool:
         """Whether the next call cannot begin before the present one has returned. Asked during a call."""
 
+    def failed_item(self, name: str, failure: Exception) -> object:
+        """Returns the item of a stream for which the caller gets this error. `name`: the generator method."""
+
     def restart(self) -> None:
         """Ends the process at once, without any answer, so that the open calls are repeated in the next one."""
 
@@ -71,6 +74,9 @@ class LocalHost:
 
     def takes_one_call_at_a_time(self) -> bool:
         return False
+
+    def failed_item(self, name: str, failure: Exception) -> object:
+        raise failure
 
     def restart(self) -> None:
         """Nothing would restart this process, so it continues."""

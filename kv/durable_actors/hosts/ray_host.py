@@ -13,6 +13,7 @@ from typing import Final
 
 import ray
 from ray.actor import ActorClass
+from ray.exceptions import RayTaskError
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -109,6 +110,9 @@ class RayHost:
     def takes_one_call_at_a_time(self) -> bool:
         # Ray does not tell an actor its `max_concurrency`, but runs the calls of any other actor in further threads.
         return threading.current_thread() is threading.main_thread()
+
+    def failed_item(self, name: str, failure: Exception) -> object:
+        return RayTaskError(name, f"{type(failure).__name__}: {failure}", failure)
 
     def restart(self) -> None:
         os._exit(1)

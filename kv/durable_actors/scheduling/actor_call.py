@@ -9,7 +9,8 @@ call follow its lifecycle:
 4. After a failed commit, the user's object is rebuilt from the store. A call that was not at fault starts over on the
    new object (`next_run`, `is_rerun`).
 
-An async call can pass through steps 2 and 3 several times, so a commit may hold only a *part* of its changes.
+An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only a *part* of its
+changes. So can a *stream*, which is a call of a generator.
 
 An ending is copied before other calls run, because a result may refer to the actor's state. An ending is also stored
 with the call's changes, so that `replay` can answer when Ray repeats the call after a crash.
@@ -19,15 +20,20 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import io
 import pickle
+from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FunctionType
 from typing import Any, Final
 
+from raft_actors.errors import OperationError
+from raft_actors.kv.durable_actors.advice import RESUME, warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
@@ -39,6 +45,25 @@ from raft_actors.kv.protocol.type_rules import reducers_of
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
+COUNT_AHEAD_MAX: Final = 1000
+"""The most items by which a stream's record is ahead, so that not every item needs a new record."""
+
+
+@dataclass(slots=True)
+class StreamItems:
+    """How many items of a stream its caller may have."""
+
+    sent: int = 0
+    earlier: int = 0
+    """The count in the record of an earlier run."""
+    covered: int = 0
+    """The count for a partial record. It is never below the other two."""
+
+    def cover_next(self) -> bool:
+        """Makes `covered` include the next item, and returns whether it had to grow."""
+        if has_to_grow := self.covered <= self.sent:
+            self.covered = self.sent + 1 + min(self.sent, COUNT_AHEAD_MAX)
+        return has_to_grow
 
 
 @dataclass(slots=True, eq=False)
@@ -50,6 +75,16 @@ class ActorCall:
     """Identifies the repeats of this call. None: the call cannot be repeated, so its ending is not stored."""
     arguments: str | None = None
     """The fingerprint of the arguments of a `once` call."""
+    method: Method | None = None
+    """None: this stands for the constructor, a block, a timer or background work."""
+    items: StreamItems | None = None
+    """None: the call is no stream."""
+    open_blocks: int = 0
+    """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
+    has_blocks: bool = False
+    """Whether the call has entered a `kv.atomic` block."""
+    checkpoints: int = 0
+    """How many checkpoints have held a part of the call while it was open."""
     is_background: bool = False
     """Whether this stands for all work that belongs to no open call."""
     is_open: bool = True
@@ -75,12 +110,55 @@ class ActorCall:
     may_have_committed_part: bool = False
     """Whether a commit may have held a part of an earlier run."""
 
+    @property
+    def is_resumable(self) -> bool:
+        return self.method is not None and self.method.is_resumable
+
+    @property
+    def commits_in_steps(self) -> bool:
+        """Whether the call follows the advice for a loop. Its first block may be yet to come."""
+        return self.method is not None and self.method.is_resumable and (self.has_blocks or self.method.names_atomic)
+
+    @property
+    def lacks_resumable(self) -> bool:
+        """Whether `kv.resumable` could be added to the method."""
+        return self.method is not None and self.method.can_be_resumable and not self.method.is_resumable
+
+    @property
+    def has_sent_items(self) -> bool:
+        return self.items is not None and self.items.sent > 0
+
+    def note_partial_checkpoint(self) -> None:
+        self.checkpoints += 1
+        if self.lacks_resumable:
+            warn_once(
+                "a commit holds half of a call of %s. After a crash now, that half would stay, no `finally` block "
+                "would run, and the caller would get kv.Interrupted: " + RESUME,
+                self.name,
+            )
+
+    def final_record(self, ending: BodyEnding, codec: StateCodec) -> RecordedEnding:
+        if self.items is None:
+            return ending.record(codec, self.arguments)
+        count = max(self.items.sent, self.items.earlier)
+        return RecordedEnding("returned" if ending.failure is None else "raised", item_count=count)
+
+    def error(self) -> Exception:
+        """Returns the error of a call that can neither be committed nor run again."""
+        if self.is_committed or self.had_committed_part:
+            return interrupted(self.name, self.failure, advises=self.lacks_resumable)
+        if self.failure is not None:
+            return own_copy(self.failure)
+        return undone(is_in_doubt=self.is_in_doubt or self.may_have_committed_part)
+
     def next_run(self) -> ActorCall:
         """Returns a new run of this call, for the object that was rebuilt from the store."""
         return ActorCall(
             self.name,
             self.id,
             self.arguments,
+            self.method,
+            self.items,
             is_duplicate=self.is_duplicate,
             is_rerun=True,
             had_committed_part=self.had_committed_part or self.is_committed,
@@ -99,6 +177,10 @@ class BodyEnding:
         if self.failure is not None:
             raise self.failure
         return self.result
+
+    def pass_to(self, send: Callable[[Any], Any], throw: Callable[[Any], Any]) -> Any:
+        """Resumes a generator or coroutine with this value or exception."""
+        return send(self.result) if self.failure is None else throw(self.failure)
 
     def copy(self) -> BodyEnding:
         """Returns the ending as it is now. It may refer to live state, which later calls change before it leaves."""
@@ -129,8 +211,16 @@ def replay(recorded: RecordedEnding, codec: StateCodec, name: str, arguments: st
                 "distinct call its own id"
             )
         )
+    if recorded.kind == "partial" and recorded.item_count is not None:
+        return BodyEnding(
+            failure=Interrupted(
+                f"the stream of {name} was interrupted after a part of its changes had been committed, and was not run "
+                "again: skip its remaining items, which repeat this error, with `for _ in stream: pass`, and read the "
+                "actor's state before you call again"
+            )
+        )
     if recorded.kind == "partial":
-        return BodyEnding(failure=interrupted(name))
+        return BodyEnding(failure=interrupted(name, advises=True))
     cause = None
     if recorded.data is not None:
         try:
@@ -146,12 +236,17 @@ def replay(recorded: RecordedEnding, codec: StateCodec, name: str, arguments: st
     return BodyEnding(failure=forgotten)
 
 
-def interrupted(name: str, cause: Exception | None = None) -> Interrupted:
+def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> Interrupted:
     return Interrupted(
         f"{name} was interrupted after a part of its changes had been committed{f' ({cause})' if cause else ''}, and "
-        "was not run again: read the actor's state, or mark the method with @kv.exclusive so that it takes effect as "
-        "a whole"
+        "was not run again: read the actor's state before you call again"
+        + (f". To prevent this error, {RESUME}" if advises else "")
     )
+
+
+def own_copy(failure: Exception) -> Exception:
+    """Several calls may fail for one reason, and each gives the error its own traceback."""
+    return copy.copy(failure) if isinstance(failure, OperationError) and not failure.__cause__ else failure
 
 
 def undone(*, is_in_doubt: bool) -> Conflict:

@@ -8,17 +8,21 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.advice import RESUME_A_LOOP, warn_once
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Latch
 from raft_actors.kv.errors import UseAio
 
 SLOW_S: Final = 10.0
 """Seconds for which a body may keep others waiting before it is logged."""
+SLOW_SYNC_S: Final = 1.0
+"""The same for a sync method of a threaded actor, which would keep no call waiting in the plain class."""
 
 
 @dataclass(slots=True, eq=False)
 class _Ticket:
     name: str
+    call: ActorCall | None
     granted: Latch | None = None
     """None: the mutex was free."""
     blocks_since_s: float | None = None
@@ -33,16 +37,16 @@ class BodyMutex:
         self._lock = threading.Lock()
         self._tickets: deque[_Ticket] = deque()
 
-    def try_acquire(self, name: str) -> bool:
+    def try_acquire(self, name: str, call: ActorCall | None = None) -> bool:
         with self._lock:
             if self._tickets:
                 return False
-            self._tickets.append(_Ticket(name))
+            self._tickets.append(_Ticket(name, call))
             return True
 
-    async def acquire(self, waiter: CallWaiter, name: str) -> None:
-        """`name`: what the log calls this body. Raises `UseAio`."""
-        if self.try_acquire(name):
+    async def acquire(self, waiter: CallWaiter, name: str, call: ActorCall | None = None) -> None:
+        """`name`: what the log calls this body. `call`: given if the body is that of a call. Raises `UseAio`."""
+        if self.try_acquire(name, call):
             return
         if self._is_used_on_a_loop and isinstance(waiter, Blocking) and not waiter.may_call_store:
             raise UseAio(
@@ -50,14 +54,14 @@ class BodyMutex:
                 "await that call first, or make this method `async def`"
             )
         granted = Latch()
-        ticket = _Ticket(name, granted)
+        ticket = _Ticket(name, call, granted)
         try:
             with self._lock:
                 self._tickets.append(ticket)
                 if len(self._tickets) == 1:
                     return
             while not granted.is_open:
-                await waiter.wait(granted, self.check_holder())
+                await waiter.wait(granted, self.check_holder(call))
         except BaseException:
             self._leave(ticket)
             raise
@@ -72,11 +76,16 @@ class BodyMutex:
             if not (held_mutex and self._tickets):
                 return
             successor = self._tickets[0]
-            successor.blocks_since_s = time.monotonic()
+            successor.blocks_since_s = time.monotonic() if len(self._tickets) > 1 else None
         assert successor.granted is not None, "it arrived while the mutex was held"
         successor.granted.open()
 
-    def check_holder(self) -> float:
+    def is_contended_for_long(self) -> bool:
+        """Whether the holder, who asks, has kept others waiting for `SLOW_SYNC_S`."""
+        since_s = self._tickets[0].blocks_since_s
+        return since_s is not None and time.monotonic() - since_s >= SLOW_SYNC_S
+
+    def check_holder(self, waiting: ActorCall | None = None) -> float:
         """Logs a holder that is slow, once. Returns the seconds until the next check."""
         with self._lock:
             if not self._tickets:
@@ -84,8 +93,14 @@ class BodyMutex:
             holder, now_s = self._tickets[0], time.monotonic()
             if holder.blocks_since_s is None:
                 holder.blocks_since_s = now_s
-            if (left_s := holder.blocks_since_s + SLOW_S - now_s) > 0:
-                return left_s
+            blocked_s = now_s - holder.blocks_since_s
+        is_threaded = waiting is not None and not self._is_used_on_a_loop
+        if is_threaded and blocked_s < SLOW_SYNC_S:
+            return SLOW_SYNC_S - blocked_s
+        if is_threaded and holder.call is not None:
+            _warn_of_sync_method(holder.call)
+        if blocked_s < SLOW_S:
+            return min(SLOW_S - blocked_s, SLOW_SYNC_S if is_threaded else SLOW_S)
         warn_once(
             "%s has kept the other calls of its durable actor waiting for %g s, because it runs alone: if it waits "
             "for one of them or for their lock, make it an `async def` method without @kv.exclusive or @kv.once; "
@@ -94,3 +109,16 @@ class BodyMutex:
             SLOW_S,
         )
         return SLOW_S
+
+
+def _warn_of_sync_method(call: ActorCall) -> None:
+    if call.method is None or call.method.is_all_or_nothing or call.commits_in_steps:
+        return
+    warn_once(
+        "%s has kept other calls waiting for %g s, because the sync methods of a durable actor run one at a time, even "
+        "with max_concurrency: make the method `async def`, with `await asyncio.to_thread(...)` for slow work, and an "
+        "asyncio event, lock or queue for a wait%s",
+        call.name,
+        SLOW_SYNC_S,
+        f". If it is a loop, leave it sync, {RESUME_A_LOOP}" if call.method.can_be_resumable else "",
+    )

@@ -60,6 +60,8 @@ class Scheduler:
         self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", is_background=True)
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which an async object's code has run last."""
+        self.generators: Final[dict[ActorCall, Any]] = {}
+        """The generators of the open streams."""
         self._is_async = is_async
         self._actor = actor
         self._observer = observer
@@ -99,12 +101,22 @@ class Scheduler:
         """Whether the running code is part of a hold."""
         return self._hold is not None and self.scope.hold is self._hold
 
-    def coroutines(self) -> list[Coroutine[Any, Any, Any]]:
-        return [task.coroutine for task in (*self._bodies.copy().values(), *self._children.copy().values())]
+    def is_step_thread(self) -> bool:
+        """False for a thread that has only inherited the scope of a hold."""
+        return self._thread_id == threading.get_ident()
+
+    def coroutines(self) -> list[Any]:
+        """Returns the coroutines and generators of the object's calls and tasks."""
+        tasks = (*self._bodies.copy().values(), *self._children.copy().values())
+        return [*(task.coroutine for task in tasks), *self.generators.copy().values()]
 
     def open_calls(self) -> list[ActorCall]:
-        """Returns the calls whose async bodies have begun and not ended."""
-        return [task.call for task in self._bodies.copy().values()]
+        """Returns the async calls and the streams whose bodies have begun and not ended."""
+        return [*(task.call for task in self._bodies.copy().values()), *self.generators.copy()]
+
+    def task_starters(self) -> list[ActorCall]:
+        """Returns the calls that have started the running tasks which refer to the actor."""
+        return [task.call for task in self._children.copy().values() if not task.is_foreign]
 
     @property
     def has_tasks(self) -> bool:
@@ -155,6 +167,26 @@ class Scheduler:
         self._watch_tasks()
         outer = self.scope
         return _Hold(self, Scope(outer.call, object(), outer.once_ids))
+
+    def pause(self) -> object | None:
+        """Releases the mutex in the middle of a body. Returns the body's hold, for `resume`."""
+        hold, self._hold = self._hold, None
+        self.leave()
+        return hold
+
+    async def resume(self, waiter: CallWaiter, hold: object | None) -> None:
+        """Acquires the mutex again. A cancellation is raised only then, because the body's handlers need the mutex."""
+        stop: BaseException | None = None
+        while True:
+            try:
+                await self.mutex.acquire(waiter, self.call.name, self.call)
+                break
+            except (asyncio.CancelledError, KeyboardInterrupt) as failure:
+                stop = failure
+        self._hold = hold
+        self.begin_step()
+        if stop is not None:
+            raise stop
 
     # -- coroutines ---------------------------------------------------------------------------------------------------
 
@@ -298,7 +330,8 @@ class _Hold(_Scoped):
         super().__enter__()
 
     def __exit__(self, *_: object) -> None:
-        self._scheduler._hold = None
+        if self._scheduler._hold is self._scope.hold:  # or else the body has failed to resume
+            self._scheduler._hold = None
         super().__exit__()
 
 

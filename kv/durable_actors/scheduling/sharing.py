@@ -56,7 +56,9 @@ class SharingPolicy:
     def allows(self, method: Method, arguments: Arguments) -> bool:
         # A call that waits, and a `once` call that raises, may run again only if they are known to have changed
         # nothing. A stale call that has changed nothing needs no commit.
-        needs_own_snapshot = method.may_suspend or method.once_by is not None or method.is_stale
+        needs_own_snapshot = (
+            method.may_suspend or method.may_commit_midway or method.once_by is not None or method.is_stale
+        )
         # With an `ObjectRef` among its arguments, a body could wait for the answer that it is itself delaying.
         return not needs_own_snapshot and self._is_suitable(method) and is_plain_data(arguments, ARGUMENTS_BYTES_MAX)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.state.parts import reachable
 
 OBJECTS_MAX: Final = 200
@@ -20,16 +21,23 @@ class ActorThreads:
     def __init__(self, actor: object) -> None:
         self._actor = actor
         self._known = threading.enumerate()
-        self.running: set[threading.Thread] = set()
-        """The threads whose target, arguments or attributes refer to the actor, as of the last poll."""
+        self.running: dict[threading.Thread, ActorCall | None] = {}
+        """The threads whose target, arguments or attributes refer to the actor, as of the last poll. Each has
+        the call that has started it, if one has."""
 
-    def poll(self) -> bool:
-        """Returns whether such a thread is running, or was at the last poll."""
+    def poll(self, author: ActorCall | None = None) -> bool:
+        """Returns whether such a thread is running, or was at the last poll. `author`: who has run since."""
         earlier = self.running
         if (threads := threading.enumerate()) != self._known:
             new, self._known = set(threads).difference(self._known), threads
-            self.running = earlier.intersection(threads).union(filter(self._has_the_actor, new))
+            alive = {thread: earlier[thread] for thread in threads if thread in earlier}
+            self.running = alive | dict.fromkeys(filter(self._has_the_actor, new), author)
         return bool(earlier or self.running)
+
+    def starters(self) -> list[ActorCall]:
+        """Returns the calls whose threads still have the actor. A pool's thread may have had it for one job only."""
+        started = self.running.items()
+        return [call for thread, call in started if call and thread.is_alive() and self._has_the_actor(thread)]
 
     def _has_the_actor(self, thread: threading.Thread) -> bool:
         return any(each is self._actor for each in reachable([thread], limit=OBJECTS_MAX))

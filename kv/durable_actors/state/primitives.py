@@ -29,6 +29,12 @@ _THREAD_LOCKS: Final[dict[type, Callable[[], object]]] = {
 _CONDITIONS: Final = (asyncio.Condition, threading.Condition)
 
 
+def is_held(value: Any) -> bool:
+    """Whether the value is a `threading` lock or condition that this thread may hold. A plain lock has no owner."""
+    lock = cpython.lock_of(value) if issubclass(type(value), threading.Condition) else value
+    return type(lock) in _THREAD_LOCKS and cpython.may_hold(lock)
+
+
 class Author(Protocol):
     """The code that has made a change: a call, or the actor's background work."""
 
@@ -59,8 +65,11 @@ class PrimitiveReducer:
         self._has_threads = has_threads
         self._permits = weakref.WeakKeyDictionary[Any, _Permits]()
         self._in_blocks: Counter[int] | None = None
+        self.has_met_held_lock = False
+        """Whether this snapshot has met a `threading` lock or permit that an open call may hold."""
 
     def begin_snapshot(self) -> None:
+        self.has_met_held_lock = False
         self._in_blocks = None
 
     def follows(self, primitive: object) -> bool:
@@ -69,6 +78,7 @@ class PrimitiveReducer:
 
     def reduce(self, primitive: Any) -> tuple[Any, ...]:
         kind = type(primitive)
+        self.has_met_held_lock |= is_held(primitive)
         if kind in _THREAD_LOCKS:
             return _THREAD_LOCKS[kind], ()
         base = next(each for each in kind.__mro__ if each in cpython.WAITER_ATTRIBUTES)
@@ -86,6 +96,7 @@ class PrimitiveReducer:
             if (permits := self._permits.get(primitive)) is not None and (self._has_threads() or not is_in_a_call):
                 permits.free = min(permits.free, free)  # a thread may have taken the permits, so they get no holder
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
+            self.has_met_held_lock |= state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]
         return new_primitive, (kind, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (kind, base), state
 
     def _held_in_blocks(self, primitive: object) -> int:

@@ -65,6 +65,9 @@ class PlayedHost:
     def takes_one_call_at_a_time(self) -> bool:
         return False
 
+    def failed_item(self, name: str, failure: Exception) -> object:
+        return failure
+
     def restart(self) -> None:
         raise Exited
 
@@ -111,6 +114,11 @@ def live(actor: object) -> LiveObject:
 def queued(actor: object) -> int:
     """How many calls wait for a commit."""
     return len(live(actor).committer._queue)
+
+
+def waiting(actor: object) -> int:
+    """How many calls wait for the mutex."""
+    return len(live(actor).scheduler.mutex._tickets) - 1
 
 
 class DurableRig:
@@ -185,6 +193,10 @@ def die(_: Callable[[], Any]) -> None:
 
 def down(_: Callable[[], Any]) -> None:
     raise kv.NoQuorum("the store is down")
+
+
+def full(_: Callable[[], Any]) -> None:
+    raise kv.StoreFull("the store is full")
 
 
 def after(action: Callable[[], object], fault: Fault = passes) -> Fault:

@@ -17,7 +17,7 @@ import random
 import threading
 import uuid
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 from unittest import mock
@@ -731,14 +731,9 @@ def test_methods_stay_functions_with_their_signatures() -> None:
 
 
 def test_an_unsupported_class_is_rejected_when_it_is_defined() -> None:
-    class Streaming:
-        def items(self) -> Iterator[int]:
-            yield 1
-
     definitions: dict[str, Callable[[], object]] = {
         "itself a container": lambda: kv.durable(type("Cache", (dict,), {})),
         "attribute of the class": lambda: type("Sharing", (Tracker,), {"more": kv.Table()}),
-        "generator": lambda: kv.durable(Streaming),
         "below @ray.remote": lambda: kv.durable(ray.remote(Job)),  # type: ignore[call-overload]
         "the store's name": lambda: kv.durable(store=object()),  # type: ignore[call-overload]
         "key=": lambda: kv.durable(key=""),

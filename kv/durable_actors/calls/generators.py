@@ -1,0 +1,104 @@
+"""Presents a coroutine as a generator, sync or async, so that a stream can take the same path as any other call.
+
+Where the coroutine runs `reply = await emit(item)`, the generator yields `item`. The reply is what the consumer sends
+or throws in. The coroutine has context variables of its own, or the consumer's code would count as part of the call.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import sys
+import threading
+import types
+from collections.abc import Coroutine, Generator
+from contextvars import copy_context
+from typing import Any, Final, NamedTuple
+
+from raft_actors.kv.durable_actors.scheduling.actor_call import BodyEnding
+
+
+class _Emitted(NamedTuple):
+    item: Any
+
+
+@types.coroutine
+def emit(item: Any) -> Generator[Any, BodyEnding, BodyEnding]:
+    return (yield _Emitted(item))
+
+
+_SUSPENDED: Final[set[object]] = set()
+"""The coroutines that wait for a reply. The garbage collector must not close one before its generator has ended it."""
+_COLLECTING: Final[set[int]] = set()
+"""The thread in which the garbage collector is running, if any."""
+
+
+def _note_collection(phase: str, _: object) -> None:
+    (_COLLECTING.add if phase == "start" else _COLLECTING.discard)(threading.get_ident())
+
+
+class _Driver:
+    def __init__(self, coroutine: Coroutine[Any, Any, BodyEnding]) -> None:
+        self._coroutine, self._context, self._has_begun = coroutine, copy_context(), False
+
+    def _reply(self, reply: BodyEnding) -> Any:
+        has_begun, self._has_begun = self._has_begun, True
+        _SUSPENDED.discard(self._coroutine)
+        return self._step(BodyEnding(reply if has_begun else None))
+
+    def _step(self, given: BodyEnding) -> Any:
+        """Returns an `_Emitted`, the coroutine's `BodyEnding`, or what the coroutine awaits."""
+        try:
+            outcome = self._context.run(given.pass_to, self._coroutine.send, self._coroutine.throw)
+        except StopIteration as end:
+            return end.value
+        if isinstance(outcome, _Emitted):
+            _SUSPENDED.add(self._coroutine)
+        return outcome
+
+
+class SyncItems(_Driver):
+    """For a coroutine that suspends only in `emit`."""
+
+    def __iter__(self) -> Generator[Any, Any, Any]:
+        if _note_collection not in gc.callbacks:
+            gc.callbacks.append(_note_collection)
+        reply = BodyEnding()
+        while isinstance(outcome := self._reply(reply), _Emitted):
+            try:
+                reply = BodyEnding((yield outcome.item))
+            except BaseException as failure:
+                reply = BodyEnding(failure=failure)
+                if sys.is_finalizing():  # no commit is possible any more, so the call ends as in a crash
+                    raise
+                if threading.get_ident() in _COLLECTING:  # the interrupted code may hold the mutex that the call needs
+                    threading.Thread(target=self._reply, args=(reply,), name="kv-durable-close", daemon=True).start()
+                    raise
+        return outcome.unwrap()
+
+
+class AsyncItems(_Driver):
+    """Has the methods of an async generator."""
+
+    async def asend(self, value: Any) -> Any:
+        return await self._next(BodyEnding(value))
+
+    async def athrow(self, failure: BaseException) -> Any:
+        return await self._next(BodyEnding(failure=failure))
+
+    async def aclose(self) -> None:
+        with contextlib.suppress(GeneratorExit, StopAsyncIteration):
+            await self.athrow(GeneratorExit())
+
+    @types.coroutine
+    def _next(self, reply: BodyEnding) -> Generator[Any, None, Any]:
+        outcome = self._reply(reply)
+        while not isinstance(outcome, _Emitted | BodyEnding):
+            try:
+                given = BodyEnding((yield outcome))
+            except BaseException as failure:  # the task passes on a cancellation, or the exception of what is awaited
+                given = BodyEnding(failure=failure)
+            outcome = self._step(given)
+        if isinstance(outcome, BodyEnding):
+            raise StopAsyncIteration if outcome.failure is None else outcome.failure
+        return outcome.item

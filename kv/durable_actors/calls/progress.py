@@ -1,0 +1,59 @@
+"""Commits in the middle of a body: at a block of a sync `kv.resumable` method, and at each item of a stream.
+
+The call waits for such a commit without the mutex, so that a `stop()` call can reach a loop
+(docs/internals/adr/0056, rules 2 to 5).
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
+
+
+class ObjectDiscarded(BaseException):
+    """Ends a sync body whose changes can no longer be saved. A loop's `except Exception` must not catch this."""
+
+
+async def commit_block(live: LiveObject, call: ActorCall) -> None:
+    """Commits what a sync resumable call has changed so far. Raises `ObjectDiscarded`."""
+    block, waiter = ActorCall(call.name), Blocking()  # an outage fails only the block, so the call resumes after it
+    live.snapshot(block)
+    checkpoint = live.checkpoint(block, is_stale=True)
+    blocks_the_loop = live.is_async and not waiter.may_call_store
+    async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
+        await live.committer.wait(waiter, checkpoint)
+    if live.is_discarded or live.committer.is_closed:
+        raise ObjectDiscarded
+
+
+@contextlib.asynccontextmanager
+async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCall) -> AsyncIterator[None]:
+    """Gives up the mutex for the block, directly after a snapshot. Sync code keeps the mutex while it may hold a lock:
+    a call that waited for that lock would never give the mutex back."""
+    scheduler = live.scheduler
+    if scheduler.is_alone() and live.has_held_lock():
+        if scheduler.mutex.is_contended_for_long():
+            warn_once(
+                "%s cannot let the waiting calls run, because a lock of the actor is held: release the lock before "
+                "each `yield`, and take it inside `with kv.atomic(self):` instead of around that block",
+                call.name,
+            )
+        try:
+            yield
+        finally:
+            scheduler.begin_step()  # another thread may have asked for a stream's next item
+        return
+    hold = scheduler.pause()
+    try:
+        yield
+    finally:
+        try:
+            await scheduler.resume(waiter, hold)
+        finally:
+            if not scheduler.holds_mutex():  # the rest of the body would run beside another call
+                live.committer.close()

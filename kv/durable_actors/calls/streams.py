@@ -1,0 +1,86 @@
+"""The body of a *stream*: a call of a generator method (docs/internals/adr/0056, rules 5 to 9).
+
+A stream takes the path of every call (instance.py). Its body runs the generator up to the next `yield`, commits, and
+only then hands the item to the consumer, which is usually Ray (generators.py).
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.calls.generators import emit
+from raft_actors.kv.durable_actors.calls.progress import letting_others_run
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
+
+COMPARE_EVERY_S: Final = 1.0
+"""Seconds after which a stream that changes nothing checks again that no later actor has taken the state."""
+
+
+class StreamBody:
+    """Runs one generator, sync or async. The call has the mutex at the beginning and at the end."""
+
+    def __init__(self, live: LiveObject, waiter: CallWaiter, call: ActorCall, generator: Any) -> None:
+        assert call.method is not None
+        assert call.items is not None
+        self._live, self._waiter, self._call, self._generator = live, waiter, call, generator
+        self._method, self._items = call.method, call.items
+        self._compare_at_s = 0.0
+
+    async def run(self) -> BodyEnding:
+        """Returns the generator's result, or the `GeneratorExit` of a consumer that has left. Raises what the generator
+        does."""
+        self._live.scheduler.generators[self._call] = self._generator
+        try:
+            reply = BodyEnding()
+            while not isinstance(reply.failure, GeneratorExit):
+                try:
+                    if self._method.is_async:
+                        step = reply.pass_to(self._generator.asend, self._generator.athrow)
+                        item = await self._live.scheduler.run_body(step)
+                    else:
+                        item = reply.pass_to(self._generator.send, self._generator.throw)
+                except (StopIteration, StopAsyncIteration) as end:
+                    return BodyEnding(getattr(end, "value", None))
+                try:
+                    reply = await self._deliver(item)
+                except ENDINGS:
+                    await self._close()
+                    raise
+            await self._close()
+            return reply
+        finally:
+            del self._live.scheduler.generators[self._call]
+
+    async def _deliver(self, item: Any) -> BodyEnding:
+        """Commits the state that the item shows, hands the item over, and returns the consumer's reply."""
+        live, call = self._live, self._call
+        if call.open_blocks:
+            raise DurableActorError(
+                f"{call.name} yields inside a kv.atomic block, so the item would show changes that are not committed: "
+                "move the `yield` after the block"
+            )
+        item = BodyEnding(item).copy().result
+        if self._items.cover_next() and call.has_changed:
+            live.record_part(call)
+        live.snapshot(call)
+        if compares := not self._method.is_stale and time.monotonic() >= self._compare_at_s:
+            self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
+        checkpoint, reply = live.checkpoint(call, is_stale=not compares), None
+        async with letting_others_run(live, self._waiter, call):
+            if await live.committer.wait(self._waiter, checkpoint):
+                self._items.sent += 1
+                reply = await emit(item)
+        if reply is None or (live.is_discarded and not isinstance(reply.failure, GeneratorExit)):
+            raise call.error()
+        return reply
+
+    async def _close(self) -> None:
+        """Runs the generator's `finally` blocks as part of the call."""
+        if self._method.is_async:
+            await self._live.scheduler.run_body(self._generator.aclose())
+        else:
+            self._generator.close()

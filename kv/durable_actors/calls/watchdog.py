@@ -1,0 +1,126 @@
+"""Warns of work that a crash would lose: a long call without a commit, and a task or thread that nothing restarts.
+
+One thread for each process looks at the durable objects from time to time, so that a call need not start a timer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+import weakref
+from collections.abc import Hashable, Iterable
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+from raft_actors.kv.durable_actors.advice import RESUME_A_LOOP, warn_once
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, run_later
+
+K = TypeVar("K", bound=Hashable)
+
+LONG_S: Final = 10.0
+"""Seconds after which a call or its background work is worth a warning."""
+LOOKS: Final = 20
+"""How often the thread looks within that time."""
+
+
+class _Stopwatches(Generic[K]):
+    def __init__(self) -> None:
+        self._since_s: dict[K, float] = {}
+
+    def overdue(self, present: Iterable[K]) -> list[K]:
+        """Returns the keys that have been present at every look for `LONG_S`, and starts their time again."""
+        now_s = time.monotonic()
+        self._since_s = {key: self._since_s.get(key, now_s) for key in present}
+        overdue = [key for key, since_s in self._since_s.items() if now_s - since_s >= LONG_S]
+        self._since_s.update(dict.fromkeys(overdue, now_s))
+        return overdue
+
+
+class _Watch:
+    """What the thread has seen of one object."""
+
+    def __init__(self) -> None:
+        self._calls = _Stopwatches[tuple[ActorCall, int]]()
+        self._starters = _Stopwatches[ActorCall]()
+
+    def look(self, live: LiveObject) -> None:
+        running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
+        suspended = []
+        for call, _ in self._calls.overdue(running):
+            if call.method is not None and call.method.may_suspend:
+                suspended.append(call)
+            else:
+                _warn_of_long_call(call)
+        if suspended:
+            run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
+        if not hasattr(type(live.actor), "__setstate__"):
+            ended = [call for call in live.starters() if call.method is not None and not call.is_open]
+            for call in self._starters.overdue(ended):
+                warn_once(
+                    "%s has started a task or thread that still runs %g s after the call, and that nothing would "
+                    "restart after a crash: note in an attribute that the work is running, and start it again in "
+                    "__setstate__(self, state), after self.__dict__.update(state)",
+                    call.name,
+                    LONG_S,
+                )
+
+
+def _could_commit_sooner(call: ActorCall) -> bool:
+    return call.method is not None and call.method.can_be_resumable and not call.commits_in_steps
+
+
+async def _warn_if_changed(live: LiveObject, calls: list[ActorCall], waiter: CallWaiter) -> None:
+    """An async call that only waits has nothing to lose. A snapshot tells it from one that has changed something."""
+    if not live.scheduler.mutex.try_acquire("the check for long calls"):
+        return
+    try:
+        # In the middle of a body an attribute may hold what cannot be saved, and a warning must not fail the call.
+        with live.scheduler.as_holder(), contextlib.suppress(Exception):
+            live.take_shared()
+            live.try_snapshot()
+        for call in live.unsent.authors.intersection(calls):
+            _warn_of_long_call(call)
+    finally:
+        live.scheduler.mutex.release()
+
+
+def _warn_of_long_call(call: ActorCall) -> None:
+    warn_once(
+        "%s has run for %g s without a commit, and a crash would lose that work. If it is a loop, " + RESUME_A_LOOP,
+        call.name,
+        LONG_S,
+    )
+
+
+_LOCK: Final = threading.Lock()
+_WATCHES: Final[dict[weakref.ref[LiveObject], _Watch]] = {}
+"""The thread runs for as long as this is not empty."""
+
+
+def watch(live: LiveObject) -> None:
+    """Watches the object until it is discarded or freed."""
+    with _LOCK, contextlib.suppress(RuntimeError):  # a process that can start no thread only misses the warnings
+        if not _WATCHES:
+            threading.Thread(target=_run, name="kv-durable-watchdog", daemon=True).start()
+        _WATCHES[weakref.ref(live)] = _Watch()
+
+
+def _run() -> None:
+    while True:
+        time.sleep(LONG_S / LOOKS)
+        if not _look_at_all():
+            return
+
+
+def _look_at_all() -> bool:
+    """Returns whether any object is left."""
+    with _LOCK:
+        for reference, each in list(_WATCHES.items()):
+            if (live := reference()) is None or live.is_discarded:
+                del _WATCHES[reference]
+            else:
+                each.look(live)
+        return bool(_WATCHES)

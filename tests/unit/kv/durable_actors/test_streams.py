@@ -1,0 +1,260 @@
+"""Generator methods of a durable actor: when an item may leave, and what a repeat gets.
+
+The tests run without Ray, as those of test_concurrency.py do. Most run for a sync and for an async generator.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import gc
+import math
+from collections.abc import AsyncGenerator, Callable, Generator, Iterator
+from typing import Any, TypeAlias
+
+import pytest
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.calls import streams
+from tests.support.kv.durable import DurableRig, Gate, begin, call, down, full, on_a_loop, settle
+from tests.support.kv.waiters import until
+
+pytestmark = pytest.mark.usefixtures("rig")
+
+Body: TypeAlias = Callable[[Any], Generator[Any, Any, Any]]
+Opener: TypeAlias = Callable[["Feed", Body], Generator[Any, Any, Any]]
+
+
+@kv.durable(keep_calls=2)
+class Feed:
+    def __init__(self) -> None:
+        self.log: list[Any] = []
+        self.slots = asyncio.Semaphore(1)
+
+    def items(self, body: Body) -> Generator[Any, Any, Any]:
+        return (yield from body(self))
+
+    async def async_items(self, body: Body) -> AsyncGenerator[Any, Any]:
+        async with self.slots:
+            with contextlib.closing(self.items(body)) as items:
+                for item in items:
+                    await asyncio.sleep(0)
+                    yield item
+
+    def run(self, body: Callable[[Any], Any]) -> Any:
+        return body(self)
+
+    async def add(self) -> None:
+        self.log.append("added")
+
+
+class Inheriting(Feed):
+    async def async_items(self, body: Body) -> AsyncGenerator[Any, Any]:
+        async with contextlib.aclosing(super().async_items(body)) as items:
+            async for item in items:
+                yield item
+
+
+def changing(self: Any) -> Generator[Any, Any, None]:
+    try:
+        for number in range(5):
+            self.log.append(number)
+            yield self.log
+    finally:
+        self.log.append("closed")
+
+
+def reading(self: Any) -> Generator[int, Any, None]:
+    for _ in range(100):
+        yield len(self.log)
+
+
+def saved() -> Any:
+    return kv.read_durable(kv.connect(), "it")["log"]
+
+
+@pytest.fixture(autouse=True)
+def _one_comparison(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "COMPARE_EVERY_S", math.inf)
+
+
+@pytest.fixture(params=["sync", "async"])
+def stream(request: pytest.FixtureRequest, rig: DurableRig) -> Iterator[Opener]:
+    """Opens a stream, always under the same task id."""
+
+    def sync_items(feed: Feed, body: Body) -> Generator[Any, Any, None]:
+        with contextlib.closing(feed.items(body)) as items:
+            yield from iter(lambda: call("stream", next, items), None)
+
+    def async_items(feed: Feed, body: Body) -> Generator[Any, Any, None]:
+        items = feed.async_items(body)
+        try:
+            yield from iter(lambda: call("stream", loop.run_until_complete, anext(items, None)), None)
+        finally:
+            loop.run_until_complete(items.aclose())
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        yield sync_items if request.param == "sync" else async_items
+
+
+def count_errors(repeat: Iterator[Any]) -> int:
+    """Checks that the repeat of a stream has only errors, and returns how many precede the one that it raises."""
+    errors: list[Any] = []
+    with pytest.raises(kv.Interrupted):
+        errors.extend(repeat)
+    assert all(isinstance(each, kv.Interrupted) for each in errors)
+    return len(errors)
+
+
+@pytest.mark.parametrize("cls", [Feed, Inheriting])
+def test_an_item_is_a_copy_of_committed_state(
+    stream: Opener, cls: type[Feed], caplog: pytest.LogCaptureFixture
+) -> None:
+    pairs = [(item, saved()) for item in stream(cls(), changing)]
+    assert pairs == [(list(range(n)),) * 2 for n in range(1, 6)]
+    assert count_errors(stream(cls(), changing)) == 5
+    assert saved() == [0, 1, 2, 3, 4, "closed"]
+    assert not caplog.text
+
+
+def test_a_stream_that_changes_nothing_takes_one_round_and_runs_again(rig: DurableRig, stream: Opener) -> None:
+    for _ in range(2):
+        feed = Inheriting()
+        rig.sent.clear()
+        assert list(stream(feed, reading)) == [0] * 100
+        assert (len(rig.sent), rig.write_count) == (1, 0)
+
+
+@pytest.mark.parametrize("taken", [3, 4, 7, 8, 64])
+def test_a_committed_count_covers_every_item_after_a_change(rig: DurableRig, stream: Opener, taken: int) -> None:
+    def body(self: Any) -> Generator[int, Any, None]:
+        yield from range(2)
+        self.log.append("changed")
+        yield from range(100)
+
+    items = stream(feed := Feed(), body)
+    rig.sent.clear()
+    for _ in range(taken):
+        next(items)
+    assert rig.write_count <= 6
+    for number in range(5):  # the stream's record expires, and is renewed
+        call(str(number), feed.run, lambda self: self.log.append(0))
+    rig.writes.append(full)
+    call("in the reserve", feed.run, lambda self: self.log.clear())
+    assert taken <= count_errors(stream(Feed(), body)) <= 2 * taken
+    items.close()
+    assert saved() == []
+
+
+@pytest.mark.parametrize("fault", [full, down])
+def test_the_item_of_a_failed_commit_does_not_leave(rig: DurableRig, stream: Opener, fault: Any) -> None:
+    items = stream(feed := Feed(), changing)
+    assert next(items) == [0]
+    rig.writes.append(fault)
+    assert count_errors(items) == 0
+    assert feed.run(lambda self: self.log) == [0]
+
+
+def test_a_stream_does_not_start_over_in_the_same_process(stream: Opener) -> None:
+    items = stream(feed := Feed(), reading)
+    next(items)
+    with pytest.raises(kv.TypeMismatch):
+        feed.run(lambda self: self.log.append(x for x in ()))
+    with pytest.raises(kv.Conflict):
+        next(items)
+
+
+def test_the_stream_of_a_replaced_actor_ends(rig: DurableRig, stream: Opener, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "COMPARE_EVERY_S", 0)
+    items = stream(feed := Feed(), reading)
+    next(items)
+    rig.actor = 2
+    Feed()
+    with pytest.raises(kv.Conflict):
+        next(items)
+    with pytest.raises(kv.ActorReplaced):
+        next(stream(feed, reading))
+
+
+def test_a_consumer_that_leaves_ends_the_call(stream: Opener) -> None:
+    items = stream(Inheriting(), changing)
+    next(items)
+    items.close()
+    assert saved() == [0, "closed"]
+
+
+def test_the_garbage_collector_may_close_a_stream_inside_another_call() -> None:
+    feed = Feed()
+    cycle: list[Any] = [feed.items(changing)]
+    cycle.append(cycle)
+    next(cycle[0])
+    holder = [cycle]
+    del cycle
+    feed.run(lambda _: (holder.clear(), gc.collect()))  # type: ignore[func-returns-value]
+    until(lambda: saved() == [0, "closed"])
+
+
+def test_values_and_exceptions_reach_the_generator() -> None:
+    def echo(self: Any) -> Generator[None, Any, str]:
+        with contextlib.suppress(KeyError):
+            while True:
+                self.log.append((yield))
+        return "ended"
+
+    items = Feed().items(echo)
+    next(items)
+    items.send("sent")
+    assert saved() == ["sent"]
+    with pytest.raises(StopIteration, match="ended"):
+        items.throw(KeyError())
+
+
+def test_a_yield_must_follow_its_block(stream: Opener) -> None:
+    def body(self: Any) -> Generator[str, Any, None]:
+        with kv.atomic(self):
+            self.log.append(1)
+        yield "after"
+        with kv.atomic(self):
+            yield "inside"
+
+    items = stream(Feed(), body)
+    assert next(items) == "after"
+    with pytest.raises(kv.DurableActorError, match="move the `yield` after the block"):
+        next(items)
+
+
+def test_a_nested_generator_is_part_of_its_call_and_cannot_be_returned(rig: DurableRig) -> None:
+    feed = Feed()
+    rig.sent.clear()
+    feed.run(lambda self: list(self.items(changing)))
+    assert rig.write_count == 1
+    with pytest.raises(kv.InvalidArgument, match="`yield` the items instead"):
+        feed.run(changing)
+
+
+@on_a_loop
+async def test_an_item_waits_for_the_commit_of_another_call(rig: DurableRig) -> None:
+    feed, gate = Feed(), Gate()
+    async with contextlib.aclosing(feed.async_items(reading)) as items:
+        assert await anext(items) == 0
+        rig.writes.append(gate)
+        adding = begin("a", feed.add)
+        await gate.reached()
+        item = asyncio.ensure_future(anext(items))
+        await settle()
+        assert not item.done()
+        gate.open()
+        assert (await item, await adding) == (1, None)
+
+
+@on_a_loop
+async def test_a_cancellation_during_a_commit_runs_the_finally_block(rig: DurableRig) -> None:
+    items = Feed().async_items(changing)
+    rig.writes.append(gate := Gate())
+    item = asyncio.ensure_future(anext(items))
+    await gate.reached()
+    item.cancel()
+    gate.open()
+    with pytest.raises(asyncio.CancelledError):
+        await item
+    assert await asyncio.to_thread(saved) == [0, "closed"]
