@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raft_actors.client.timeouts import finite_s, limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
     build_options,
@@ -24,7 +24,9 @@ from raft_actors.cluster.caller.group import MemberStatus, archive_problem, star
 from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress, ignore_progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.shutdown import stop_group
-from raft_actors.cluster.options import GroupOptions, RestorePoint
+from raft_actors.cluster.deadline import start_limit_s
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions, RestorePoint
+from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.errors import OperationError
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -70,6 +72,7 @@ def start(
     retain_bytes_max: int | None = None,
     take_over: bool = False,
     restore_point: RestorePoint | None = None,
+    restore_again: bool = False,
     restore_from: str | os.PathLike[str] | None = None,
     placement: Sequence[Mapping[str, str]] | None = None,
     config: Config | None = None,
@@ -80,7 +83,7 @@ def start(
     recover_after_s: float | None = None,
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
-    start_timeout_s: float | None = 60.0,
+    start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     on_progress: Progress = ignore_progress,
 ) -> Client:
     """Starts a store on the connected Ray cluster, or attaches to the running store of this name.
@@ -109,11 +112,14 @@ def start(
             stops serving requests.
         restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the
             last upload before that time. A time is a `datetime`, ISO 8601 text or seconds since 1970; without a time
-            zone it is the caller's local time. Every start that names a restore point of `storage_path` quarantines the
-            local data.
+            zone it is the caller's local time. Going back to a point of `storage_path` quarantines the local data. A
+            start that repeats such a name or time, as a retried job does, keeps the newest state and warns.
+        restore_again: Whether to go back to `restore_point` even if an earlier start has done so. The store must be
+            stopped.
         restore_from: An archive to restore from, which is only read: either another `storage_path` with an archive of
             this name, or `<storage_path>/<other name>`. It is used only if the store would otherwise start empty.
-            `restore_point` selects the state.
+            `restore_point` selects the state. A store that exists keeps its data: the start raises `ConfigError` if
+            the store was created from another source or point, and otherwise warns.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             the machines' addresses.
         config: Raft's timeouts and the store's limits. The default is `Config()`.
@@ -133,7 +139,8 @@ def start(
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
             Nodes that lack raft-actors get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
-            previous owner, or on a download that is making progress, is not included.
+            previous owner, or on a download that is making progress, is not included. The default is 60, plus the time
+            in which Ray installs packages for the members, up to Ray's own limit.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
             `raft_actors.Progress` lists the phases.
 
@@ -164,6 +171,8 @@ def start(
     """
     check_group(name)
     if stand_ins.find(name) is not None:
+        if restore_from is not None or restore_point is not None:
+            LOG.warning("group=%s is a test's in-memory store, so restore_from and restore_point have no effect", name)
         client = connect(name, allow_pickle=allow_pickle)
         client.began = "running"
         return client
@@ -175,10 +184,9 @@ def start(
         "settings": None if config is None or config.settings() == Config().settings() else config,
         "allow_unsafe_data_dir": config,
     }
-    start_timeout_s = limit_s(start_timeout_s)
-    with head_timeout(start_timeout_s):
+    with head_timeout(start_limit_s(start_timeout_s)):
         began = start_and_write(options, passed, start_timeout_s, on_progress)
-        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
+        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(start_timeout_s))
     client.began = began
     if config is not None and began != "created":
         warn_of_other_quota(client, config.limits)
@@ -238,6 +246,15 @@ class Status:
     def archive_problem(self) -> str | None:
         """Why uploads to the archive fail, or which cluster has taken over the archive. None if all is well."""
         return archive_problem(self.members)
+
+    @property
+    def settings(self) -> dict[str, float | None]:
+        """The settings in force that `kv.start` can change: `replace_after_s` and `recover_after_s`, which are None by
+        default, and the archive's `retain_s`, `retain_bytes_max` and `upload_every_s`, which are None unless a leader
+        reports them. Empty if no member answers."""
+        answered = [member for member in self.members if member.commit_index is not None]
+        newest = max(answered, key=lambda each: (each.id == self.leader, each.commit_index), default=None)
+        return {name: getattr(newest, name) for name in (*DYNAMIC_SETTINGS, *ARCHIVE_SETTINGS) if newest is not None}
 
     def rows(self) -> list[dict[str, Any]]:
         """Returns one dict per member, for a table or a dataframe."""

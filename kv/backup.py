@@ -19,7 +19,7 @@ from raft_actors.application.settings import SessionLimits
 from raft_actors.archive.location import is_uri
 from raft_actors.archive.transfers import downloaded, local_path, uploaded
 from raft_actors.client.discovery import RunningOptions, group_options
-from raft_actors.client.timeouts import limit_s
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.caller.arguments import (
     archive_options,
     data_root,
@@ -30,6 +30,7 @@ from raft_actors.cluster.caller.group import start_and_write
 from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.caller.recovery import RecoveryPlan, carry_out, stop_without_quorum
 from raft_actors.cluster.caller.recovery import plan_recovery as plan_of
+from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.core.types import MemberId
 from raft_actors.errors import (
@@ -60,7 +61,6 @@ from raft_actors.protocol.codec import FieldReader, Malformed
 from raft_actors.storage.backups import BackupReader
 
 SAVE_TIMEOUT_S: Final = 600.0
-START_TIMEOUT_S: Final = 60.0
 CONNECT_TIMEOUT_S: Final = 5.0
 
 
@@ -125,7 +125,7 @@ def restore_snapshot(
     record_dir: str | None = None,
     runtime_env: dict[str, Any] | None = None,
     allow_pickle: bool = True,
-    start_timeout_s: float | None = START_TIMEOUT_S,
+    start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     verified: OnCount = lambda _: None,
     progress: OnCount = lambda _: None,
     on_progress: Progress = ignore_progress,
@@ -156,7 +156,7 @@ def restore_snapshot(
         record_dir: Directory in which the run is recorded, for `analysis`; by default nothing is recorded.
         runtime_env: Ray's runtime environment for the members, which do not inherit this job's.
         allow_pickle: Whether the client may pickle and unpickle values.
-        start_timeout_s: Seconds that the start may take.
+        start_timeout_s: Seconds that the start may take, as in `kv.start`.
         verified: Called with the size in bytes once the file is verified.
         progress: Called with the number of newly copied bytes.
         on_progress: Called with a line of text whenever the start that follows advances, as in `kv.start`.
@@ -180,8 +180,7 @@ def restore_snapshot(
     archive = archive_options(
         storage_path, storage_options if archive_is_in_a_bucket else None, upload_every_s, runtime_env
     )
-    start_timeout_s = limit_s(start_timeout_s)
-    with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_timeout_s):
+    with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_limit_s(start_timeout_s)):
         wanted = _config_with_saved_limits(config, reader)
         verified(reader.verify())
         options = store_options(
@@ -203,17 +202,21 @@ def restore_snapshot(
 
 
 def _started(
-    options: GroupOptions, allow_pickle: bool, timeout_s: float, rebuilt_as: str, on_progress: Progress
+    options: GroupOptions,
+    allow_pickle: bool,
+    timeout_s: float | UseDefault | None,
+    rebuilt_as: str,
+    on_progress: Progress,
 ) -> Client:
     """Starts the store on the newly restored directory. If it runs on another directory, a concurrent start won.
 
     If the directory's node has left in the meantime, the start fails instead of creating an empty store.
     """
     there = replace(options, must_exist=True, take_over=False)
-    with head_timeout(timeout_s):
+    with head_timeout(start_limit_s(timeout_s)):
         note_change()  # the restored directory now exists
         start_and_write(there, {"data_dir": options.data_dir}, timeout_s, on_progress, rebuilt_as=rebuilt_as)
-        return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=timeout_s)
+        return connect(options.group, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(timeout_s))
 
 
 def _config_with_saved_limits(config: Config | None, reader: BackupReader) -> Config:
@@ -268,7 +271,7 @@ def recover(
     take_over: bool = False,
     config: Config | None = None,
     allow_pickle: bool = True,
-    start_timeout_s: float | None = START_TIMEOUT_S,
+    start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     on_progress: Progress = ignore_progress,
 ) -> Client:
     """Stops what is left of a store that lost its quorum permanently, and starts a new cluster from one member's data.
@@ -288,7 +291,7 @@ def recover(
             the archive holds writes that the member lacks. Those writes are then lost.
         config: The settings; used only if no part of the store is running.
         allow_pickle: Whether the client may pickle and unpickle values.
-        start_timeout_s: Seconds that the start may take.
+        start_timeout_s: Seconds that the start may take, as in `kv.start`.
         on_progress: Called with a line of text whenever the recovery advances, as in `kv.start`.
 
     Returns:
@@ -308,8 +311,7 @@ def recover(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
             "lost: if those members are gone permanently, pass force_new_cluster=True (--force-new-cluster)"
         )
-    start_timeout_s = limit_s(start_timeout_s)
-    with head_timeout(silence_s=start_timeout_s):
+    with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         running = _running(plan.group)
         if running:
             options = options_of_running(running, group=plan.group, **A_STORE)
@@ -328,7 +330,7 @@ def recover_from_archive(
     name: str = "default",
     *,
     allow_pickle: bool = True,
-    start_timeout_s: float | None = START_TIMEOUT_S,
+    start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     on_progress: Progress = ignore_progress,
 ) -> Client:
     """Stops what is left of a store that lost its quorum permanently, and restores it from its `storage_path`.
@@ -351,8 +353,7 @@ def recover_from_archive(
         OperationError: The store has no archive.
         UnknownGroup: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
-    start_timeout_s = limit_s(start_timeout_s)
-    with head_timeout(silence_s=start_timeout_s):
+    with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
             raise UnknownGroup.of(name)
         options = options_of_running(running, group=name, **A_STORE)
@@ -365,7 +366,7 @@ def recover_from_archive(
         stop_without_quorum(name)
         options = replace(options, restore_point=NEWEST, must_exist=True)
         began = start_and_write(options, {"members": options.members}, start_timeout_s, on_progress)
-        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_timeout_s)
+        client = connect(name, allow_pickle=allow_pickle, connect_timeout_s=start_limit_s(start_timeout_s))
     client.began = began
     return client
 

@@ -1,7 +1,7 @@
 """Process-level utilities for the actors of a member, mostly to keep their pauses short and their memory small.
 
-In order: thread switching and CPU priority, garbage collector tuning, returning freed memory to the system, logging
-setup, checks of Unix socket peers, and two metrics (`StallGauge`, `RequestTimes`).
+In order: thread switching and CPU priority, garbage collector tuning, returning freed memory to the system,
+checks of Unix socket peers, and two metrics (`StallGauge`, `RequestTimes`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ GIVE_BACK_BYTES: Final = 64 * 1024 * 1024
 GIVE_BACK_SHARE: Final = 4
 """The freed memory must also be a quarter of the memory still held, because the pause grows with the latter."""
 
-LOG_LEVEL_VARIABLE: Final = "RAFT_ACTORS_LOG_LEVEL"
 
 _CREDENTIALS: Final = struct.Struct("3i")
 """struct ucred of Linux: pid, uid, gid."""
@@ -178,21 +177,6 @@ class FreedMemory:
             return False
         self._largest_bytes = held_bytes
         return True
-
-
-def log_to_stderr() -> None:
-    """Log to stderr in our own processes. Ray keeps the output in the worker's log file, and shows it to drivers.
-
-    `RAFT_ACTORS_LOG_LEVEL` in the node's environment sets the level: INFO by default; DEBUG logs every message.
-    """
-    logger = logging.getLogger("raft_actors")
-    wanted = os.environ.get(LOG_LEVEL_VARIABLE, "INFO").upper()
-    logger.setLevel(wanted if wanted in logging.getLevelNamesMapping() else "INFO")
-    if not logger.handlers:
-        handler = logging.StreamHandler()
-        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(name)s %(message)s"))
-        logger.addHandler(handler)
-        logger.propagate = False
 
 
 def same_user(connection: socket.socket) -> bool:

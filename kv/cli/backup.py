@@ -18,13 +18,14 @@ import click
 
 from raft_actors import kv
 from raft_actors.archive.transfers import uploaded
+from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.caller.backup import Backup
+from raft_actors.cluster.deadline import START_TIMEOUT_S
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
 from raft_actors.kv.backup import SAVE_TIMEOUT_S, SavedStore, open_backup
 from raft_actors.kv.cli.input_files import dump_lines
 from raft_actors.kv.cli.options import (
-    START_TIMEOUT_S,
     Commands,
     Common,
     archive_arguments,
@@ -268,7 +269,7 @@ def _recover_from_archive(common: Common, yes: bool) -> None:
         click.confirm(question, abort=True, err=True)
     with showing_progress() as on_progress:
         kv.recover_from_archive(
-            common.name, start_timeout_s=common.timeout or START_TIMEOUT_S, on_progress=on_progress
+            common.name, start_timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress
         ).close()
 
 
@@ -295,7 +296,7 @@ def _recover_from_member(common: Common, member: int, yes: bool, options: Mappin
             data_dir=options["data_dir"],
             **archive_arguments(options),
             config=kv.Config(allow_unsafe_data_dir=True) if options["allow_unsafe_data_dir"] else None,
-            start_timeout_s=common.timeout or START_TIMEOUT_S,
+            start_timeout_s=common.timeout or USE_DEFAULT,
             on_progress=on_progress,
         ).close()
 

@@ -200,20 +200,26 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     metavar="NAME|TIME",
     help="Restore an earlier state from the archive: give the name of a restore point from `raft-kv archive list`, "
     "or a time such as 2026-03-01T14:30:00Z. Later writes are rolled back, and the members' current data "
-    "directories are quarantined (renamed, not deleted).",
+    "directories are quarantined (renamed, not deleted). Repeating a name or time keeps the newest state.",
+)
+@click.option(
+    "--again",
+    "restore_again",
+    is_flag=True,
+    help="Go back to --restore-point even if an earlier start has gone back to the same name or time.",
 )
 @click.option(
     "--restore-from",
     metavar="URI",
     help="Create the store from another store's archive at this URI, for example to test a restore. That archive is "
-    "only read. Ignored if the store already has data.",
+    "only read. Never replaces the data of a store that exists.",
 )
 def start(common: Common, **options: Any) -> None:
     """Start a store, or connect to it if it is running.
 
     If the store has data on the nodes' disks, it resumes with that data. Otherwise it is restored from the archive at
     --storage-path, or created empty. The command prints the members when the store accepts writes, and the store keeps
-    running after the command exits. It waits for 60 seconds unless --timeout is given.
+    running after the command exits. Without --timeout, it waits for 60 seconds, and while Ray installs packages.
 
     \b
     Examples:
@@ -275,6 +281,8 @@ def status(common: Common) -> None:
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
+        if found.settings:
+            say(_describe_repair_settings(found.settings))
         if leaders := [member for member in found.members if member.retain_s is not None]:
             say(describe_settings(max(leaders, key=lambda member: member.term or 0)))
         if thinned := archive_thinned(found.members):
@@ -297,6 +305,13 @@ def _recovery_hint(name: str, keeper_phase: str | None) -> str:
         return ""
     command = shell_command(name, "recover --from-archive")
     return f" If most of the members' disks are permanently lost, run {command} to restore the store."
+
+
+def _describe_repair_settings(settings: Mapping[str, float | None]) -> str:
+    """Returns the keeper's settings in force, as the options of `raft-kv start`."""
+    values = (settings[name] for name in ("replace_after_s", "recover_after_s"))
+    replace_after, recover_after = ("(default)" if value is None else f"{value:.10g}" for value in values)
+    return f"Repair settings: --replace-after {replace_after} --recover-after {recover_after}"
 
 
 @cli.command()

@@ -19,6 +19,7 @@ import click
 import ray
 
 from raft_actors import kv
+from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.kv.cli.ray_connection import connect_to_ray, disconnect_from_ray
 from raft_actors.kv.cli.render import FORMATS, rows_text
@@ -235,8 +236,6 @@ storage_option = click.option(
 # -- the options of commands that start a store -----------------------------------------------------------------------
 
 
-START_TIMEOUT_S: Final = 60.0
-
 unsafe_data_dir_option = click.option(
     "--allow-unsafe-data-dir",
     is_flag=True,
@@ -321,7 +320,7 @@ def start_arguments(common: Common, given: Mapping[str, Any]) -> dict[str, Any]:
         **{name: value for name, value in given.items() if name != "allow_unsafe_data_dir"},
         "record_dir": os.path.abspath(record_dir) if record_dir else None,
         "config": kv.Config(allow_unsafe_data_dir=True) if given["allow_unsafe_data_dir"] else None,
-        "start_timeout_s": common.timeout or START_TIMEOUT_S,
+        "start_timeout_s": common.timeout or USE_DEFAULT,
     }
 
 

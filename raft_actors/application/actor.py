@@ -37,6 +37,7 @@ from raft_actors.core.types import LogIndex, MemberId, WriteClass
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.network.actors import detached
+from raft_actors.network.logs import set_up_logging
 from raft_actors.network.pending import Waits
 from raft_actors.process import (
     FreedMemory,
@@ -46,7 +47,6 @@ from raft_actors.process import (
     collect_all,
     end_process,
     freeze_what_lasts,
-    log_to_stderr,
     niceness,
     prefer_this_process,
     trim_memory,
@@ -152,7 +152,7 @@ class ApplicationActor:
         limits: HostLimits | None = None,
     ) -> None:
         prefer_this_process()
-        log_to_stderr()
+        set_up_logging()
         os.environ["RAY_WARN_BLOCKING_GET_INSIDE_ASYNC"] = "0"  # Ray also warns of a get in a thread beside the loop
         self._group = group
         self._member_id = member_id

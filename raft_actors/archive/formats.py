@@ -134,6 +134,8 @@ class Record:
     """When the generation began, in microseconds since 1970."""
     settings: ArchiveSettings = field(default_factory=ArchiveSettings)
     """The settings with which the generation began."""
+    rollbacks: tuple[str, ...] = ()
+    """The times and names of the restore points to which starts have taken the store back, the latest last."""
 
 
 def encode_record(name: RecordName, record: Record) -> bytes:
@@ -143,6 +145,7 @@ def encode_record(name: RecordName, record: Record) -> bytes:
         "continues": record.continues,
         "start_id": record.start_id,
         "began_us": record.began_us,
+        **({"rollbacks": record.rollbacks} if record.rollbacks else {}),
         **record.settings.fields(),
     }
     return _seal(name, fields)
@@ -157,10 +160,15 @@ def decode_record(name: RecordName, data: bytes | None) -> Record:
             start_id=_typed(fields["start_id"], str),
             began_us=_typed(fields["began_us"], int),
             settings=ArchiveSettings.from_fields(fields),
+            rollbacks=_rollbacks(fields),
         )
         if record.base is None and (record.continues or record.segments):
             raise ValueError("a point without a snapshot")
         return record
+
+
+def _rollbacks(fields: Mapping[str, Any]) -> tuple[str, ...]:
+    return tuple(_typed(each, str) for each in _typed(fields.get("rollbacks", []), list))
 
 
 class Horizon(NamedTuple):
@@ -190,8 +198,9 @@ class Heartbeat:
     """Whether the owner has shut down cleanly, so that the next start does not need to wait."""
     start_id: str = ""
     settings: ArchiveSettings | None = None
-    """`start_id` and `settings` repeat the generation's record and its latest change, because a bucket's expiry rule
-    may delete those old objects but never a recent heartbeat."""
+    rollbacks: tuple[str, ...] = ()
+    """`start_id`, `settings` and `rollbacks` repeat the generation's record and its latest change, because a bucket's
+    expiry rule may delete those old objects but never a recent heartbeat."""
     horizon: Horizon = NO_HORIZON
 
 
@@ -208,6 +217,7 @@ def encode_heartbeat(name: HeartbeatName, heartbeat: Heartbeat) -> bytes:
             **fields,
             "start_id": heartbeat.start_id,
             "horizon": heartbeat.horizon,
+            **({"rollbacks": heartbeat.rollbacks} if heartbeat.rollbacks else {}),
             **({} if heartbeat.settings is None else heartbeat.settings.fields()),
         },
     )
@@ -222,6 +232,7 @@ def decode_heartbeat(name: HeartbeatName, data: bytes | None) -> Heartbeat:
             ended=_typed(fields["ended"], bool),
             start_id=_typed(fields["start_id"], str),
             settings=ArchiveSettings.from_fields(fields) if "retain_s" in fields else None,
+            rollbacks=_rollbacks(fields),
             horizon=Horizon(*(_typed(each, int) for each in fields["horizon"])),
         )
 

@@ -108,6 +108,11 @@ class GenerationObjects:
         return max(filter(None, known), key=lambda settings: settings.revision, default=None)
 
     @property
+    def rollbacks(self) -> tuple[str, ...]:
+        """The restore points to which this generation's start and earlier starts have taken the store back."""
+        return next((each.rollbacks for each in (self.record, self.heartbeat) if each is not None), ())
+
+    @property
     def predecessor(self) -> Point | None:
         """The restore point that was the newest when this generation began. Its objects may have been deleted since."""
         record = self.record

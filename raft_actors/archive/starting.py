@@ -52,6 +52,8 @@ T = TypeVar("T")
 
 READS_MAX: Final = 5
 """The maximum attempts to read another store's archive, whose owner may delete the chosen restore point meanwhile."""
+ROLLBACKS_MAX: Final = 64
+"""The number of restore points that an archive remembers having gone back to."""
 _NO_END: Final = EntryId(Term(2**63), LogIndex(2**63))
 
 
@@ -127,6 +129,8 @@ class StartPlan:
     """
     is_deferred: bool = False
     """Whether the members start without ownership. Their leader then acquires ownership before it uploads anything."""
+    is_repetition: bool = False
+    """Whether the store has already gone back to the start's restore point, and so keeps the newest state."""
     warnings: tuple[str, ...] = ()
     ownership: Ownership | None = None
     record: Record | None = None
@@ -345,6 +349,7 @@ class Starter:
         local: Sequence[LocalData] = (),
         take_over: bool = False,
         point: str | None = None,
+        again: bool = False,
         replaces: Origin | None = None,
         on_progress: OnProgress | None = None,
         limits: ArchiveLimits = LIMITS,
@@ -353,11 +358,13 @@ class Starter:
 
         `take_over`: do not wait for a running owner, and allow local data to replace another store's archive.
         `point`: the name or time of a restore point to restore, regardless of the local data.
+        `again`: restore `point` even if an earlier start has gone back to it.
         `replaces`: the state from a recovery or a backup that replaces the archive's state.
         `on_progress`: receives the progress while a restore point is verified before a take-over.
         """
         self._bucket, self._options, self._clock, self._rng, self._limits = bucket, options, clock, rng, limits
         self._local, self._take_over, self._point, self._replaces = local, take_over, point, replaces
+        self._again = again
         self._owner = Owner(generation=Generation(0, random_id(rng)), start_id=options.start_id, about=options.about)
         self._watch = OwnerWatch(bucket, clock, limits)
         self._wall_clock_us, self._on_progress = wall_clock_us, on_progress
@@ -455,7 +462,17 @@ class Starter:
             await ownership.release()
             raise
         record = self._record_after(found, await self._settings_after(found), continues=plan.continues)
+        record = replace(record, rollbacks=self._rollbacks_after(found, plan))
         return replace(plan, ownership=ownership, record=record)
+
+    def _rollbacks_after(self, found: Survey, plan: StartPlan) -> tuple[str, ...]:
+        """The resumed data may come from a start that went back, and died before its generation was restorable."""
+        cluster_id = (plan.survivor or self._replaces or plan).cluster_id
+        record = None if cluster_id is None else found.listing.generation_of(cluster_id)
+        resumed = found.own if record is None else found.generations.get(record.generation, found.own)
+        points = [*resumed.rollbacks, *found.own.rollbacks, *filter(None, [self._point])]
+        latest_first = list(dict.fromkeys(reversed(points)))
+        return tuple(reversed(latest_first[:ROLLBACKS_MAX]))
 
     def _record_after(self, found: Survey, settings: ArchiveSettings, *, continues: bool) -> Record:
         options, latest = self._options, found.own.latest(found.listing)
@@ -488,6 +505,10 @@ class Starter:
     def _decide(self, found: Survey) -> StartPlan:
         if self._point is not None and found.generation is not None and found.own.start_id == self._owner.start_id:
             return decide(found)  # this start has gone back already, and to do so again would undo flushed writes
+        if self._point in found.own.rollbacks and not self._again:
+            return replace(decide(found, self._local, take_over=self._take_over), is_repetition=True)
+        if self._point is not None:
+            found.reject_future(self._point, self._wall_clock_us())
         return decide(found, self._local, take_over=self._take_over, point=self._point, replaces=self._replaces)
 
 

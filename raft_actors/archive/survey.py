@@ -14,6 +14,7 @@ import itertools
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import timedelta
 from functools import cached_property
 from typing import Final
 
@@ -53,6 +54,8 @@ _LISTINGS_MAX: Final = 3
 _NAMED_MAX: Final = 5
 """The maximum number of restore points that an error message lists."""
 MISSING: Final = "is missing"
+CLOCK_SKEW_US: Final = 5_000_000
+"""How far the clock of a caller that asks for the present time may be ahead of the restoring node's clock."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,6 +176,26 @@ class Survey:
             what = f"cannot be restored to {format_time(time_us)}: {self._advice(time_us)}"
         raise ArchiveRejected(f"the archive at {self.uri} {what}; `raft-kv archive list` shows them all", points=names)
 
+    def reject_future(self, wanted: str | None, now_us: int) -> None:
+        """Raises `ArchiveRejected` if `wanted` is a time that has not come yet. `choose` would return the newest state,
+        which includes the accident that the user wants to undo."""
+        time_us = None if wanted is None or self.generation is None else parse_time_us(wanted)
+        now_us = max(now_us, self.own.latest_time_us)
+        if time_us is None or time_us <= now_us + CLOCK_SKEW_US:
+            return
+        spans = self.timeline.spans()
+        times = (
+            f"a time from {format_time(spans[0].from_us)} to {format_time(spans[-1].to_us or now_us)}"
+            if spans
+            else None
+        )
+        raise ArchiveRejected(
+            f"the archive at {self.uri} cannot be restored to {format_time(time_us)}, which is "
+            f"{timedelta(seconds=(time_us - now_us) // 1_000_000)} in the future: check the time zone, and choose "
+            f"{times or 'a point by its name'}, or 'newest'; `raft-kv archive list` shows the points and any gaps",
+            points=[point.name for point in self.points],
+        )
+
     def damaged(self, *flaws: Flaw) -> ArchiveDamaged:
         """Returns an error that names these flaws, and the latest restore point that does not need their objects."""
         best = self.best(without={flaw.name for flaw in flaws})
@@ -182,6 +205,8 @@ class Survey:
             else f"put the object back, or choose the point {best.name}, which ends at index {best.last.index} of "
             f"owner {best.generation.number}, with restore_point= (--restore-point)"
         )
+        if best is not None and best.name in self.own.rollbacks:
+            advice += " and restore_again=True (--again)"
         return ArchiveDamaged(
             f"the archive at {self.uri} cannot be restored, because {' and '.join(map(str, flaws))}; {advice}",
             name=flaws[0].name,

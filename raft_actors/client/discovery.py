@@ -45,6 +45,8 @@ class RunningOptions(TypedDict, total=False):
     """`storage_path` and `storage_options` are None for a group without an archive."""
     settings: str | None
     """Settings of the state machine in hexadecimal; None until a member reports them."""
+    origin: str | None
+    """The source and point of the `restore_from` that created the group. Only the keeper sets this key."""
     version: str
     recorded: bool
     """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""

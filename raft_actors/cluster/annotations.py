@@ -26,6 +26,8 @@ class Annotations:
     """The number of machines that the keeper is to spread the members over; 0 once it has done so."""
     archive: ArchiveSettings | None = None
     """The latest change of the archive's settings. It is read by the leader, not by the keeper."""
+    origin: str | None = None
+    """The source and point of the `restore_from` that created the group (repetition.py)."""
 
     @classmethod
     def decode(cls, data: bytes) -> Annotations:
@@ -34,7 +36,12 @@ class Annotations:
             fields = json.loads(data)
             settings = {name: float(fields[name]) for name in DYNAMIC_SETTINGS if name in fields}
             archive = ArchiveSettings.from_annotations(data)
-            return cls(settings=settings, target_spread=int(fields["target_spread"]), archive=archive)
+            return cls(
+                settings=settings,
+                target_spread=int(fields["target_spread"]),
+                archive=archive,
+                origin=fields.get("origin"),
+            )
         return cls()
 
     def as_change(self) -> Annotate:
@@ -42,4 +49,6 @@ class Annotations:
         fields: dict[str, object] = {**self.settings, "target_spread": self.target_spread}
         if self.archive is not None:
             fields[ARCHIVE_ANNOTATION] = self.archive.fields()
+        if self.origin is not None:
+            fields["origin"] = self.origin
         return Annotate(annotations=b"" if self == Annotations() else json.dumps(fields, sort_keys=True).encode())

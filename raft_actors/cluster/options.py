@@ -205,6 +205,8 @@ class GroupOptions:
     If `restore_from` is set, this is a restore point in that archive. Otherwise it is a restore point in `archive`, and
     it replaces any local data.
     """
+    restore_again: bool = _option(False, Lifetime.ONE_START)
+    """Whether the group goes back to `restore_point` even if an earlier start has done so."""
     restore_from: ArchiveOptions | None = _option(None, Lifetime.ONE_START)
     """Another group's archive, which is only read. It is restored if the start would otherwise create an empty
     group."""
@@ -233,6 +235,11 @@ class GroupOptions:
             raise ConfigError("take_over applies only to an archive: give its storage_path too, or leave take_over out")
         if archive is None and source is None and self.restore_point is not None:
             raise ConfigError("restore_point applies only to an archive: give its storage_path, or restore_from")
+        if self.restore_again and self.own_point is None:
+            raise ConfigError(
+                "restore_again (--again) applies only to a restore_point of the group's own storage_path: give such a "
+                "point without restore_from, or leave restore_again out"
+            )
         self.reject_restore_from_own_archive()
         if (archive or source) and not self.uses_files:
             raise ConfigError(
@@ -270,29 +277,32 @@ class GroupOptions:
 
     def public(self) -> RunningOptions:
         """Returns the options of the running group, as plain values that can be compared and displayed."""
-        values = {name: getattr(self, name) for name in (*LASTING, "restore_point", "version")}
+        values = {name: getattr(self, name) for name in (*LASTING, *ONE_START, "version")}
         values |= {name: self.archive and getattr(self.archive, name) for name in ARCHIVE_PARAMETERS}
         values |= {
             "config": self.config.to_dict(),
             "settings": self.settings.hex(),
             "placement": None if self.placement is None else [dict(labels) for labels in self.placement],
             "storage_options": self.archive and dict(self.archive.storage_options),
+            "restore_from": self.restore_from and self.restore_from.storage_path,
+            "state_machine": _name_of(self.machine),
+            "storage": _name_of(self.open_storage),
         }
         return cast(RunningOptions, values)
 
     def request(self) -> dict[str, Any]:
         """Returns all options that determine whether a keeper rejects a start."""
-        return {
-            **self.public(),
-            **{name: getattr(self, name) for name in ONE_START},
-            "restore_from": self.restore_from and self.restore_from.storage_path,
-            "expected": dict(self.expected),
-        }
+        return {**self.public(), "expected": dict(self.expected)}
 
     def without_requests(self) -> GroupOptions:
         """Returns the options for a recovery: each `ONE_START` option has its default."""
         defaults: dict[str, Any] = {option.name: option.default for option in fields(self) if option.name in ONE_START}
         return replace(self, **defaults, expected={})
+
+
+def _name_of(code: object) -> str:
+    """Omits the module, because one program may import a class that another defines in its `__main__`."""
+    return getattr(code, "__qualname__", type(code).__qualname__)
 
 
 def _names_with(*lifetimes: Lifetime) -> tuple[str, ...]:

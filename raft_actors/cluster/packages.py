@@ -15,24 +15,28 @@ from __future__ import annotations
 import importlib.metadata
 import importlib.util
 import logging
+import math
 import re
 import sys
 import tempfile
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import ray
 from ray.exceptions import RuntimeEnvSetupError
+from ray.runtime_env import RuntimeEnvConfig
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors._version import __version__
-from raft_actors.errors import StartFailed, UnsupportedEnvironment
+from raft_actors.client.timeouts import finite_s
+from raft_actors.cluster.deadline import Deadline
+from raft_actors.errors import StartFailed, StartTimeout, UnsupportedEnvironment
 from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment
+from raft_actors.network.actors import answer_of, answers_of, connection, inherited_environment, wait_for_all
 from raft_actors.network.head import ask_head, slices
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
@@ -49,8 +53,9 @@ CHOOSE_THE_INTERPRETER: Final = frozenset({"pip", "uv", "conda", "py_executable"
 STRAGGLERS_S: Final = 10.0
 """Seconds that the other nodes may take to answer, once the first node has answered."""
 PIP_S_MAX: Final = 20.0
-"""Seconds that pip may take. A node that joins later must run pip too, within the time that the keeper gives a
-probe."""
+"""Seconds that pip may take in a start whose caller has given a timeout. The dependencies then go as files."""
+PIP_OPTIONS: Final = ["--disable-pip-version-check", "--no-cache-dir", "--retries=0", "--timeout=10"]
+"""Ray's own two options, and two with which pip soon gives up on an unreachable index. Ray repeats a failed run."""
 UPLOAD_VALID_S: Final = 60.0
 """Seconds for which an upload is reused. Ray deletes a package that no job or detached actor uses after ten minutes."""
 
@@ -175,25 +180,55 @@ def _missing(
 
 
 def environment_for_keeper(
-    packages: Sequence[Package], node_ids: Sequence[str], runtime_env: Mapping[str, Any], timeout_s: float
+    packages: Sequence[Package],
+    node_ids: Sequence[str],
+    runtime_env: Mapping[str, Any],
+    deadline: Deadline,
+    report: Callable[[str], None],
 ) -> tuple[dict[str, Any], list[str]]:
     """Returns the user's `runtime_env` with the packages that a node lacks, and the names of those packages.
 
     Call it in a process that has no runtime environment, so that it sees the nodes as the keeper will. Dependencies
     are installed by pip, which picks the build for each node's platform. If pip does not work on every node, their
-    files are sent too. Raises `StartFailed` if Ray rejects the files.
+    files are sent too. `report` is that of `Deadline.installing`. Raises `StartFailed` if Ray rejects the files, and
+    `StartTimeout`.
     """
-    deadline_s = time.monotonic() + timeout_s
-    missing, node_ids = _missing(packages, node_ids, runtime_env, timeout_s)
+    install_s = _install_limit_s(runtime_env)
+    if runtime_env.keys() - {"env_vars", "config"}:
+        with deadline.installing("the group's runtime_env", install_s, report) as wait_s:
+            _await_installation(node_ids, runtime_env, wait_s)
+    missing, node_ids = _missing(packages, node_ids, runtime_env, deadline.left_s)
     names = [package.name for package in missing]
     requirements = [package.requirement for package in missing if package.requirement is not None]
     if requirements and not CHOOSE_THE_INTERPRETER & runtime_env.keys():
         files = _upload([package for package in missing if package.requirement is None])
-        with_pip = {**_with_modules(runtime_env, files), "pip": requirements}
-        pip_s = min(PIP_S_MAX, max(0.0, deadline_s - time.monotonic()) / 2)
-        if _all_complete(_inspect(missing, node_ids, with_pip), pip_s):
-            return with_pip, names
+        pip = {"packages": requirements, "pip_install_options": PIP_OPTIONS}
+        with_pip = {**_with_modules(runtime_env, files), "pip": pip}
+        pip_s = install_s if deadline.is_default else min(PIP_S_MAX, deadline.left_s / 2)
+        with deadline.installing(", ".join(requirements), pip_s, report) as wait_s:
+            if _all_complete(_inspect(missing, node_ids, with_pip), wait_s):
+                return with_pip, names
     return _with_modules(runtime_env, _upload(missing)), names
+
+
+def _install_limit_s(runtime_env: Mapping[str, Any]) -> float:
+    """Returns the seconds after which Ray gives up installing this environment."""
+    seconds: int = {**RuntimeEnvConfig(), **(runtime_env.get("config") or {})}["setup_timeout_seconds"]
+    return finite_s(math.inf if seconds == -1 else seconds)
+
+
+def _await_installation(node_ids: Sequence[str], runtime_env: Mapping[str, Any], timeout_s: float) -> None:
+    """Waits until each node has installed the environment or has failed. Raises `StartTimeout` if no node is done."""
+    refs = list(_inspect([], node_ids, runtime_env).values())
+    done = wait_for_all(refs, timeout_s)
+    for ref in refs:
+        if ref not in done:
+            ray.cancel(ref)
+    if refs and not done:
+        raise StartTimeout(
+            f"the group was not started, because Ray is still installing its runtime_env after {timeout_s:.0f} s: "
+            "start it without start_timeout_s, which waits up to the setup_timeout_seconds in the runtime_env's config"
+        )
 
 
 def _with_modules(runtime_env: Mapping[str, Any], uris: Sequence[str]) -> dict[str, Any]:

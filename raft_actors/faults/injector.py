@@ -33,10 +33,11 @@ from raft_actors.faults.process_faults import ProcessFaults
 from raft_actors.network.actors import detached, find_actor, normal_priority, with_variables
 from raft_actors.network.fault_plan import Plan
 from raft_actors.network.fault_rules import Isolate, Node, Partition, Rule, member_of_node
+from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, peer_name
 from raft_actors.network.transit import HeldCall, Orders, Report
 from raft_actors.peer.effect_runner import METHODS as RPCS
-from raft_actors.process import log_to_stderr, prefer_this_process
+from raft_actors.process import prefer_this_process
 
 TICK_S: Final = 0.1
 AWAKE_TICKS: Final = 30
@@ -147,7 +148,7 @@ class FaultInjector:
     def __init__(self, group: str, data_dir: str | None, seed: int, node_id: str) -> None:
         """`node_id` is the Ray node that the injector runs on; that node is never killed."""
         prefer_this_process()
-        log_to_stderr()
+        set_up_logging()
         self._group = group
         self._seed = seed
         self._plan = Plan()

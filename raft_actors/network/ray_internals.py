@@ -601,6 +601,17 @@ def hide_token_hints() -> None:
     logging.getLogger("ray._private.authentication").setLevel(logging.ERROR)
 
 
+LOG_FILES: Final = Ability(
+    "ray._private.worker:global_worker.get_err_file_path",
+    loss="the driver's terminal shows all log lines of the members",
+)
+
+
+def stderr_path() -> str:
+    """Returns the file to which Ray sends this worker's stderr; "" if there is none."""
+    return "" if (found := LOG_FILES.find()) is None else str(found[0]())
+
+
 REPORT_FILTER: Final = Ability(
     "ray._private.worker:print_to_stdstream", loss="Ray reports each process that the demo kills on purpose"
 )

@@ -29,6 +29,7 @@ from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, St
 from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, detached
 from raft_actors.network.faulty_wire import subscribe
+from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
 from raft_actors.peer.application_listener import ApplicationListener
 from raft_actors.peer.engine import PENDING_CALLS_MAX
@@ -36,7 +37,7 @@ from raft_actors.peer.environment import PeerOptions, Transport
 from raft_actors.peer.peer import Peer
 from raft_actors.peer.status import PeerDescription, PeerEvent, ProcessRow
 from raft_actors.peer.transport import RayTransport
-from raft_actors.process import end_process, give_memory_back, log_to_stderr, niceness, prefer_this_process
+from raft_actors.process import end_process, give_memory_back, niceness, prefer_this_process
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import listener_address
 from raft_actors.protocol.batches import join_batches, raw_batch
@@ -91,7 +92,7 @@ class RayPeer(Peer):
     def __init__(self, options: PeerOptions) -> None:
         prefer_this_process()
         give_memory_back()
-        log_to_stderr()
+        set_up_logging()
         self._made_with = options
         self._member = str(options.member_id)
         self._rows = FetchedRecorder()

@@ -180,6 +180,7 @@ class RunningRow(Gauges, ArchiveRow, total=False):
     leader: int | None
     voters: list[int]
     voter: bool
+    annotations: bytes
     commit_index: int
     last_index: int
     last_term: int
@@ -307,6 +308,7 @@ def status_of_running(runtime: Runtime) -> RunningRow:
         "leader": state.leader_hint,
         "voters": [voter.member_id for voter in state.configurations.in_force.voters()],
         "voter": state.configurations.in_force.is_voter(state.directory_id),
+        "annotations": state.configurations.in_force.annotations,
         "commit_index": state.commit_index,
         "last_index": state.log.last.index,
         "last_term": state.log.last.term,

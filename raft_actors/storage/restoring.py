@@ -79,6 +79,8 @@ class RestoreSource(NamedTuple):
     term: Term = Term(0)
     last: EntryId | None = None
     """The last entry, if the source is a member's directory."""
+    annotations: bytes = b""
+    """The annotations of the new group's first configuration."""
 
 
 def is_restored(recovered: Recovered) -> bool:
@@ -96,6 +98,7 @@ class RestoreWriter:
         slots: Collection[MemberId],
         snapshot: SnapshotMeta | None,
         *,
+        annotations: bytes = b"",
         files: Files | None = None,
     ) -> None:
         """Creates the directory under its temporary name. Raises the errors of `FileStorage.open`, `SnapshotFailed`,
@@ -111,7 +114,7 @@ class RestoreWriter:
         self._storage = target.open(target.beside, files)
         self._sink: SnapshotSink | None = None
         directory_id = self._storage.recovered.incarnation.directory_id
-        self.genesis: Final = genesis_of(origin, slots, target.group, target.member_id, directory_id)
+        self.genesis: Final = genesis_of(origin, slots, target.group, target.member_id, directory_id, annotations)
         self._meta: SnapshotMeta | None = None
         self._storage.write_genesis(self.genesis)
         if snapshot is not None:
@@ -177,7 +180,9 @@ def stage(target: RestoreTarget, source: RestoreSource, first: Command | None = 
 
     Raises the errors of `RestoreWriter` and of reading the source; the unfinished directory is then removed.
     """
-    with RestoreWriter(target, source.genesis, source.slots, source.snapshot) as restoring:
+    with RestoreWriter(
+        target, source.genesis, source.slots, source.snapshot, annotations=source.annotations
+    ) as restoring:
         for chunk in source.chunks:
             restoring.write(chunk)
         restoring.finish(list(source.entries), source.term, first)
@@ -185,7 +190,12 @@ def stage(target: RestoreTarget, source: RestoreSource, first: Command | None = 
 
 
 def genesis_of(
-    origin: Genesis, slots: Collection[MemberId], group: str, member_id: MemberId, directory_id: DirectoryId
+    origin: Genesis,
+    slots: Collection[MemberId],
+    group: str,
+    member_id: MemberId,
+    directory_id: DirectoryId,
+    annotations: bytes = b"",
 ) -> Genesis:
     """The record that the new cluster begins with: one voter, the other slots empty."""
     members = tuple(
@@ -199,7 +209,7 @@ def genesis_of(
     return Genesis(
         cluster_id=successor_cluster_id(origin.cluster_id, group, members, origin.settings),
         group=group,
-        configuration=Configuration(members=members),
+        configuration=Configuration(members=members, annotations=annotations),
         settings=origin.settings,
     )
 

@@ -37,7 +37,7 @@ class Heartbeats:
         return self._written is not None and self._written.horizon == self._next.horizon
 
     def note_survey(self, found: Survey, start_id: str) -> None:
-        self._next = replace(self._next, start_id=start_id, settings=found.settings)
+        self._next = replace(self._next, start_id=start_id, settings=found.settings, rollbacks=found.own.rollbacks)
         self.note_reached(found.required_index, 0 if found.heartbeat is None else found.heartbeat.snapshot_index)
 
     def note_reached(self, index: int, snapshot_index: int = 0) -> None:

@@ -57,8 +57,6 @@ def binding_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the arguments that a running group must match, or that change it. None and False mean "omitted"."""
     binding = {name: value for name, value in arguments.items() if name not in ONE_START}
     binding["storage_options"], _ = _storage_options_of_each(arguments)
-    if arguments.get("restore_from") is None:  # a running group cannot go back to another point of its own archive
-        binding["restore_point"] = arguments.get("restore_point")
     return {name: value for name, value in binding.items() if value is not None and value is not False}
 
 

@@ -26,6 +26,7 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.cluster.actors import MemberAnswers
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller.archive_settings import change_archive_settings
 from raft_actors.cluster.caller.arguments import (
     binding_arguments,
@@ -37,7 +38,6 @@ from raft_actors.cluster.caller.lifecycle import (
     ASK_TIMEOUT_S,
     KEEPER_TIMEOUT_S,
     Blocked,
-    Deadline,
     Progress,
     each_reason_once,
     ignore_progress,
@@ -49,9 +49,11 @@ from raft_actors.cluster.caller.lifecycle import (
 )
 from raft_actors.cluster.caller.membership import Members, change_settings
 from raft_actors.cluster.caller.shutdown import stop_group
+from raft_actors.cluster.caller.unused_arguments import unused_placement
+from raft_actors.cluster.deadline import Deadline, start_limit_s
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.memory import memory_kill
-from raft_actors.cluster.nodes import RayNode
+from raft_actors.cluster.nodes import RayNode, live_nodes
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions, RestorePoint, StartProgress
 from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
 from raft_actors.cluster.placement import members_named, shared_machines
@@ -103,6 +105,7 @@ def start(
     retain_bytes_max: int | None = None,
     take_over: bool = False,
     restore_point: RestorePoint | None = None,
+    restore_again: bool = False,
     restore_from: str | os.PathLike[str] | None = None,
     placement: Sequence[Mapping[str, str]] | None = None,
     config: RaftConfig | None = None,
@@ -115,7 +118,7 @@ def start(
     faults: bool = False,
     must_exist: bool = False,
     runtime_env: dict[str, Any] | None = None,
-    start_timeout_s: float | None = 60.0,
+    start_timeout_s: float | UseDefault | None = USE_DEFAULT,
     on_progress: Progress = ignore_progress,
 ) -> Group:
     """Starts a replicated state machine, or attaches to the running group of this name.
@@ -143,11 +146,14 @@ def start(
             stops serving requests.
         restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the
             last upload before that time. A time is a `datetime`, ISO 8601 text or seconds since 1970; without a time
-            zone it is the caller's local time. Every start that names a restore point of `storage_path` quarantines the
-            local data.
+            zone it is the caller's local time. Going back to a point of `storage_path` quarantines the local data. A
+            start that repeats such a name or time, as a retried job does, keeps the newest state and warns.
+        restore_again: Whether to go back to `restore_point` even if an earlier start has done so. The group must be
+            stopped.
         restore_from: An archive to restore from, which is only read: either another `storage_path` with an archive of
             this name, or `<storage_path>/<other name>`. It is used only if the group would otherwise start empty.
-            `restore_point` selects the state.
+            `restore_point` selects the state. A group that exists keeps its data: the start raises `ConfigError` if
+            the group was created from another source or point, and otherwise warns.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             the machines' addresses.
         config: Raft's timeouts and size limits. The default is `RaftConfig()`.
@@ -171,7 +177,8 @@ def start(
         runtime_env: Ray runtime environment for the members. They do not inherit the runtime environment of this job.
             Nodes that lack raft-actors or the state machine's package get this process's copy without it.
         start_timeout_s: Seconds that the start may take; None means no limit. Time spent waiting for the archive's
-            previous owner, or on a download that is making progress, is not included.
+            previous owner, or on a download that is making progress, is not included. The default is 60, plus the time
+            in which Ray installs packages for the members, up to Ray's own limit.
         on_progress: Called with a line such as "starting members: 2 of 3 ready" whenever the start advances.
             `raft_actors.Progress` lists the phases.
 
@@ -210,9 +217,13 @@ def start(
         allow_unsafe_data_dir=allow_unsafe_data_dir,
         settings=encode_settings(ApplicationSettings(sessions=sessions or SessionLimits(), machine=b"")),
     )
-    passed = {**binding_arguments(arguments), "config": config, "settings": sessions}
-    start_timeout_s = limit_s(start_timeout_s)
-    with head_timeout(start_timeout_s):
+    passed = {
+        **binding_arguments(arguments),
+        "config": config,
+        "settings": sessions,
+        "allow_unsafe_data_dir": allow_unsafe_data_dir or None,
+    }
+    with head_timeout(start_limit_s(start_timeout_s)):
         began = start_and_write(options, passed, start_timeout_s, on_progress)
         group = connect(name)
     group.began = began
@@ -620,6 +631,10 @@ class MemberStatus:
     """Longest stall of the server's loop. A large value suggests a shortage of CPU, or a slow command."""
     voters: list[int] | None = None
     """Ids of the voters, according to the configuration that the member currently uses."""
+    replace_after_s: float | None = None
+    """The setting of `start`, according to the member's log. None if the default is in force."""
+    recover_after_s: float | None = None
+    """Like `replace_after_s`. The setting has no effect while the group runs without an archive."""
     dropped: dict[str, int] | None = None
     """Counts of incoming messages that the member dropped, by reason."""
 
@@ -685,6 +700,7 @@ def status_of(row: MemberAnswers) -> MemberStatus:
     peer: Mapping[str, Any] = row.peer or {}
     server: Mapping[str, Any] = row.server or {}
     columns = {column: value for column, value in peer.items() if column in _PEER_COLUMNS}
+    columns |= Annotations.decode(peer.get("annotations", b"")).settings
     directory_id = peer.get("directory_id")
     failing = peer if peer.get("failure") else server
     failure = failing.get("failure")
@@ -818,7 +834,7 @@ def archive_problem(rows: Sequence[MemberStatus]) -> str | None:
 def start_and_write(
     options: GroupOptions,
     passed: Mapping[str, object],
-    timeout_s: float,
+    timeout_s: float | UseDefault | None,
     on_progress: Progress = ignore_progress,
     *,
     rebuilt_as: str = "",
@@ -839,21 +855,21 @@ def start_and_write(
         began = start_group(options, given, deadline, phases)
         how = how if began == "running" else began
         phases.report(AWAITING_LEADER)
-        index = _committed_write(options.group, deadline.at_s, timeout_s, phases)
+        index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
     if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
         change_settings(options.group, settings, deadline.at_s)
     if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
         change_archive_settings(options.group, of_archive, deadline.at_s)
-    _warn(options.group, how)
+    _warn(options, how)
     if options.record_dir is not None:
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())
     LOG.info("group=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
     return how
 
 
-def _warn(group: str, began: Began) -> None:
+def _warn(options: GroupOptions, began: Began) -> None:
     """Logs a warning for each problem of a group that has started successfully."""
-    rows = group_status(group, DIAGNOSE_S)
+    rows = group_status(options.group, DIAGNOSE_S)
     sentences = [
         each_reason_once({row.id: row.failure for row in rows if row.failure}),
         next((row.keeper_failure for row in rows), None),
@@ -862,8 +878,10 @@ def _warn(group: str, began: Began) -> None:
         None if began == "running" else low_priority(rows),
         None if began == "running" else dropped_archive(rows),
     ]
+    if began == "resumed" and options.placement is not None:
+        sentences.append(unused_placement(options.placement, {row.id: row.node for row in rows}, live_nodes()))
     for sentence in filter(None, sentences):
-        LOG.warning("group=%s %s", group, sentence)
+        LOG.warning("group=%s %s", options.group, sentence)
 
 
 def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: PhaseReporter) -> int | None:

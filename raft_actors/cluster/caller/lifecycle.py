@@ -7,43 +7,34 @@ lists the running groups and asks their members for their status.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import re
-import subprocess
-import sys
-import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
-from functools import cache
-from importlib.metadata import packages_distributions
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
-import msgpack
 import ray
-from ray.exceptions import GetTimeoutError, RayActorError, RuntimeEnvSetupError
+from ray.exceptions import RayActorError, RuntimeEnvSetupError
 
 from raft_actors._version import __version__
 from raft_actors.client.discovery import RunningOptions, check_version
 from raft_actors.cluster.actors import (
     MemberAnswers,
     ask_members,
-    from_fragments,
     members_with_actors,
-    packed,
     peers_of,
     peers_were_made_with,
 )
+from raft_actors.cluster.caller.keeper_creation import could_not_be_made, create_keeper
 from raft_actors.cluster.caller.shutdown import end_keeper
-from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
+from raft_actors.cluster.caller.unused_arguments import unused_code, unused_requests
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.keeper.admission import nothing_to_recover_from
-from raft_actors.cluster.nodes import preferably_on_the_head, usable_node_ids
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, IN_THE_LOG, Began, GroupOptions, StartProgress, differences
-from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
 from raft_actors.cluster.phases import (
     AWAITING_NODES,
     RECOVERING,
@@ -61,16 +52,13 @@ from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
     actor_names,
-    create_or_find,
     find_actor,
     get,
     head_timeout,
-    in_fragments,
-    inherited_environment,
     require_ray,
 )
-from raft_actors.network.head import check_head, note_change
-from raft_actors.network.names import NAMESPACE, check_group, keeper_name, shell_command
+from raft_actors.network.head import check_head
+from raft_actors.network.names import check_group, keeper_name, shell_command
 
 LOG: Final = logging.getLogger("raft_actors.cluster")
 
@@ -95,29 +83,6 @@ not need. The detail is meant for people, and its wording may change.
 
 def ignore_progress(_: str) -> None:
     """The default of `on_progress`: ignores the report."""
-
-
-class Deadline:
-    """The time at which a start gives up.
-
-    The keeper reports time that does not count towards the timeout (`StartProgress.excused_s`). The deadline is
-    extended by as much of that time as passes while this start is polling the keeper.
-    """
-
-    def __init__(self, timeout_s: float) -> None:
-        self.timeout_s = timeout_s
-        self.at_s = time.monotonic() + timeout_s
-        self._excused_s: float | None = None
-
-    def excuse(self, total_s: float) -> None:
-        """Extends the deadline. `total_s` is the keeper's running total, which resets when Ray restarts the keeper."""
-        if self._excused_s is not None:
-            self.at_s += max(0.0, total_s - self._excused_s)
-        self._excused_s = total_s
-
-    @property
-    def has_passed(self) -> bool:
-        return time.monotonic() > self.at_s
 
 
 def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, phases: PhaseReporter) -> Began:
@@ -153,12 +118,16 @@ def _start_or_attach(
 ) -> Began:
     if options.archive is None and given.keys() & ARCHIVE_SETTINGS and find_actor(keeper_name(options.group)) is None:
         raise _no_archive(given, f"group {options.group!r} is not running", "give its storage_path too")
-    keeper, existed = _keeper(options, deadline.at_s, phases)
+    keeper, existed = _keeper(options, deadline, phases)
     running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
     first: StartProgress | None = None
     progress: StartProgress | None = None
     blocked, saw_recovery = Blocked(), False
+
+    def ask(method: str) -> Any:
+        return _within(getattr(keeper, method).remote(), deadline.at_s, options.group)
+
     while True:
         progress = _next_progress(keeper, options.group, deadline, progress)
         deadline.excuse(progress["excused_s"])
@@ -176,20 +145,19 @@ def _start_or_attach(
         first = first or progress
         saw_recovery = saw_recovery or progress["phase"] == RECOVERING
         if progress["phase"] == AWAITING_NODES and not may_reject:
+            # A start that is going to be rejected must not cause a recovery, which can lose writes.
+            unused_requests(options, ask("options"), lambda: ask("rollbacks"), was_running=existed)
             keeper.request_recovery.remote()
         if progress["started"]:
-            running = _within(keeper.options.remote(), deadline.at_s, options.group)
+            running = ask("options")
             if running["settings"] is not None:  # otherwise the keeper just restarted and has heard from no member
                 _check_options(options, given, running)
-                if saw_recovery and progress["loss"] is not None:
-                    for warning in (progress["loss"], *progress["warnings"]):
-                        LOG.warning("group=%s %s", options.group, warning)
-                    return "recovered"
-                if existed and (first["started"] or progress["began"] == "resumed"):
-                    return "running"
-                for warning in progress["warnings"]:
+                began, warnings = _outcome(first, progress, existed=existed, saw_recovery=saw_recovery)
+                was_running = began == "running" or (existed and saw_recovery)
+                unused = unused_requests(options, running, lambda: ask("rollbacks"), was_running=was_running)
+                for warning in dict.fromkeys((*warnings, *unused, *unused_code(options, running))):
                     LOG.warning("group=%s %s", options.group, warning)
-                return progress["began"]
+                return began
         retries = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
         blocked.raise_if_lasting(
             _why_blocked(options.group, progress), progress["failure_count" if retries else "rounds"]
@@ -198,6 +166,19 @@ def _start_or_attach(
         if deadline.has_passed:
             raise _timed_out(options.group, deadline, progress)
         time.sleep(POLL_S)
+
+
+def _outcome(
+    first: StartProgress, last: StartProgress, *, existed: bool, saw_recovery: bool
+) -> tuple[Began, list[str]]:
+    """Returns what the start has done, and the keeper's warnings for this caller. `existed` concerns the keeper."""
+    if saw_recovery and last["loss"] is not None:
+        return "recovered", [last["loss"], *last["warnings"]]
+    if existed and (first["started"] or last["began"] == "resumed"):
+        return "running", []
+    if last["began"] == "created" and last["warnings"]:  # the risks of its placement: a healthy start logs one line
+        return "created", [". Also, ".join(last["warnings"])]
+    return last["began"], last["warnings"]
 
 
 def _next_progress(keeper: Any, group: str, deadline: Deadline, last: StartProgress | None) -> StartProgress:
@@ -244,16 +225,14 @@ def _no_archive(given: Mapping[str, Any], fact: str, cure: str) -> ConfigError:
     return ConfigError(f"{names} can apply only to an archive, and {fact}: {cure}, or leave {names} out")
 
 
-def _keeper(options: GroupOptions, deadline_s: float, phases: PhaseReporter) -> tuple[Any, bool]:
+def _keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) -> tuple[Any, bool]:
     """Returns the group's keeper and whether it already existed. The first caller creates it."""
     for _ in range(100):
         if (found := find_actor(keeper_name(options.group))) is not None:
             return found, True
         _require_writable_record_dir(options.record_dir)
         phases.report(STARTING_KEEPER)
-        found, was_made = create_keeper(
-            _with_running_members_options(options, deadline_s), deadline_s - time.monotonic()
-        )
+        found, was_made = create_keeper(_with_running_members_options(options, deadline.at_s), deadline, phases)
         if found is not None:
             return found, not was_made
         time.sleep(POLL_S)
@@ -293,8 +272,13 @@ def _with_running_members_options(options: GroupOptions, deadline_s: float) -> G
                 "none of them reports its data_dir: shut the group down first, then start it again"
             )
         time.sleep(POLL_S)
+    member_rows(options.group)  # raises if the members run another release
+    if options.runtime_env is not None:
+        LOG.warning("group=%s runtime_env does not apply to the members that are already running", options.group)
     return replace(
-        options,
+        options.without_requests(),  # a keeper restores nothing while members run
+        must_exist=options.must_exist,
+        expected=options.expected,
         config=made_with.config,
         faults=made_with.faults,
         data_dir=made_with.data_dir,
@@ -431,132 +415,3 @@ def waited_for(progress: StartProgress) -> dict[int, str]:
     """The members that the keeper waits for, and why."""
     problem = f"; {progress['problem']}" if progress["problem"] else ""
     return {member_id: why + problem for member_id, why in progress["waiting_for"].items()}
-
-
-# -- creating the keeper -----------------------------------------------------------------------------------------------
-
-PROGRAM: Final = "import sys; sys.path += sys.argv[1:]; from raft_actors.cluster.caller.lifecycle import main; main()"
-"""The helper process. Its arguments are the folders of our packages, which only the caller's `sys.path` may name."""
-PROCESS_S_MIN: Final = 10.0
-"""The minimum timeout of the helper process in seconds, however little time its caller has left."""
-PROCESS_S_MAX: Final = 86_400.0
-"""The maximum timeout of the helper process. A start may have an infinite timeout, which `subprocess` rejects."""
-_installed: Final = cache(packages_distributions)
-"""Installed distributions by import name. Cached, because it reads a file of each package."""
-RAY_KEEPER: Final[Any] = ray.remote(from_fragments(Keeper))
-
-
-def create_keeper(options: GroupOptions, timeout_s: float) -> tuple[Any, bool]:
-    """Returns the keeper (None if it exited at once) and whether this call created it. Raises `StartTimeout`.
-
-    A group belongs to the cluster, not to the job that starts it (docs/internals/adr/0017). Ray gives each actor its
-    creator's runtime environment, with no way to opt out. Members inherit from the keeper, not from the job, so only
-    the keeper must be created without an environment. If this job has one, a short-lived helper process creates the
-    keeper: a driver without an environment, in the folder `/`. The helper needs our packages but none of the user's,
-    because it never unpickles the options.
-
-    The keeper does get the packages that a node lacks, as this process has them (docs/internals/adr/0052).
-    """
-    archives = [each.storage_path for each in (options.archive, options.restore_from) if each is not None]
-    for_buckets = any("://" in path and not path.startswith("file:") for path in archives)
-    packages = packages_of(options.machine, options.open_storage, for_buckets=for_buckets)
-    arguments = options.group, packed(options), options.runtime_env, packages
-    if inherited_environment():
-        note_change()
-        was_made, sent = _create_in_helper_process(arguments, min(max(timeout_s, PROCESS_S_MIN), PROCESS_S_MAX))
-        keeper = find_actor(keeper_name(options.group))
-    else:
-        keeper, was_made, sent = _created(*arguments, max(0.0, timeout_s))
-        warn_of_loose_code(options.machine, sent)
-    if sent:
-        LOG.info("group=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
-    return keeper, was_made
-
-
-def warn_of_loose_code(machine: object, sent: Collection[str] = ()) -> None:
-    """Warns if the state machine's module is neither installed nor among the packages that were `sent`.
-
-    Even without a runtime environment, Ray puts the script's folder and the current folder on each actor's import path.
-    A module in one of those folders can be imported only while the actor's node has that folder.
-    """
-    module = sys.modules.get(getattr(machine, "__module__", "__main__"))
-    top = "__main__" if module is None else module.__name__.partition(".")[0]
-    file = getattr(module, "__file__", None) or ""
-    if top in ("__main__", "raft_actors", *sent) or file.startswith(sysconfig.get_path("purelib")):
-        return
-    if top not in _installed():
-        LOG.warning(
-            "the state machine's module %s is not installed: a member can restart only on a node that has this file "
-            "at the same path; install the module on every node, or define the state machine in the script itself",
-            file or top,
-        )
-
-
-def could_not_be_made(group: str, why: str) -> StartFailed:
-    """Returns the error for a keeper that could not be created, typically because its node lacks a package."""
-    return StartFailed(
-        f"group {group!r}: its keeper actor could not be created ({why}); a group does not inherit the environment of "
-        "the job that starts it, and gets only raft-actors and the state machine's own package: install what these "
-        "import on every node of the cluster, or pass it in runtime_env="
-    )
-
-
-def _created(
-    group: str, options: bytes, runtime_env: dict[str, Any] | None, packages: list[Package], timeout_s: float
-) -> tuple[Any, bool, list[str]]:
-    """Returns the keeper, whether this call created it, and the names of the packages that were sent with it."""
-    runtime_env, sent = environment_for_keeper(packages, usable_node_ids(), runtime_env or {}, timeout_s)
-    actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
-    actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
-    keeper, was_made = create_or_find(
-        keeper_name(group), lambda: RAY_KEEPER.options(**actor_options).remote(*in_fragments(options))
-    )
-    return keeper, was_made, sent if was_made else []
-
-
-def _create_in_helper_process(arguments: tuple[Any, ...], timeout_s: float) -> tuple[bool, list[str]]:
-    """Creates the keeper from a short-lived helper process. Returns whether the helper created it, and the names of
-    the packages that were sent with it."""
-    group = arguments[0]
-    folders = {os.path.dirname(package.path) for package in packages_of(for_buckets=False)}
-    order = ray.get_runtime_context().gcs_address, timeout_s, arguments
-    try:
-        done = subprocess.run(
-            [sys.executable, "-c", PROGRAM, *sorted(folders)],
-            input=msgpack.packb(order),
-            capture_output=True,
-            cwd="/",
-            env=ray_internals.without_runtime_env(os.environ),
-            timeout=timeout_s,
-            check=False,
-        )
-    except subprocess.TimeoutExpired:
-        raise StartTimeout(
-            f"group {group!r} did not start: its keeper actor was not created within {timeout_s:.0f} s; check `ray "
-            "status`, then try again"
-        ) from None
-    if done.returncode != 0:
-        why = done.stderr.decode(errors="replace").strip() or (
-            f"the process that creates it exited with code {done.returncode}"
-        )
-        raise could_not_be_made(group, last_line(why))
-    answer = json.loads(done.stdout.splitlines()[-1])
-    if answer["why"] is not None:
-        raise could_not_be_made(group, answer["why"])
-    return bool(answer["was_made"]), answer["sent"]
-
-
-def main() -> None:
-    """Runs the helper process: reads a request from stdin and writes the result as the last line of stdout."""
-    address, timeout_s, (group, options, runtime_env, packages) = msgpack.unpackb(sys.stdin.buffer.read())
-    ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
-    keeper, was_made, sent = _created(group, options, runtime_env, [Package(*each) for each in packages], timeout_s)
-    why = None
-    if was_made:  # until the keeper answers, Ray would discard it when its creator exits
-        try:
-            ray.get(keeper.options.remote(), timeout=timeout_s)
-        except GetTimeoutError:
-            why = "Ray has not started it in time; see `ray status` for what is missing"
-        except ray.exceptions.RayError as failure:
-            why = last_line(failure)
-    sys.stdout.write("\n" + json.dumps({"was_made": was_made, "sent": sent, "why": why}))

@@ -244,9 +244,10 @@ class ReportRestart:
 
 @dataclass(frozen=True, slots=True)
 class Warn:
-    """Log a warning."""
+    """Log a warning. A routine event goes only to the log file, and not to the driver's terminal."""
 
     text: str
+    is_routine: bool = False
 
 
 @dataclass(frozen=True, slots=True)

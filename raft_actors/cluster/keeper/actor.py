@@ -35,14 +35,15 @@ from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.supervisor import STOP_TIMEOUT_S, Supervisor
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.repetition import origin_in
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import (
     detached,
     find_actor,
     inherited_environment,
 )
+from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
-from raft_actors.process import log_to_stderr
 
 RECORDER_S_MAX: Final = 60.0
 """Seconds after the keeper's start at which a recorder is no longer expected."""
@@ -54,7 +55,7 @@ class Keeper(Supervisor):
     """Runs the supervisor on Ray, in a background thread. Adds the relays, the metrics and the shutdown."""
 
     def __init__(self, options: GroupOptions) -> None:
-        log_to_stderr()
+        set_up_logging()
         super().__init__(options, ray_ports(options))
         self._relays = Relays(options.group)
         self._stopped_again = threading.Event()
@@ -79,6 +80,7 @@ class Keeper(Supervisor):
             public["members"] = len(state.configuration.slots())
         public["settings"] = None if state.settings is None else state.settings.hex()
         public["has_own_packages"] = bool(inherited_environment().keys() - {"env_vars"})
+        public["origin"] = origin_in(state.configuration)
         public["likely_leader"] = self._reconciler.leader
         # True means that nobody should wait for the recorder any longer: it exists, or is no longer expected.
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s

@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.archive.starting import Action, LocalData, Survivor
-from raft_actors.cluster import placement
+from raft_actors.cluster import placement, repetition
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
 from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed, LostMajoritySearched
@@ -254,34 +254,31 @@ class ArchiveStart:
     def _review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> ArchiveReviewed:
         options = self._options
         held = placement.directories_with_data(reports)
-        if held and self._archive is None:  # `restore_from` never replaces a group that exists
-            self._warn_of_an_unread_source()
-            return ArchiveReviewed(reports)
         contents = self._nodes.read_contents(held, READ_S)
         for (node, found), holds in zip(held, contents, strict=True):
             if isinstance(holds, str) and holds.startswith(NOT_READ):
                 raise Undecided(f"member {found.member_id} on node {node.address}: {holds}")
         local = local_state(held, contents, options.members, replaced_cluster)
-        if local.is_opaque and options.own_point is None:
-            self._warn(
-                "most of the local data cannot be read, so it is opened without a check of the archive's owner: see "
-                "`raft-kv status` for each member's error"
-            )
-            return ArchiveReviewed(reports)
+        if held and (self._archive is None or (local.is_opaque and options.own_point is None)):
+            self._require_same_origin(contents, [data.cluster_id for data in local.clusters if data.has_majority])
+            return self._open_unchecked(reports, local)
         resumable = [
             each for data in local.clusters if data.has_majority for each in local.directories[data.cluster_id]
         ]
         nodes = _distinct([node for node, _ in resumable]) or self._first_nodes(options, reports)
         preview = self._preview(nodes, local, may_resume=bool(resumable))
-        if held and preview.is_new and options.own_point is None:  # no archive exists to replace unreadable data
-            self.abandon()
-            return ArchiveReviewed(reports)
+        goes_back = options.own_point is not None and not preview.is_repetition
+        self._require_same_origin(contents, [preview.cluster_id])
+        if preview.is_repetition:
+            self._warn(repetition.repeated_point(options))
+        if held and not goes_back and (preview.is_new or local.is_opaque):  # no archive may replace unreadable data
+            return self._open_unchecked(reports, local)
         restored = None
         if preview.action is Action.RESTORE:
             if self._is_recovery:  # the keeper has waited for dead nodes, but a survivor may be slow or still locked
                 if None in local.directories or not all(report.answered for report in reports):
                     self._wait_for_a_majority(reports)
-            elif held and not resumable and options.own_point is None:
+            elif held and not resumable and not goes_back:
                 self._wait_for_a_majority(reports)
             restored = replace(options, members=preview.members)
             source = [] if preview.survivor is None else [held[preview.survivor.position][0]]
@@ -292,6 +289,23 @@ class ArchiveStart:
         outdated = outdated_directories(local, preview)
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
         return ArchiveReviewed(placement.without(reports, outdated), restored)
+
+    def _require_same_origin(self, contents: Sequence[Holds | str], resumed: Sequence[bytes | None]) -> None:
+        """Raises `ConfigError` if another `restore_from` has created one of the `resumed` clusters."""
+        for holds in contents:
+            if isinstance(holds, Holds) and bytes.fromhex(holds.cluster or "") in resumed:
+                repetition.require_same_origin(self._options, repetition.origin_in(holds.configuration))
+
+    def _open_unchecked(self, reports: Sequence[NodeReport], local: LocalState) -> ArchiveReviewed:
+        """Lets the members open the local data without a decision about an archive."""
+        self.abandon()
+        if local.is_opaque and self._archive is not None:
+            self._warn(
+                "most of the local data cannot be read, so it is opened without a check of the archive's owner: see "
+                "`raft-kv status` for each member's error"
+            )
+        self._warn_of_an_unread_source()
+        return ArchiveReviewed(reports)
 
     def acquire(self) -> ArchiveAcquired:
         """Acquires ownership of the archive, which makes the decision final."""
@@ -505,12 +519,8 @@ class ArchiveStart:
         self._restorer = None
 
     def _warn_of_an_unread_source(self) -> None:
-        """Warns that `restore_from` was ignored. A restore test that reused old data would prove nothing."""
-        if (source := self._options.restore_from) is not None:
-            self._warn(
-                f"the store exists already, so restore_from={source.storage_path!r} was not read: to restore from "
-                "there, use a new name or delete the store's data first"
-            )
+        if self._options.restore_from is not None:
+            self._warn(repetition.unread_source(self._options))
 
     def _warn_of_old_data(self, held: Held, quarantined: str | None) -> None:
         if quarantined is not None:
@@ -520,9 +530,11 @@ class ArchiveStart:
             )
 
     def _warn(self, *sentences: str) -> None:
+        """The caller of the start logs these warnings in its own process. A recovery may have no caller."""
+        level = logging.WARNING if self._is_recovery else logging.INFO
         for sentence in sentences:
             if sentence not in self.warnings:
-                LOG.warning("group=%s %s", self._options.group, sentence)
+                LOG.log(level, "group=%s %s", self._options.group, sentence)
                 self.warnings.append(sentence)
 
     # -- once the members run ------------------------------------------------------------------------------------------
@@ -618,7 +630,7 @@ def outdated_directories(local: LocalState, decision: Decision) -> list[Held]:
 
 def _outline(decision: Decision) -> tuple[object, ...]:
     """Returns the parts of a decision that the keeper's review depends on."""
-    return decision.action, decision.cluster_id, decision.is_new, decision.survivor
+    return decision.action, decision.cluster_id, decision.is_new, decision.is_repetition, decision.survivor
 
 
 def _node_ids(reports: Sequence[NodeReport]) -> set[str]:

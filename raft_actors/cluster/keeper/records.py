@@ -1,5 +1,5 @@
 """The few facts that a keeper stores on Ray's head node: whether its start is complete, the progress of a recovery,
-and the group's cluster id and settings (docs/internals/adr/0051).
+and the group's cluster id, settings and rollbacks (docs/internals/adr/0051).
 
 Ray restarts a keeper with its original arguments. The records add what a restarted keeper cannot learn from the members
 if none of them is running. They are stored where Ray stores the arguments, and they name the keeper or its start, so a
@@ -9,7 +9,7 @@ later keeper never reads them.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from hashlib import blake2b
 from typing import Any
@@ -42,7 +42,7 @@ class RecoveryRecord:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SettingsRecord:
-    """The dynamic settings that the keeper has last read in the log. A recovery begins a new log without them."""
+    """The dynamic settings that the keeper has last read in the log. The archive may not have them yet."""
 
     values: Mapping[str, float]
     cluster: str
@@ -113,6 +113,13 @@ class KeeperRecords:
 
     def write_settings(self, record: SettingsRecord) -> None:
         self._write("settings", asdict(record))
+
+    def read_rollbacks(self) -> list[str]:
+        """Returns the restore points to which the group has gone back, as the archive listed them at this start."""
+        return self._read("rollbacks") or []
+
+    def write_rollbacks(self, points: Sequence[str]) -> None:
+        self._write("rollbacks", points)
 
     def _read(self, name: str) -> Any:
         stored = None if self._archive is None else self._store.get(self._key(name))

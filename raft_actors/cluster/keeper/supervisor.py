@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from ray.exceptions import RayError
 
@@ -102,6 +102,10 @@ class Supervisor:
             "problem": SHUTTING_DOWN if is_stopping and state.rejection is None else problem,
             "waiting_for": {int(member_id): why for member_id, why in sorted(waiting_for.items())},
         }
+
+    def rollbacks(self) -> list[str]:
+        """Returns the times and names of the restore points to which the group has gone back."""
+        return self._ports.records.read_rollbacks()
 
     def fill(self, member_id: int, node: str | None) -> str | None:
         """Asks the keeper to fill an empty slot, on `node` if given. Returns why the slot is not filled yet."""
@@ -217,6 +221,8 @@ class Supervisor:
             case do.ApplyArchive():
                 archive = self._archive_start
                 archive.apply()
+                if archive.decision is not None and archive.decision.rollbacks:
+                    records.write_rollbacks(archive.decision.rollbacks)
                 self._actors.archive = archive.for_peers()
                 return seen.ArchiveApplied(
                     restored=archive.restored, is_pending=archive.is_pending, cluster=archive.cluster
@@ -245,8 +251,8 @@ class Supervisor:
                 records.write_cluster(cluster)
             case do.ReportRestart(reason):
                 self._reconciler.report("restart", reason)
-            case do.Warn(text):
-                LOG.warning("group=%s %s", group, text)
+            case do.Warn(text, is_routine):
+                LOG.log(logging.INFO if is_routine else logging.WARNING, "group=%s %s", group, text)
             case do.FinishCheck(failure):
                 if failure is None:
                     self._failures.clear(CHECKING)
@@ -285,10 +291,11 @@ class Supervisor:
     def _read_recovery(self) -> RecoveryRecord | None:
         record = self._ports.records.read_recovery()
         if record is not None and record.number != self._recovery_number:
+            settings = self._ports.records.read_settings()
+            in_force: dict[str, Any] = {} if settings is None else {**settings.values}
+            options = options_after(record, replace(self._options, **in_force))
             self._archive_start.release()
-            self._begin_start(
-                keeper.ArchiveStart(options_after(record, self._options), self._ports, self._stop, is_recovery=True)
-            )
+            self._begin_start(keeper.ArchiveStart(options, self._ports, self._stop, is_recovery=True))
             self._recovery_number = record.number
         return record
 

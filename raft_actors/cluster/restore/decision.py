@@ -13,6 +13,7 @@ from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, StartPlan, Survivor
 from raft_actors.archive.times import format_time
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.repetition import origin_in, require_same_origin
 from raft_actors.cluster.restore.sources import archive_source
 
 
@@ -33,6 +34,10 @@ class Decision:
     """The number of member slots in a restored group."""
     is_new: bool = False
     """Whether the group has neither local data nor an archive of its own. It begins empty, or from `restore_from`."""
+    is_repetition: bool = False
+    """Whether an earlier start has gone back to this start's `restore_point`, which therefore has no effect."""
+    rollbacks: tuple[str, ...] = ()
+    """The restore points to which the group has gone back. Empty until the start owns the archive."""
     survivor: Survivor | None = None
     """The directory that a recovery restores instead of the archive, if any."""
     source_cluster_id: bytes | None = None
@@ -58,6 +63,8 @@ def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> D
         warnings=plan.warnings,
         members=members,
         is_new=plan.action is Action.CREATE,
+        is_repetition=plan.is_repetition,
+        rollbacks=() if plan.record is None else plan.record.rollbacks,
         survivor=plan.survivor,
         source_cluster_id=source_cluster_id,
         loss=loss,
@@ -67,13 +74,15 @@ def summarize(plan: StartPlan, options: GroupOptions, *, is_recovery: bool) -> D
 def with_point(decision: Decision, options: GroupOptions, bucket: Bucket, plan: StartPlan) -> Decision:
     """Returns the decision to restore the plan's restore point, whose header gives the number of members.
 
-    Raises the errors of `archive_source`.
+    Raises the errors of `archive_source` and `require_same_origin`.
     """
     found, point = plan.restored()
-    members = len(archive_source(options, PointReader(bucket, found, point)).slots)
+    source = archive_source(options, PointReader(bucket, found, point))
+    if not decision.is_new:
+        require_same_origin(options, origin_in(source.genesis.configuration))
     written = format_time(found.written_us(point))
     warnings = (*plan.warnings, f"restored from {found.uri}: the point {point.name}, written at {written}")
-    return replace(decision, action=Action.RESTORE, members=members, warnings=warnings)
+    return replace(decision, action=Action.RESTORE, members=len(source.slots), warnings=warnings)
 
 
 def _loss(plan: StartPlan) -> str:

@@ -22,8 +22,8 @@ T = TypeVar("T")
 
 
 class OtherArchive:
-    def __init__(self, options: GroupOptions, attempt: RestoreAttempt) -> None:
-        self._options, self._attempt = options, attempt
+    def __init__(self, options: GroupOptions, attempt: RestoreAttempt, wall_clock_us: Callable[[], int]) -> None:
+        self._options, self._attempt, self._wall_clock_us = options, attempt, wall_clock_us
 
     @cached_property
     def bucket(self) -> Bucket:
@@ -47,6 +47,8 @@ class OtherArchive:
         """
 
         async def use_point(plan: StartPlan) -> T:
+            found, _ = plan.restored()
+            found.reject_future(wanted, self._wall_clock_us())
             return use(plan)
 
         wanted = None if self._options.restore_point == NEWEST else self._options.restore_point

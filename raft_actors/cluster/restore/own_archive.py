@@ -26,9 +26,11 @@ from raft_actors.archive.survey import Survey, survey
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.cluster.restore.attempt import RestoreAttempt
+from raft_actors.cluster.restore.inheritance import newest_configurations
 from raft_actors.cluster.restore.ports import SESSION, RestorerPorts
 from raft_actors.cluster.restore.probing import CALL_S
 from raft_actors.config import ArchiveOptions
+from raft_actors.core.entries import Configuration
 from raft_actors.errors import BucketError, BucketUnreachable
 
 COUNTDOWN_S: Final = 5
@@ -96,6 +98,7 @@ class OwnArchive:
             local=local,
             take_over=self._options.take_over,
             point=point,
+            again=self._options.restore_again,
             replaces=replaces,
             on_progress=partial(self._attempt.report_bytes, f"verifying {self.bucket.uri}"),
         )
@@ -156,6 +159,14 @@ class OwnArchive:
             if self._plan is not None and self._plan.ownership is not None:
                 complete(self._plan.ownership.release())
 
+    def later_configurations(self) -> Sequence[Configuration]:
+        """Returns the configurations of the archive's newest state, unless that state is the one being restored."""
+        found = self.plan.survey
+        if found is None or self.plan.continues:
+            return ()
+        report = partial(self._attempt.report_bytes, f"reading the latest settings in {found.uri}")
+        return self._attempt.with_retries(lambda: complete(newest_configurations(self.bucket, found, report)))
+
     # -- what the restored application is told about the generations before it ----------------------------------------
 
     def succession_of_cluster(self, cluster_id: bytes) -> Succession | None:
@@ -177,7 +188,8 @@ class OwnArchive:
     def _has_survivors(self, found: Survey) -> bool:
         """Whether lock holders of the previous generation may still be running. They stop with their Ray cluster."""
         options = self._options
-        if self.is_recovery or options.take_over or options.own_point is not None or found.generation is None:
+        goes_back = options.own_point is not None and not self.plan.is_repetition
+        if self.is_recovery or options.take_over or goes_back or found.generation is None:
             return True
         previous = complete(read_owner(self.bucket, found.generation.number))
         return previous.about.get(SESSION) == self._archive.about[SESSION]

@@ -29,12 +29,15 @@ from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import PointReader
 from raft_actors.archive.starting import Action, LocalData, Origin, StartPlan, Survivor
 from raft_actors.client.discovery import RunningOptions
+from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import GroupOptions, StartProgress
 from raft_actors.cluster.phases import STARTING_KEEPER
+from raft_actors.cluster.repetition import requested_origin
 from raft_actors.cluster.restore.attempt import RestoreAttempt
 from raft_actors.cluster.restore.decision import Decision, summarize, with_point
 from raft_actors.cluster.restore.directory import RestoredDirectory
+from raft_actors.cluster.restore.inheritance import with_inheritance
 from raft_actors.cluster.restore.other_archive import OtherArchive
 from raft_actors.cluster.restore.own_archive import OwnArchive
 from raft_actors.cluster.restore.ports import RestorerPorts
@@ -62,7 +65,7 @@ class Restorer:
         self._attempt = attempt = RestoreAttempt(ports.clock)
         archive = options.archive and replace(options.archive, about=ports.about_this_cluster())
         self._own = None if archive is None else OwnArchive(options, archive, attempt, ports)
-        self._other = OtherArchive(options, attempt)
+        self._other = OtherArchive(options, attempt, ports.wall_clock_us)
         self._chunks = BackupChunks(attempt)
         self._directory = RestoredDirectory(options, MemberId(0), RESTORING_SUFFIX)
         self._source: RestoreSource | None = None
@@ -154,7 +157,9 @@ class Restorer:
             self._source = self._open_survivor(own.plan.survivor)
         if (source := self._source) is not None:
             succession = None if own is None else own.succession_of_cluster(source.genesis.cluster_id)
-            return self._directory.stage(source, succession)
+            is_backup = source.last is None
+            later = own.later_configurations() if own is not None and is_backup else ()
+            return self._directory.stage(with_inheritance(source, self._options, later), succession)
         if own is None or own.plan.action is Action.CREATE:
             return self._other.read(self._ports.this_node(), self._stage_other_archive)
         return self._attempt.with_retries(lambda: self._stage_own_archive(own))
@@ -174,11 +179,14 @@ class Restorer:
             generations=found.listing.next_number - point.generation.number,
             has_survivors=False,  # lock holders of the group at `restore_from` hold nothing here, so no grant waits
         )
-        return self._directory.stage(self._open_point(self._other.bucket, plan), succession)
+        annotations = Annotations(origin=requested_origin(self._options)).as_change().annotations
+        source = self._open_point(self._other.bucket, plan)._replace(annotations=annotations)
+        return self._directory.stage(source, succession)
 
     def _stage_own_archive(self, own: OwnArchive) -> bytes:
         succession = own.succession_of_point()
-        return self._directory.stage(self._open_point(own.bucket, own.plan), succession)
+        source = with_inheritance(self._open_point(own.bucket, own.plan), self._options, own.later_configurations())
+        return self._directory.stage(source, succession)
 
     def _open_point(self, bucket: Bucket, plan: StartPlan) -> RestoreSource:
         found, point = plan.restored()

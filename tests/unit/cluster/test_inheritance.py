@@ -12,7 +12,7 @@ import pytest
 from raft_actors.application.actor import application_actor_options
 from raft_actors.cluster import actors
 from raft_actors.cluster.actors import from_fragments, packed
-from raft_actors.cluster.caller import lifecycle
+from raft_actors.cluster.caller import keeper_creation
 from raft_actors.cluster.keeper.actor import keeper_actor_options
 from raft_actors.cluster.nodes import own_variables, pin_to_address
 from raft_actors.cluster.options import differences
@@ -174,12 +174,12 @@ def test_code_that_is_installed_nowhere_is_warned_of(
     """Beside a script it works, until it is moved."""
     (tmp_path / "beside_a_script.py").write_text("class Machine: pass\n")
     monkeypatch.syspath_prepend(tmp_path)
-    lifecycle.warn_of_loose_code(importlib.import_module("beside_a_script").Machine)
+    keeper_creation.warn_of_loose_code(importlib.import_module("beside_a_script").Machine)
     assert f"{tmp_path / 'beside_a_script.py'} is not installed" in caplog.text
     caplog.clear()
     installed = KVMachine.from_settings, pytest.Item, type("Machine", (), {"__module__": "__main__"})
     for machine in installed:
-        lifecycle.warn_of_loose_code(machine)
+        keeper_creation.warn_of_loose_code(machine)
     assert caplog.text == ""
 
 

@@ -98,7 +98,7 @@ def test_repairs_before_the_first_export_are_counted(monkeypatch: pytest.MonkeyP
 
 
 def test_leaving_a_draining_node_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    for name in ("supervisor.end_process", "actor.log_to_stderr", "actor.Keeper._run", "ports.Actors.evacuate"):
+    for name in ("supervisor.end_process", "actor.set_up_logging", "actor.Keeper._run", "ports.Actors.evacuate"):
         monkeypatch.setattr(f"raft_actors.cluster.keeper.{name}", lambda *_: None)
     monkeypatch.setattr(MetricsExport, "start", lambda _: None)
     keeper = Keeper(options_of(3))

@@ -20,7 +20,7 @@ from raft_actors.network.transit import Report
 
 @pytest.fixture
 def injector(monkeypatch: pytest.MonkeyPatch) -> FaultInjector:
-    for of_its_process in ("prefer_this_process", "log_to_stderr"):
+    for of_its_process in ("prefer_this_process", "set_up_logging"):
         monkeypatch.setattr(raft_actors.faults.injector, of_its_process, lambda: None)
     return FaultInjector("g", None, 0, "n")
 

@@ -130,7 +130,7 @@ def _send_new_genesis(step: Step) -> None:
     has_archive = step.options.archive is not None
     risks = placement.placement_risks(check.descriptions, check.reports, has_archive=has_archive)
     step.state = replace(step.state, began="created", placement_risks=risks)
-    step.actions.append(do.Warn(f"created, with {step.options.members} members"))
+    step.actions.append(do.Warn(f"created, with {step.options.members} members", is_routine=True))
     _send_genesis(step, record)
 
 

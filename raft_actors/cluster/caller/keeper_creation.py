@@ -1,0 +1,247 @@
+"""Creates a group's keeper with the packages that it needs, and without the runtime environment of the caller's job.
+
+The *keeper* is the actor that creates and supervises the members. lifecycle.py calls `create_keeper`, then polls it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import subprocess
+import sys
+import sysconfig
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from importlib.metadata import packages_distributions
+from typing import Any, Final
+
+import msgpack
+import ray
+
+from raft_actors.client.timeouts import USE_DEFAULT
+from raft_actors.cluster.actors import (
+    from_fragments,
+    packed,
+)
+from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.keeper.actor import Keeper, keeper_actor_options
+from raft_actors.cluster.nodes import preferably_on_the_head, usable_node_ids
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of
+from raft_actors.cluster.phases import (
+    STARTING_KEEPER,
+    PhaseReporter,
+)
+from raft_actors.errors import StartFailed, StartTimeout
+from raft_actors.failures import last_line
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import (
+    create_or_find,
+    find_actor,
+    get,
+    in_fragments,
+    inherited_environment,
+)
+from raft_actors.network.head import note_change
+from raft_actors.network.names import NAMESPACE, keeper_name
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
+
+PROGRAM: Final = f"import sys; sys.path += sys.argv[1:]; from {__name__} import main; main()"
+"""The helper process. Its arguments are the folders of our packages, which only the caller's `sys.path` may name."""
+MESSAGE: Final = re.compile(rb"\nraft-actors: (.*)\n")
+"""A line of JSON from the helper process. Ray may print other lines."""
+PROCESS_S_MIN: Final = 10.0
+"""The minimum timeout of the helper process in seconds, however little time its caller has left."""
+POLL_S: Final = 0.1
+QUIET_S: Final = 10.0
+"""Seconds after which an installation is also logged, for a caller without `on_progress`."""
+_installed: Final = cache(packages_distributions)
+"""Installed distributions by import name. Cached, because it reads a file of each package."""
+RAY_KEEPER: Final[Any] = ray.remote(from_fragments(Keeper))
+
+
+def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) -> tuple[Any, bool]:
+    """Returns the keeper (None if it exited at once) and whether this call created it. Raises `StartTimeout`.
+
+    A group belongs to the cluster, not to the job that starts it (docs/internals/adr/0017). Ray gives each actor its
+    creator's runtime environment, with no way to opt out. Members inherit from the keeper, not from the job, so only
+    the keeper must be created without an environment. If this job has one, a short-lived helper process creates the
+    keeper: a driver without an environment, in the folder `/`. The helper needs our packages but none of the user's,
+    because it never unpickles the options.
+
+    The keeper does get the packages that a node lacks, as this process has them (docs/internals/adr/0052).
+    """
+    archives = [each.storage_path for each in (options.archive, options.restore_from) if each is not None]
+    for_buckets = any("://" in path and not path.startswith("file:") for path in archives)
+    packages = packages_of(options.machine, options.open_storage, for_buckets=for_buckets)
+    arguments = options.group, packed(options), options.runtime_env, packages
+    with _reporting(options.group, phases) as report:
+        if inherited_environment():
+            note_change()
+            was_made, sent = _create_in_helper_process(arguments, deadline, report)
+            keeper = find_actor(keeper_name(options.group))
+        else:
+            keeper, was_made, sent = _created(*arguments, deadline, report)
+            warn_of_loose_code(options.machine, sent)
+    if sent:
+        LOG.info("group=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
+    return keeper, was_made
+
+
+@contextmanager
+def _reporting(group: str, phases: PhaseReporter) -> Iterator[Callable[[str], None]]:
+    """Yields a function that takes a sentence on what Ray is installing, or "" when the installation has ended."""
+    timers: list[threading.Timer] = []
+
+    def cancel() -> None:
+        while timers:
+            timers.pop().cancel()
+
+    def report(sentence: str) -> None:
+        cancel()
+        phases.report(STARTING_KEEPER, sentence)
+        if sentence:
+            timers.append(threading.Timer(QUIET_S, LOG.warning, ("group=%s %s", group, sentence)))
+            timers[-1].start()
+
+    try:
+        yield report
+    finally:
+        cancel()
+
+
+def warn_of_loose_code(machine: object, sent: Collection[str] = ()) -> None:
+    """Warns if the state machine's module is neither installed nor among the packages that were `sent`.
+
+    Even without a runtime environment, Ray puts the script's folder and the current folder on each actor's import path.
+    A module in one of those folders can be imported only while the actor's node has that folder.
+    """
+    module = sys.modules.get(getattr(machine, "__module__", "__main__"))
+    top = "__main__" if module is None else module.__name__.partition(".")[0]
+    file = getattr(module, "__file__", None) or ""
+    if top in ("__main__", "raft_actors", *sent) or file.startswith(sysconfig.get_path("purelib")):
+        return
+    if top not in _installed():
+        LOG.warning(
+            "the state machine's module %s is not installed: a member can restart only on a node that has this file "
+            "at the same path; install the module on every node, or define the state machine in the script itself",
+            file or top,
+        )
+
+
+def could_not_be_made(group: str, why: str) -> StartFailed:
+    """Returns the error for a keeper that could not be created, typically because its node lacks a package."""
+    return StartFailed(
+        f"group {group!r}: its keeper actor could not be created ({why}); a group does not inherit the environment of "
+        "the job that starts it, and gets only raft-actors and the state machine's own package: install what these "
+        "import on every node of the cluster, or pass it in runtime_env="
+    )
+
+
+def _created(
+    group: str,
+    options: bytes,
+    runtime_env: dict[str, Any] | None,
+    packages: list[Package],
+    deadline: Deadline,
+    report: Callable[[str], None],
+) -> tuple[Any, bool, list[str]]:
+    """Returns the keeper, whether this call created it, and the names of the packages that were sent with it."""
+    runtime_env, sent = environment_for_keeper(packages, usable_node_ids(), runtime_env or {}, deadline, report)
+    actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
+    actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
+    keeper, was_made = create_or_find(
+        keeper_name(group), lambda: RAY_KEEPER.options(**actor_options).remote(*in_fragments(options))
+    )
+    return keeper, was_made, sent if was_made else []
+
+
+def _create_in_helper_process(
+    arguments: tuple[Any, ...], deadline: Deadline, report: Callable[[str], None]
+) -> tuple[bool, list[str]]:
+    """Creates the keeper from a short-lived helper process. Returns whether the helper created it, and the names of
+    the packages that were sent with it."""
+    group = arguments[0]
+    folders = {os.path.dirname(package.path) for package in packages_of(for_buckets=False)}
+    earliest_s = time.monotonic() + PROCESS_S_MIN
+    order = ray.get_runtime_context().gcs_address, max(deadline.at_s, earliest_s), deadline.is_default, arguments
+    with tempfile.TemporaryFile() as request:
+        request.write(msgpack.packb(order))
+        request.seek(0)
+        helper = subprocess.Popen(
+            [sys.executable, "-c", PROGRAM, *sorted(folders)],
+            stdin=request,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+            cwd="/",
+            env=ray_internals.without_runtime_env(os.environ),
+        )
+    answer: dict[str, Any] = {}
+    errors, seen = None, 0
+    with helper, ExitStack() as clean_up:
+        clean_up.callback(helper.kill)
+        while errors is None:
+            if time.monotonic() > max(deadline.at_s, earliest_s):
+                raise StartTimeout(
+                    f"group {group!r} did not start: its keeper actor was not created within {deadline.timeout_s:.0f} "
+                    f"s ({answer.get('installing') or 'check `ray status`'}); try again"
+                )
+            try:
+                output, errors = helper.communicate(timeout=POLL_S)
+            except subprocess.TimeoutExpired as running:
+                output = running.output or b""
+            for message in MESSAGE.findall(output)[seen:]:
+                answer, seen = json.loads(message), seen + 1
+                if "installing" in answer:
+                    deadline.at_s += answer["extra_s"]
+                    report(answer["installing"])
+    if helper.returncode != 0:
+        why = errors.decode(errors="replace").strip()
+        raise could_not_be_made(
+            group, last_line(why or f"the process that creates it exited with code {helper.returncode}")
+        )
+    if "timeout" in answer:
+        raise StartTimeout(answer["timeout"])
+    if answer["why"] is not None:
+        raise could_not_be_made(group, answer["why"])
+    return bool(answer["was_made"]), answer["sent"]
+
+
+def main() -> None:
+    """Runs the helper process: reads a request from stdin, and writes its progress and its result to stdout."""
+    address, at_s, is_default, (group, options, runtime_env, packages) = msgpack.unpackb(sys.stdin.buffer.read())
+    deadline = Deadline(USE_DEFAULT if is_default else None)
+    deadline.at_s = at_s  # all processes of a machine share the monotonic clock
+
+    def report(sentence: str) -> None:
+        nonlocal at_s
+        _send(installing=sentence, extra_s=deadline.at_s - at_s if is_default else 0)
+        at_s = deadline.at_s
+
+    ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
+    try:
+        keeper, was_made, sent = _created(
+            group, options, runtime_env, [Package(*each) for each in packages], deadline, report
+        )
+    except StartTimeout as timeout:
+        _send(timeout=str(timeout))
+        return
+    why = None
+    if was_made:  # until the keeper answers, Ray would discard it when its creator exits
+        try:
+            get(keeper.options.remote(), deadline.left_s + PROCESS_S_MIN)  # the caller's timeout comes first
+        except ray.exceptions.RayError as failure:
+            why = last_line(failure)
+    _send(was_made=was_made, sent=sent, why=why)
+
+
+def _send(**message: object) -> None:
+    sys.stdout.write(f"\nraft-actors: {json.dumps(message)}\n")
+    sys.stdout.flush()

@@ -1,0 +1,62 @@
+"""The time at which a start gives up, and the waits that do not count towards its timeout."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from raft_actors.client.timeouts import UseDefault, limit_s
+
+START_TIMEOUT_S: Final = 60.0
+
+
+def start_limit_s(timeout_s: float | UseDefault | None) -> float:
+    """Returns the argument `start_timeout_s` as a number of seconds."""
+    return START_TIMEOUT_S if isinstance(timeout_s, UseDefault) else limit_s(timeout_s)
+
+
+class Deadline:
+    """The time at which a start gives up, on the monotonic clock.
+
+    The keeper reports time that does not count towards the timeout (`StartProgress.excused_s`). The deadline is
+    extended by as much of that time as passes while this start is polling the keeper.
+    """
+
+    def __init__(self, timeout_s: float | UseDefault | None) -> None:
+        self.timeout_s = start_limit_s(timeout_s)
+        self.is_default = isinstance(timeout_s, UseDefault)
+        self.at_s = time.monotonic() + self.timeout_s
+        self._excused_s: float | None = None
+
+    def excuse(self, total_s: float) -> None:
+        """Extends the deadline. `total_s` is the keeper's running total, which resets when Ray restarts the keeper."""
+        if self._excused_s is not None:
+            self.at_s += max(0.0, total_s - self._excused_s)
+        self._excused_s = total_s
+
+    @contextmanager
+    def installing(self, what: str, install_s_max: float, report: Callable[[str], None]) -> Iterator[float]:
+        """Wraps a wait for Ray's installation of `what`, and yields the seconds that the wait may take.
+
+        Only the default timeout excludes this wait. `report` gets a sentence at the beginning, and "" at the end.
+        """
+        began_s, before_s = time.monotonic(), self.at_s
+        if self.is_default:
+            self.at_s += install_s_max
+        wait_s = min(install_s_max, self.left_s)
+        report(f"Ray is installing {what} on the nodes; waiting up to {wait_s:.0f} s")
+        try:
+            yield wait_s
+        finally:
+            self.at_s = min(self.at_s, before_s + time.monotonic() - began_s)
+            report("")
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self.at_s - time.monotonic())
+
+    @property
+    def has_passed(self) -> bool:
+        return time.monotonic() > self.at_s

@@ -1,0 +1,83 @@
+"""Judges a start whose `restore_from` or `restore_point` meets a group that exists (docs/internals/adr/0061). No I/O.
+
+For example, a job creates a store from Tuesday's state of another store. A retry of that job keeps the store's data,
+and gets a warning. A start that asks for Monday gets an error, because the store's *origin* is Tuesday.
+"""
+
+from __future__ import annotations
+
+import json
+from hashlib import blake2b
+from typing import Final
+
+from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.options import NEWEST, GroupOptions
+from raft_actors.core.entries import Configuration
+from raft_actors.errors import ConfigError
+from raft_actors.network.names import shell_command
+
+ORIGIN_BYTES_MAX: Final = 400
+"""The share of a configuration's annotations that the origin may take, as JSON."""
+
+
+def requested_origin(options: GroupOptions) -> str | None:
+    """Returns the origin of a group that this start creates. The text is stored, so its form must not change."""
+    if options.restore_from is None:
+        return None
+    path = options.restore_from.storage_path.removesuffix(f"/{options.group}")  # both forms name one archive
+    origin = f"{path} at {options.restore_point or NEWEST}"
+    if len(escaped := json.dumps(origin)) <= ORIGIN_BYTES_MAX:
+        return origin
+    return f"...{escaped[-150:-1]} ({blake2b(escaped.encode(), digest_size=8).hexdigest()})"
+
+
+def origin_in(configuration: Configuration | None) -> str | None:
+    return None if configuration is None else Annotations.decode(configuration.annotations).origin
+
+
+def require_same_origin(options: GroupOptions, origin: str | None) -> None:
+    """Raises `ConfigError` if the start names a source, and the group remembers another source or point."""
+    wanted = requested_origin(options)
+    if origin is not None and wanted not in (None, origin):
+        raise ConfigError(
+            f"group {options.group!r} was created from {origin}, and restore_from never replaces data, so {wanted} "
+            f"was not restored: {_how_to_restore(options)}",
+            differences=[f"restore_from: given {wanted}, stored {origin}"],
+        )
+
+
+def unread_source(options: GroupOptions) -> str:
+    """Returns the warning that `restore_from` had no effect. A restore test that reused old data proves nothing."""
+    return (
+        f"the store exists already and keeps its data, so restore_from ({requested_origin(options)}) was not read: "
+        f"{_how_to_restore(options)}"
+    )
+
+
+def _how_to_restore(options: GroupOptions) -> str:
+    archive = "" if options.archive is None else ", delete its own archive with kv.delete_archive"
+    return (
+        "restore under another name; or, to discard this store, start it without restore_from and restore_point, call "
+        f"kv.shutdown({options.group!r}, delete_data=True){archive}, and repeat this start"
+    )
+
+
+def repeated_point(options: GroupOptions) -> str:
+    """Returns the warning that `restore_point` had no effect."""
+    return (
+        f"the store has already gone back to restore_point={options.own_point!r}, so it continues from its newest "
+        f"state: to go back once more, {_how_to_go_back(options)}"
+    )
+
+
+def runs_already(options: GroupOptions) -> ConfigError:
+    """Returns the error for a start that would take a running group back."""
+    return ConfigError(
+        f"group {options.group!r} is running, and a running group never goes back to a restore_point: leave "
+        f"restore_point out to attach to the group; to go back to {options.own_point}, {_how_to_go_back(options)}",
+        differences=[f"restore_point: given {options.own_point!r}"],
+    )
+
+
+def _how_to_go_back(options: GroupOptions) -> str:
+    return f"run {shell_command(options.group, 'shutdown')}, and repeat this start with restore_again=True (--again)"

@@ -1,0 +1,52 @@
+"""What a restored group inherits besides its data: its changeable settings and its origin (docs/internals/adr/0061).
+
+Both are annotations of the group's configuration (cluster/annotations.py). A restore drops the old configurations,
+because they name the old members. So these functions collect the values for the new group's first configuration.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+
+from raft_actors.archive.bucket import Bucket
+from raft_actors.archive.reading import OnProgress, PointReader
+from raft_actors.archive.survey import Survey
+from raft_actors.cluster.annotations import Annotations
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.repetition import origin_in
+from raft_actors.core.entries import Configuration
+from raft_actors.errors import ArchiveDamaged
+from raft_actors.storage.restoring import RestoreSource
+
+
+def with_inheritance(
+    source: RestoreSource, options: GroupOptions, later: Iterable[Configuration] = ()
+) -> RestoreSource:
+    """Returns the source with the new group's annotations. The settings in the `later` configurations take precedence.
+
+    A setting for which `options` has another value is left out. The keeper then commits that value as a log entry,
+    which reaches the archive even if the new generation continues an old snapshot.
+    """
+    entries = list(source.entries)
+    logged = (entry.payload for entry in entries if isinstance(entry.payload, Configuration))
+    settings: dict[str, float] = {}
+    for configuration in ((source.snapshot or source.genesis).configuration, *logged, *later):
+        settings.update(Annotations.decode(configuration.annotations).settings)
+    if options.archive is None:
+        settings.pop("recover_after_s", None)
+    kept = {name: value for name, value in settings.items() if getattr(options, name) in (None, value)}
+    annotations = Annotations(settings=kept, origin=origin_in(source.genesis.configuration))
+    return source._replace(entries=entries, annotations=annotations.as_change().annotations)
+
+
+async def newest_configurations(bucket: Bucket, found: Survey, on_progress: OnProgress) -> list[Configuration]:
+    """Returns the configurations in the archive's latest restore point, the oldest first. Raises `BucketError`."""
+    configurations: list[Configuration] = []
+    if (point := found.best()) is not None:
+        reader = PointReader(bucket, found, point, on_progress)
+        with suppress(ArchiveDamaged):  # such damage may be the very reason for restoring an older state
+            configurations.append((await reader.header()).meta.configuration)
+            async for entries in reader.entries():
+                configurations += [entry.payload for entry in entries if isinstance(entry.payload, Configuration)]
+    return configurations
