@@ -115,7 +115,7 @@ def start(
             zone it is the caller's local time. Going back to a point of `storage_path` quarantines the local data. A
             start that repeats such a name or time, as a retried job does, keeps the newest state and warns.
         restore_again: Whether to go back to `restore_point` even if an earlier start has done so. The store must be
-            stopped.
+            stopped. Never set this in a job that is retried: each retry would discard the writes of the attempt before.
         restore_from: An archive to restore from, which is only read: either another `storage_path` with an archive of
             this name, or `<storage_path>/<other name>`. It is used only if the store would otherwise start empty.
             `restore_point` selects the state. A store that exists keeps its data: the start raises `ConfigError` if

@@ -28,7 +28,7 @@ class Replica:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("configuration")
     store.put("config/model", "v1")
     replicas = [Replica.remote(store) for _ in range(3)]

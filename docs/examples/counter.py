@@ -31,7 +31,7 @@ class Counter:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     group = raft_actors.start("counter", Counter, members=3)
     before = int(group.query(b""))  # not 0 when this ran before: the data is still there
     for _ in range(5):

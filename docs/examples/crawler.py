@@ -54,7 +54,7 @@ class Worker:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("crawler")
     workers = [Worker.remote() for _ in range(6)]
     ray.get([worker.is_ready.remote() for worker in workers])

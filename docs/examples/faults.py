@@ -9,7 +9,7 @@ from raft_actors import faults, kv
 
 
 def main() -> None:
-    ray.init(log_to_driver=False)
+    ray.init()
     kv.start("hurt", faults=True)
     inject = faults.connect("hurt")
     alone = kv.status("hurt").leader or 0

@@ -23,7 +23,7 @@ def work(name: str, is_doomed: bool) -> None:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("jobs")
     store.queue("jobs").put_nowait_batch(range(12))
     ray.wait([work.remote("jobs", is_doomed=True)])

@@ -30,7 +30,7 @@ class Engine:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("ports")
     engines = [Engine.remote(store) for _ in range(3)]
     ports = ray.get([engine.get_port.remote() for engine in engines])

@@ -35,7 +35,7 @@ def give_back(store: kv.Client, task: str) -> None:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("quota")
     store.put("free", 2)
     print([reserve(store, task) for task in ("a", "b", "b", "c")])

@@ -22,7 +22,7 @@ class Worker:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("registry")
     workers = {name: Worker.remote(name) for name in ("a", "b", "c")}
     print(ray.get([worker.is_ready.remote() for worker in workers.values()]), list(store.scan("workers/")))

@@ -27,7 +27,7 @@ class Candidate:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("singleton")
     leaders = store.election("scheduler").observe()
     next(leaders)  # nobody yet

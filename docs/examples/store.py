@@ -11,7 +11,7 @@ import ray
 from raft_actors import kv
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("jobs", members=3)  # three members, each with a log on disk
     version = store.put("job-17", {"state": "queued"})  # acknowledged: on the disks of a majority
     status = kv.status("jobs")

@@ -23,7 +23,7 @@ class Trainer:
 
 
 if __name__ == "__main__":
-    ray.init(log_to_driver=False)
+    ray.init()
     store = kv.start("trainers")
     trainers = [Trainer.remote(store) for _ in range(3)]
     print(sorted(rank for rank, _ in ray.get([trainer.join.remote() for trainer in trainers])))

@@ -22,7 +22,6 @@ from typing import Any, Final
 import ray
 from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError
 
-from raft_actors._version import __version__
 from raft_actors.client.discovery import group_options
 from raft_actors.cluster.caller.group import (
     MemberStatus,
@@ -76,8 +75,6 @@ class Findings:
     runs: bool = False
     knows_data_dir: bool = True
     """False if the keeper, which reports `data_dir`, does not answer."""
-    runs_installed_code: bool = False
-    """Whether running members depend on the version that is installed on the nodes."""
     data_dir: str | None = None
     nodes: list[dict[str, Any]] = field(default_factory=list)
     members: list[dict[str, Any]] = field(default_factory=list)
@@ -156,7 +153,6 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
             "their data_dir is unknown; see `ray status`, and run `raft-kv start` if the keeper is gone"
         )
         return
-    found.runs_installed_code = not options.get("has_own_packages")
     found.data_dir = options["data_dir"]
 
 
@@ -184,26 +180,19 @@ def _examine_nodes(found: Findings, reports: Sequence[NodeReport], timeout_s: fl
             except RayError as failure:
                 problem = f"the checks could not run on this node ({type(failure).__name__}); see `ray status`"
         found.nodes.append(row)
-        found.problems.extend(node_problems(report.node, row, problem, version_matters=found.runs_installed_code))
+        found.problems.extend(node_problems(report.node, row, problem))
 
 
-def node_problems(
-    node: RayNode, row: dict[str, Any], problem: str | None, *, version_matters: bool = True
-) -> list[str]:
+def node_problems(node: RayNode, row: dict[str, Any], problem: str | None) -> list[str]:
     problems = [] if problem is None else [problem]
     problems.extend(row[kind] for kind in ("system_problem", "data_problem") if row.get(kind))
-    if version_matters and row.get("raft_actors", __version__) != __version__:
-        problems.append(
-            f"raft-actors {row['raft_actors']} is installed there, but {__version__} here; install the same version "
-            "on all nodes"
-        )
     return [f"node {node.address}: {sentence}" for sentence in problems]
 
 
 def inspect_node(data_dir: str | None) -> dict[str, Any]:
     """Runs on a node. Returns its versions and the fsync latency at its data root."""
-    row: dict[str, Any] = {"python": platform.python_version(), "raft_actors": __version__}
-    for name in LIBRARIES:
+    row: dict[str, Any] = {"python": platform.python_version()}
+    for name in ("raft_actors", *LIBRARIES):
         row[name] = None
         with suppress(importlib.metadata.PackageNotFoundError):  # a package in `py_modules` has no version
             row[name] = importlib.metadata.version(name)

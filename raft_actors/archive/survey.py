@@ -206,7 +206,7 @@ class Survey:
             f"owner {best.generation.number}, with restore_point= (--restore-point)"
         )
         if best is not None and best.name in self.own.rollbacks:
-            advice += " and restore_again=True (--again)"
+            advice += " and, this once, restore_again=True (--again)"
         return ArchiveDamaged(
             f"the archive at {self.uri} cannot be restored, because {' and '.join(map(str, flaws))}; {advice}",
             name=flaws[0].name,

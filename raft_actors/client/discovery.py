@@ -16,7 +16,7 @@ from raft_actors._version import __version__
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.errors import IncompatibleVersion, RecorderUnreachable, UnknownGroup
 from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of
-from raft_actors.network.names import faults_name, keeper_name
+from raft_actors.network.names import faults_name, keeper_name, shell_command
 
 KEEPERS_MAX: Final = 64
 POLL_S: Final = 0.05
@@ -50,9 +50,6 @@ class RunningOptions(TypedDict, total=False):
     version: str
     recorded: bool
     """Whether the group's recorder has appeared or is no longer expected. Only the keeper sets this key."""
-    has_own_packages: bool
-    """Whether the members' runtime environment brings packages, so that those on the nodes may not matter. Only the
-    keeper sets this key."""
     likely_leader: int | None
     """The member that was the leader at the keeper's last check. Only the keeper sets this key."""
 
@@ -109,9 +106,14 @@ def check_version(group: str, version: str) -> None:
     """Raises `IncompatibleVersion` unless the group's `version` of raft-actors equals the version in this process."""
     if version != __version__:
         raise IncompatibleVersion(
-            f"group {group!r} runs raft-actors {version}, this process has {__version__}: use the same "
-            "version everywhere; to upgrade the store, run `raft-kv shutdown` with the old version, then `raft-kv "
-            "start --must-exist` with the new one, which resumes the same data"
+            f"group {group!r} runs raft-actors {version}, this process has {__version__}: install {version} for this "
+            f"process, or upgrade the store. If {__version__} is the next release, the steps are: (1) stop the "
+            "programs that use the store, and end its durable actors with ray.kill, because they keep their release; "
+            f"(2) with {version}, run {shell_command(group, 'shutdown')}; (3) install {__version__} for all programs "
+            "that use the store; (4) repeat the store's usual start, with the same name, data_dir, storage_path and "
+            "other options, but without restore_point, and add must_exist=True (--must-exist); (5) create the durable "
+            "actors again, with the same namespace and name or the same key=; an actor with neither begins empty. To "
+            "skip releases or to go back, see the page Upgrade in the manual"
         )
 
 

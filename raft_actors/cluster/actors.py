@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
+import pickle
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ from ray.exceptions import ActorDiedError, RayError, RuntimeEnvSetupError
 
 from raft_actors.application.actor import ServerRow, application_actor_options
 from raft_actors.application.settings import HostLimits
+from raft_actors.cluster import release
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.memory import memory_kill
 from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_variables, pin_in_words, state_of
@@ -93,20 +95,26 @@ def from_fragments(actor_class: type[Any]) -> type[Any]:
 
     Ray unpickles an actor's class in every process that looks up the actor (findings/ray-get-actor-imports.sh). So the
     proxy refers to no module of this package: it holds `actor_class` as bytes, which only the actor's own process
-    loads.
+    loads. Before that, the constructor calls `install`, which provides the group's release (release.py).
     """
     code = cloudpickle.dumps(actor_class)
 
-    def __init__(self: Any, *fragments: bytes) -> None:
-        loaded = cloudpickle.loads(code)
+    def __init__(self: Any, *fragments: bytes, install: Callable[[], None] = lambda: None) -> None:
+        install()
+        loaded = pickle.loads(code)
         self.__class__ = type(loaded.__name__, (loaded, type(self)), {})
-        loaded.__init__(self, *cloudpickle.loads(b"".join(fragments)))
+        loaded.__init__(self, *pickle.loads(b"".join(fragments)))
 
     methods = inspect.getmembers(actor_class, inspect.isfunction)
     public = {name: _forwarding(name, method) for name, method in methods if not name.startswith("_")}
     # Ray prefixes an actor's log lines with its repr only if the proxy defines one. The loaded class overrides it.
     own = {"__init__": __init__, "__repr__": lambda self: type(self).__name__}
     return type(actor_class.__name__, (), public | own)
+
+
+def create_proxy(actor_class: Any, release_key: str, arguments: bytes) -> Any:
+    """Creates an actor of a `from_fragments` class. Each of its processes runs this release, whatever its node has."""
+    return actor_class.remote(*in_fragments(arguments), install=release.installer(release_key, owns_process=True))
 
 
 def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -396,7 +404,7 @@ class Actors:
                 archive=self.archive,
             )
             actor_options = {**peer_actor_options(peer), **own_variables(**self._priority), **pin}
-            pair.peer = _created(RAFT_PEER, actor_options, peer_options)
+            pair.peer = _created(RAFT_PEER, actor_options, options.release_key, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:
             actor_options = {
@@ -405,7 +413,9 @@ class Actors:
                 **pin,
             }
             limits = HostLimits(proposal_bytes_max=options.config.proposal_bytes_max)
-            pair.server = _created(self._application, actor_options, group, member_id, options.machine, limits)
+            pair.server = _created(
+                self._application, actor_options, options.release_key, group, member_id, options.machine, limits
+            )
             self.crashes.created(server, pair.server)
 
     def evacuate(self, going: Collection[MemberId], successors: Sequence[DirectoryId]) -> None:
@@ -444,8 +454,8 @@ def _end_all(actors: dict[Any, ActorState]) -> None:
     actors.clear()
 
 
-def _created(actor_class: Any, options: dict[str, Any], *arguments: Any) -> Any:
+def _created(actor_class: Any, options: dict[str, Any], release_key: str, *arguments: Any) -> Any:
     """Creates the actor, or finds it if a previous keeper has just created it."""
     made = actor_class.options(**options)
-    actor, _ = create_or_find(options["name"], lambda: made.remote(*in_fragments(packed(*arguments))))
+    actor, _ = create_or_find(options["name"], lambda: create_proxy(made, release_key, packed(*arguments)))
     return actor

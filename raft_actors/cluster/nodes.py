@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -18,6 +19,7 @@ import ray
 import ray.util
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raft_actors._version import __version__
 from raft_actors.cluster.packages import supply, with_packages
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.errors import RaftActorsError, StorageFailed
@@ -49,7 +51,6 @@ T = TypeVar("T")
 PROBE_TIMEOUT_S: Final = 20.0
 NOT_READ: Final = "the member's data directory was not read within"
 """The start of the message for a directory that could not be read in time. Such a directory may well be intact."""
-NO_MODULE: Final = "No module named"
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
 MARKET_TYPE_LABEL: Final = "ray.io/market-type"
@@ -247,12 +248,12 @@ def survey(
 ) -> list[NodeReport]:
     """Probes these nodes in parallel. A node that times out or is draining is reported with `problem`.
 
-    A node that lacks one of our packages is probed again with this process's files, which later tasks and actors get
-    too.
+    A node that lacks one of our packages, or has another release, is probed again with this process's files, which
+    later tasks and actors get too.
     """
     deadline_s = time.monotonic() + timeout_s
     reports = _probe_all(nodes, data_dir, group, timeout_s)
-    lacking = [report.node for report in reports if report.has_raised and NO_MODULE in (report.problem or "")]
+    lacking = [report.node for report in reports if report.has_raised]
     if lacking and supply([node.node_id for node in lacking], max(0.0, deadline_s - time.monotonic())):
         again = _probe_all(lacking, data_dir, group, max(0.0, deadline_s - time.monotonic()))
         by_node = {report.node.node_id: report for report in (*reports, *again)}
@@ -285,6 +286,9 @@ def _probe_all(nodes: Sequence[RayNode], data_dir: str | None, group: str, timeo
 @TASK
 def _probe(node: RayNode, data_dir: str | None, group: str) -> NodeReport:
     """Runs on the node and lists the group's directories there. Changes nothing."""
+    # Ray sends this function with the caller's constants, whereas a module is imported on the node.
+    if (installed := sys.modules["raft_actors"].__version__) != __version__:
+        raise ImportError(f"raft-actors {installed} is installed there, and {__version__} is needed")
     group_path = _group_path(data_dir, group)
     seen = NodeReport(
         node=node, found=(), problem=None, group_path=group_path, ephemeral_scope=ephemeral_scope(group_path)

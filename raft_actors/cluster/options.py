@@ -216,6 +216,8 @@ class GroupOptions:
     expected: Mapping[str, Any] = field(default_factory=dict)
     """The `IN_THE_LOG` options that the caller passed explicitly. Existing data with other values is not resumed."""
     version: str = __version__
+    release_key: str = ""
+    """Names the files of this version on Ray's head (release.py). Set when the keeper is created."""
 
     def __post_init__(self) -> None:
         for option in fields(self):

@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import ray
@@ -260,11 +261,22 @@ def _supplied(connection_name: str | None) -> set[Package]:
     return set()
 
 
+_own_folders: Final[dict[str | None, Callable[[], Path]]] = {}
+
+
+def supply_from(folder: Callable[[], Path]) -> None:
+    """Makes `supply` send raft-actors from this folder on this connection to Ray. A keeper cannot send its node's
+    installation, which somebody may have upgraded since the keeper began."""
+    _own_folders[connection()] = folder
+
+
 def supply(node_ids: Sequence[str], timeout_s: float) -> bool:
     """Inspects these nodes, and makes `with_packages` add whatever raft-actors needs there. Returns whether
     `with_packages` adds more than before."""
     supplied = _supplied(connection())
     missing, _ = _missing(packages_of(for_buckets=True), node_ids, {}, timeout_s)
+    if (folder := _own_folders.get(connection())) is not None:
+        missing = [each._replace(path=str(folder())) if each.name == OURS else each for each in missing]
     if not any(package.name not in FOR_BUCKETS for package in missing) or supplied.issuperset(missing):
         return False
     LOG.info("sending %s to the nodes that lack them", ", ".join(package.name for package in missing))

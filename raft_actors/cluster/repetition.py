@@ -80,4 +80,9 @@ def runs_already(options: GroupOptions) -> ConfigError:
 
 
 def _how_to_go_back(options: GroupOptions) -> str:
-    return f"run {shell_command(options.group, 'shutdown')}, and repeat this start with restore_again=True (--again)"
+    """Names only the command: `restore_again=True` in a job's code would discard the job's writes at each retry."""
+    shutdown, start = (
+        shell_command(options.group, words)
+        for words in ("shutdown", f"start --restore-point {options.own_point} --again")
+    )
+    return f"run {shutdown}, and then {start} with the store's --storage-path and other options"

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import cache
 from importlib.metadata import packages_distributions
 from typing import Any, Final
@@ -25,7 +26,9 @@ import msgpack
 import ray
 
 from raft_actors.client.timeouts import USE_DEFAULT
+from raft_actors.cluster import release
 from raft_actors.cluster.actors import (
+    create_proxy,
     from_fragments,
     packed,
 )
@@ -45,7 +48,6 @@ from raft_actors.network.actors import (
     create_or_find,
     find_actor,
     get,
-    in_fragments,
     inherited_environment,
 )
 from raft_actors.network.head import note_change
@@ -81,7 +83,8 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
     archives = [each.storage_path for each in (options.archive, options.restore_from) if each is not None]
     for_buckets = any("://" in path and not path.startswith("file:") for path in archives)
     packages = packages_of(options.machine, options.open_storage, for_buckets=for_buckets)
-    arguments = options.group, packed(options), options.runtime_env, packages
+    key = release.upload()
+    arguments = options.group, key, packed(replace(options, release_key=key)), options.runtime_env, packages
     with _reporting(options.group, phases) as report:
         if inherited_environment():
             note_change()
@@ -147,6 +150,7 @@ def could_not_be_made(group: str, why: str) -> StartFailed:
 
 def _created(
     group: str,
+    release_key: str,
     options: bytes,
     runtime_env: dict[str, Any] | None,
     packages: list[Package],
@@ -158,7 +162,7 @@ def _created(
     actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
     actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
     keeper, was_made = create_or_find(
-        keeper_name(group), lambda: RAY_KEEPER.options(**actor_options).remote(*in_fragments(options))
+        keeper_name(group), lambda: create_proxy(RAY_KEEPER.options(**actor_options), release_key, options)
     )
     return keeper, was_made, sent if was_made else []
 
@@ -216,7 +220,7 @@ def _create_in_helper_process(
 
 def main() -> None:
     """Runs the helper process: reads a request from stdin, and writes its progress and its result to stdout."""
-    address, at_s, is_default, (group, options, runtime_env, packages) = msgpack.unpackb(sys.stdin.buffer.read())
+    address, at_s, is_default, (group, key, options, runtime_env, packages) = msgpack.unpackb(sys.stdin.buffer.read())
     deadline = Deadline(USE_DEFAULT if is_default else None)
     deadline.at_s = at_s  # all processes of a machine share the monotonic clock
 
@@ -228,7 +232,7 @@ def main() -> None:
     ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR")
     try:
         keeper, was_made, sent = _created(
-            group, options, runtime_env, [Package(*each) for each in packages], deadline, report
+            group, key, options, runtime_env, [Package(*each) for each in packages], deadline, report
         )
     except StartTimeout as timeout:
         _send(timeout=str(timeout))

@@ -26,6 +26,7 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors.client.discovery import RunningOptions
+from raft_actors.cluster import release
 from raft_actors.cluster.actors import (
     kill_if_node_is_gone,
 )
@@ -35,12 +36,12 @@ from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.supervisor import STOP_TIMEOUT_S, Supervisor
 from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.packages import OURS, supply_from
 from raft_actors.cluster.repetition import origin_in
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import (
     detached,
     find_actor,
-    inherited_environment,
 )
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
@@ -56,8 +57,9 @@ class Keeper(Supervisor):
 
     def __init__(self, options: GroupOptions) -> None:
         set_up_logging()
+        supply_from(lambda: release.unpacker(options.release_key)() / OURS / OURS)
         super().__init__(options, ray_ports(options))
-        self._relays = Relays(options.group)
+        self._relays = Relays(options.group, options.release_key)
         self._stopped_again = threading.Event()
         self._recorded = False
         """Whether a recorder has been seen. The caller of `start` creates the recorder after the first write."""
@@ -79,7 +81,6 @@ class Keeper(Supervisor):
         if state.configuration is not None:
             public["members"] = len(state.configuration.slots())
         public["settings"] = None if state.settings is None else state.settings.hex()
-        public["has_own_packages"] = bool(inherited_environment().keys() - {"env_vars"})
         public["origin"] = origin_in(state.configuration)
         public["likely_leader"] = self._reconciler.leader
         # True means that nobody should wait for the recorder any longer: it exists, or is no longer expected.

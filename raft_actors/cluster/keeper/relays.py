@@ -15,13 +15,16 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from raft_actors.cluster.actors import create_proxy, from_fragments, packed
 from raft_actors.cluster.packages import with_packages
 from raft_actors.network.actors import begin, normal_priority, with_variables
 from raft_actors.network.head import ask_head
 from raft_actors.process import niceness
 from raft_actors.relay.actor import Relay
 
-RELAY: Final[Any] = ray.remote(num_cpus=0, max_restarts=0, max_pending_calls=64, enable_task_events=False)(Relay)
+RELAY: Final[Any] = ray.remote(num_cpus=0, max_restarts=0, max_pending_calls=64, enable_task_events=False)(
+    from_fragments(Relay)
+)
 
 IDLE_S: Final = 30.0
 """A relay exits after this many seconds without a call, so that the autoscaler can remove its node."""
@@ -37,8 +40,8 @@ class _Running(NamedTuple):
 class Relays:
     """At most one relay on each node. Thread-safe."""
 
-    def __init__(self, group: str, idle_s: float = IDLE_S) -> None:
-        self._group = group
+    def __init__(self, group: str, release_key: str, idle_s: float = IDLE_S) -> None:
+        self._group, self._release_key = group, release_key
         self._idle_s = idle_s
         self._priority = normal_priority() if niceness() > 0 else {}
         self._lock = threading.Lock()
@@ -51,7 +54,9 @@ class Relays:
             if node_id not in self._by_node:
                 there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
                 made = RELAY.options(scheduling_strategy=there, **with_packages(with_variables(self._priority)))
-                actor = ask_head(lambda: made.remote(self._group, self._idle_s), once=True)
+                actor = ask_head(
+                    lambda: create_proxy(made, self._release_key, packed(self._group, self._idle_s)), once=True
+                )
                 self._by_node[node_id] = _Running(actor, actor.run.remote())
             begin(self._by_node[node_id].actor, "serve", server)
 

@@ -6,8 +6,9 @@ because they name the old members. So these functions collect the values for the
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable
-from contextlib import suppress
+from typing import Final
 
 from raft_actors.archive.bucket import Bucket
 from raft_actors.archive.reading import OnProgress, PointReader
@@ -18,6 +19,8 @@ from raft_actors.cluster.repetition import origin_in
 from raft_actors.core.entries import Configuration
 from raft_actors.errors import ArchiveDamaged
 from raft_actors.storage.restoring import RestoreSource
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
 
 
 def with_inheritance(
@@ -45,8 +48,14 @@ async def newest_configurations(bucket: Bucket, found: Survey, on_progress: OnPr
     configurations: list[Configuration] = []
     if (point := found.best()) is not None:
         reader = PointReader(bucket, found, point, on_progress)
-        with suppress(ArchiveDamaged):  # such damage may be the very reason for restoring an older state
+        try:
             configurations.append((await reader.header()).meta.configuration)
             async for entries in reader.entries():
                 configurations += [entry.payload for entry in entries if isinstance(entry.payload, Configuration)]
+        except ArchiveDamaged as damage:  # which may be the very reason for restoring an older state
+            LOG.warning(
+                "%s in %s is damaged, so the latest change of replace_after_s or recover_after_s may be lost: "
+                "`raft-kv status` shows the values in force",
+                *(damage.details["name"], found.uri),
+            )
     return configurations

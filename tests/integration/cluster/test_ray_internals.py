@@ -87,6 +87,7 @@ def connect_command_line(address: str) -> None:
 
 USES: dict[internals.Ability, Callable[[], object]] = {
     internals.DRAINS: nodes.live_nodes,
+    internals.LOG_FILES: internals.stderr_path,
     internals.HEAD_NODE: nodes.live_nodes,
     internals.UPLOADS: lambda: packages._upload(packages.packages_of(for_buckets=False)),
     internals.JOB_VARIABLES: lambda: internals.without_runtime_env({}),

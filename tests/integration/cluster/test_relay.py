@@ -18,6 +18,7 @@ import ray
 from raft_actors import kv
 from raft_actors.client import ray_servers
 from raft_actors.client.relay_route import BUSY_PROCESSES_MIN
+from raft_actors.cluster import release
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.doctor import examine
@@ -159,7 +160,7 @@ def test_a_burst_of_callers_returns_to_its_relay_after_the_leaders_death(group_n
 
 def test_a_relay_without_calls_exits(group_name: str, data_dir: str) -> None:
     kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST)).close()
-    relays = Relays(group_name, idle_s=1.0)
+    relays = Relays(group_name, release.upload(), idle_s=1.0)
 
     def start() -> psutil.Process | None:
         relays.start(this_node_id(), server_of(group_name))

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import math
+import re
 import shutil
 import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -156,5 +159,63 @@ def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_nam
         with kv.start(group_name, restore_point=before, **options) as store:
             assert (store.began, store.get("k")) == ("restored", "before")
             assert store.put("k", "staging") > version + 2**32
-            assert kv.start(group_name, **options).began == "running"
+            assert kv.start(group_name, restore_point=before, **options).began == "running"
+            with pytest.raises(ConfigError, match="restore_from never replaces data"):
+                kv.start(group_name, **options)
         assert {method for method, _, _ in view.requests} == {"GET"}
+
+
+def test_a_repeated_point_keeps_the_writes_and_a_restore_keeps_the_settings(
+    group_name: str, data_dir: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    shell, path = Shell(group_name), str(tmp_path / "archive")
+    start = partial(kv.start, group_name, members=1, data_dir=data_dir, storage_path=path, start_timeout_s=PATIENCE_S)
+    with start(config=CONFIG) as store:
+        store.flush(timeout_s=PATIENCE_S)
+        point = datetime.now(UTC)
+        store.put("k", "accident", timeout_s=PATIENCE_S)
+    start(recover_after_s=60, replace_after_s=math.inf).close()
+    with pytest.raises(ConfigError, match="a running group never goes back"):
+        start(restore_point=point)
+    kv.shutdown(group_name)
+
+    with start(restore_point=point, config=CONFIG) as store:
+        assert store.get("k", timeout_s=PATIENCE_S) is None
+        store.put("k", "first attempt", timeout_s=PATIENCE_S)
+    assert "--replace-after inf --recover-after 60" in shell.run("status").stderr
+    kv.shutdown(group_name, delete_data=True)
+
+    start(recover_after_s=90, config=CONFIG).close()
+    with start(restore_point=point) as store:
+        assert store.get("k", timeout_s=PATIENCE_S) == "first attempt"
+    (warning,) = (each for each in caplog.messages if "has already gone back" in each)
+    shut_down, go_back = (each.split() for each in re.findall(rf"`raft-kv --name {group_name} (.*?)`", warning))
+    shell.out(*shut_down)
+    shell.out(*go_back, "--storage-path", path, "--data-dir", data_dir)
+    with kv.connect(group_name) as store:
+        assert store.get("k", timeout_s=PATIENCE_S) is None
+    assert kv.status(group_name).settings.items() >= {("recover_after_s", 90), ("replace_after_s", math.inf)}
+
+
+@pytest.mark.slow_cluster
+def test_monday_is_restored_after_tuesday_by_following_the_error(
+    group_name: str, data_dir: str, tmp_path: Path
+) -> None:
+    start = partial(kv.start, group_name, members=1, data_dir=data_dir, config=CONFIG, start_timeout_s=PATIENCE_S)
+    days, own = {}, str(tmp_path / "own")
+    with start(storage_path=tmp_path / "source") as store:
+        for day in ("Monday", "Tuesday"):
+            store.put("day", day, timeout_s=PATIENCE_S)
+            store.flush(timeout_s=PATIENCE_S)
+            days[day] = {"storage_path": own, "restore_from": tmp_path / "source", "restore_point": datetime.now(UTC)}
+    kv.shutdown(group_name, delete_data=True)
+    start(**days["Tuesday"]).close()
+    for delete_data in (True, False):  # the origin is in the store's own archive, and then on the disks again
+        kv.shutdown(group_name, delete_data=delete_data)
+        with pytest.raises(ConfigError, match=r"start it without restore_from.*delete_data=True.*kv.delete_archive"):
+            start(**days["Monday"])
+        start(storage_path=own).close()
+    kv.shutdown(group_name, delete_data=True)
+    kv.delete_archive(group_name, own)
+    with start(**days["Monday"]) as store:
+        assert store.get("day", timeout_s=PATIENCE_S) == "Monday"

@@ -22,6 +22,9 @@ from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
 from raft_actors.kv.config import Limits
+from raft_actors.network.actors import find_actor
+from raft_actors.network.names import keeper_name, peer_name
+from raft_actors.network.ray_internals import stderr_path
 from raft_actors.storage import records
 from raft_actors.storage.wal import FileStorage
 from tests.support import error_cases
@@ -77,6 +80,12 @@ class TestStartingARunningStore:
         with kv.start(running, members=1, data_dir=module_data_dir, config=CONFIG) as store:
             assert store.get("here") == "first"
 
+    def test_rafts_log_is_in_a_file_that_ray_does_not_show_to_the_driver(self, running: str) -> None:
+        for name, line in ((keeper_name(running), "created, with"), (peer_name(running, 0), "role=leader")):
+            shown = Path(ray.get(find_actor(name).__ray_call__.remote(lambda _: stderr_path()), timeout=PATIENCE_S))
+            assert f"group={running}" not in shown.read_text()
+            assert line in shown.with_suffix(".raft.log").read_text()
+
     def test_each_option_that_differs_is_listed(self, running: str) -> None:
         with error_cases.OPTIONS_DIFFER.raises() as rejection:
             kv.start(
@@ -99,7 +108,7 @@ class TestStartingARunningStore:
             monkeypatch.setattr(f"raft_actors.{module}.__version__", "99.0")
         monkeypatch.setattr("raft_actors.client.discovery._answers", {})  # this process has had another version
         for call in (kv.start, kv.connect, kv.status):
-            with pytest.raises(raft_actors.IncompatibleVersion, match=r"this process has 99\.0.*raft-kv shutdown"):
+            with pytest.raises(raft_actors.IncompatibleVersion, match=r"this process has 99\.0.*running shutdown"):
                 call(running)
         monkeypatch.undo()
 

@@ -442,7 +442,13 @@ class Cluster:
             retain_s=world.options.retain_s,
             retain_bytes_max=world.options.retain_bytes_max,
         )
-        options = _options(archive, take_over=take_over, restore_point=point, recover_after_s=recover_after_s)
+        options = _options(
+            archive,
+            take_over=take_over,
+            restore_point=point,
+            restore_again=point is not None,
+            recover_after_s=recover_after_s,
+        )
         if (has_started := await self._start(options, recovers=recovers)) and (point or recovers):
             self.note("start: chosen point" if point else "start: recovery")
         return has_started

@@ -53,13 +53,11 @@ class TestProblems:
     def test_a_directory_is_not_called_deleted_if_its_node_could_not_be_searched(self) -> None:
         assert member_problems(HEALTHY | {"data": None}, searched=False) == []
 
-    def test_a_nodes_version_is_ignored_if_members_ship_their_own_code(self) -> None:
-        assert node_problems(NODE, {"raft_actors": "0.0.9"}, None, version_matters=False) == []
+    def test_a_nodes_version_is_ignored_because_members_bring_their_own_release(self) -> None:
+        assert node_problems(NODE, {"raft_actors": "0.0.9"}, None) == []
 
-    def test_another_version_or_an_unusable_data_directory_is_a_problem(self) -> None:
+    def test_an_unusable_data_directory_is_a_problem(self) -> None:
         assert node_problems(NODE, {}, None) == []
-        (version,) = node_problems(NODE, {"raft_actors": "0.0.9"}, None)
-        assert version.startswith("node 10.0.0.1: raft-actors 0.0.9 is installed there, but ")
         assert node_problems(NODE, {"data_problem": "full"}, "it did not answer") == [
             "node 10.0.0.1: it did not answer",
             "node 10.0.0.1: full",

@@ -265,7 +265,12 @@ class TestRestoreFrom:
         before = site.holds()
         assert production.flush(1)
         site.path.now_s += DEAD_S
-        retry = self.start(site, "retry", restore_point="1-1-abcdef", **archive)
+        objects = dict(site.path.bucket.objects)
+        for path, point in (("/production", "1-1-abcdef"), ("/another", None)):
+            with pytest.raises(ConfigError, match="created from /production at newest, and restore_from never"):
+                site.start("other", restore_from=ArchiveOptions(storage_path=path), restore_point=point, **archive)
+        assert site.path.bucket.objects == objects
+        retry = self.start(site, "retry", **archive)
         assert (retry.restored, site.holds()) == (None, before)
         assert ["was not read" in str(each.warnings) for each in (start, retry)] == [False, True]
 

@@ -4,6 +4,7 @@ each argument is checked, converted and passed on. No group is started."""
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta, timezone
@@ -16,7 +17,12 @@ import pytest
 import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.caller.arguments import archive_options, binding_arguments, options_of_running
+from raft_actors.cluster.caller.lifecycle import _check_options
+from raft_actors.cluster.caller.unused_arguments import unused_code, unused_placement, unused_requests
+from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, ONE_START, PARAMETERS, GroupOptions
+from raft_actors.cluster.repetition import ORIGIN_BYTES_MAX, requested_origin
+from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.errors import ConfigError
 from raft_actors.kv.admin import A_STORE, store_options
 from raft_actors.kv.cli.main import start as start_command
@@ -88,7 +94,7 @@ def test_changeable_options_are_optional_floats_because_the_log_stores_floats() 
 @each_start
 def test_every_argument_reaches_the_keeper(start: Callable[..., Any]) -> None:
     options, binding = intercept(start, **EXAMPLES)
-    assert {name: options.request()[name] for name in PARAMETERS} == EXAMPLES
+    assert {name: options.request()[name] for name in PARAMETERS} == EXAMPLES | {"restore_again": False}
     assert binding == EXAMPLES.keys() - ONE_START
 
 
@@ -98,8 +104,55 @@ def test_start_without_arguments_uses_the_defaults_and_attaches_to_any_group(sta
     assert (options.members, binding) == (3, set())
 
 
-def test_running_group_must_match_a_restore_point_of_its_own_archive() -> None:
-    assert intercept(kv.start, storage_path="/archive", restore_point="newest")[1] == {"storage_path", "restore_point"}
+@each_start
+def test_restore_again_needs_a_point_of_the_groups_own_archive(start: Callable[..., Any]) -> None:
+    given = {"storage_path": "/archive", "restore_again": True}
+    assert intercept(start, **given, restore_point="1-1-abcdef")[0].restore_again
+    for others in ({}, {"restore_point": "1-1-abcdef", "restore_from": "/another"}):
+        with pytest.raises(ConfigError, match="restore_again"):
+            intercept(start, **given, **others)
+
+
+@each_start
+@pytest.mark.parametrize(
+    "name", sorted({*PARAMETERS} - {*DYNAMIC_SETTINGS, "must_exist", "restore_again"} - {*ARCHIVE_SETTINGS})
+)
+def test_a_running_group_ignores_no_argument_in_silence(start: Callable[..., Any], name: str) -> None:
+    """The changeable settings are applied instead, and a running group fulfils `must_exist`."""
+    usual = {"storage_path": "s3://bucket/other", "members": 1 if name == "placement" else 3}
+    running = intercept(start, **usual)[0].public()
+    options, binding = intercept(start, **usual | {name: EXAMPLES[name]})
+    try:
+        _check_options(options, {each: options.public()[each] for each in binding}, running)
+        said = str(unused_requests(options, running, list, was_running=True))
+    except ConfigError as rejection:
+        said = str(rejection)
+    assert name in said
+
+
+def test_other_code_than_the_running_groups_is_named() -> None:
+    options, binding = intercept(raft_actors.start, storage=open, allow_unsafe_data_dir=True)
+    assert binding == {"allow_unsafe_data_dir"}
+    assert list(unused_code(options, options.public())) == []
+    warnings = unused_code(options, with_archive().public())
+    assert [each.split()[0] for each in warnings] == ["state_machine=object", "storage=open"]
+
+
+def test_a_placement_that_the_resumed_members_do_not_follow_is_named() -> None:
+    nodes = [RayNode(node_id=name, address=name, labels={"rack": name}) for name in "abc"]
+    racks = [{"rack": "a"}, {"rack": "b"}]
+    assert unused_placement(racks, {0: "a", 1: "b", 2: None}, nodes) is None
+    assert "not applied to member 1" in unused_placement(racks, {0: "a", 1: "c"}, nodes)
+
+
+def test_an_origin_is_the_same_for_each_spelling_and_fits_into_the_log() -> None:
+    def origin(path: str) -> str | None:
+        return requested_origin(with_archive(restore_from=path))
+
+    assert {*map(origin, ("/x", "/x/", "/x/g", "file:///x/g/"))} == {"/x at newest"}
+    first, second = (origin(f"/{name}/{'é' * 900}") for name in "ab")
+    assert first != second
+    assert len(json.dumps(first)) <= ORIGIN_BYTES_MAX
 
 
 def test_recovery_keeps_every_option_but_the_requests_of_the_first_start() -> None:

@@ -7,14 +7,18 @@ import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import xxhash
 
 from raft_actors._version import __version__
-from raft_actors.cluster import packages
+from raft_actors.client.timeouts import USE_DEFAULT
+from raft_actors.cluster import deadline, packages
+from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of, supply, with_packages
+from raft_actors.errors import StartTimeout
 
 OURS, XXHASH = Package("raft_actors", "/r", None), Package("xxhash", "/x", "xxhash==4.1.0")
 missing_here = packages._missing_here._function
@@ -27,6 +31,8 @@ class Nodes:
     lacks: dict[str, list[str]] = field(default_factory=dict)
     without_pip: Sequence[str] = ()
     tasks: int = 0
+    deadline: Deadline = field(default_factory=lambda: Deadline(USE_DEFAULT))
+    reports: list[str] = field(default_factory=list)
 
     def inspect(self, _: object, node_ids: Sequence[str], runtime_env: Mapping[str, Any]) -> dict[str, Any]:
         self.tasks += len(node_ids)
@@ -35,7 +41,7 @@ class Nodes:
         return {node: self.lacks[node] for node in node_ids}
 
     def environment(self, *wanted: Package, **runtime_env: Any) -> dict[str, Any]:
-        return environment_for_keeper(wanted, list(self.lacks), runtime_env, 60.0)[0]
+        return environment_for_keeper(wanted, list(self.lacks), runtime_env, self.deadline, self.reports.append)[0]
 
 
 @pytest.fixture
@@ -45,6 +51,7 @@ def nodes(monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     monkeypatch.setattr(packages, "slices", lambda _: ())
     monkeypatch.setattr(packages, "answers_of", lambda refs, _: refs)
     monkeypatch.setattr(packages, "answer_of", lambda ref, _: ref)
+    monkeypatch.setattr(packages, "wait_for_all", lambda refs, _: refs)
     monkeypatch.setattr("ray.cancel", lambda _: None)
     monkeypatch.setattr(packages, "_upload", lambda sent: [f"gcs://{each.name}" for each in sent])
     yield played
@@ -59,7 +66,10 @@ class TestTheKeepersEnvironment:
 
     def test_one_bare_worker_decides_and_our_package_never_comes_from_an_index(self, nodes: Nodes) -> None:
         nodes.lacks = {"head": [], "worker": ["raft_actors", "xxhash"]}
-        assert nodes.environment(OURS, XXHASH) == {"py_modules": ["gcs://raft_actors"], "pip": ["xxhash==4.1.0"]}
+        assert nodes.environment(OURS, XXHASH) == {
+            "py_modules": ["gcs://raft_actors"],
+            "pip": {"packages": ["xxhash==4.1.0"], "pip_install_options": packages.PIP_OPTIONS},
+        }
 
     def test_a_dependency_that_the_nodes_have_is_not_sent(self, nodes: Nodes) -> None:
         nodes.lacks = {"head": ["raft_actors"]}
@@ -75,6 +85,37 @@ class TestTheKeepersEnvironment:
             "uv": ["numpy"],
             "py_modules": ["gcs://raft_actors", "gcs://xxhash", "s3://mine.zip"],
         }
+
+
+class TestAnInstallationOfFiveMinutes:
+    @pytest.fixture(autouse=True)
+    def slow(self, nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+        def wait(refs: Any, timeout_s: float) -> Any:
+            self.now_s += min(300, timeout_s)
+            return refs if timeout_s >= 300 else ()
+
+        self.now_s = 0.0
+        monkeypatch.setattr(deadline, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        monkeypatch.setattr(packages, "wait_for_all", wait)
+        monkeypatch.setattr(packages, "answer_of", wait)
+        nodes.lacks, nodes.deadline = {"head": ["raft_actors", "xxhash"]}, Deadline(USE_DEFAULT)
+
+    @pytest.mark.parametrize("runtime_env", [{}, {"pip": ["torch"]}], ids=["ours", "the user's"])
+    def test_is_reported_and_costs_none_of_the_default_timeout(self, nodes: Nodes, runtime_env: Any) -> None:
+        assert "pip" in nodes.environment(OURS, XXHASH, **runtime_env)
+        assert (self.now_s, nodes.deadline.left_s) == (300, 60)
+        assert nodes.reports[0].endswith("on the nodes; waiting up to 600 s")
+
+    def test_ends_at_rays_limit(self, nodes: Nodes) -> None:
+        with pytest.raises(StartTimeout, match="still installing its runtime_env after 100 s"):
+            nodes.environment(OURS, uv=["torch"], config={"setup_timeout_seconds": 100})
+
+    def test_never_exceeds_a_timeout_that_the_caller_gave(self, nodes: Nodes) -> None:
+        nodes.deadline = Deadline(60)
+        assert "pip" not in nodes.environment(OURS, XXHASH)
+        with pytest.raises(StartTimeout, match="without start_timeout_s"):
+            nodes.environment(OURS, uv=["torch"])
+        assert self.now_s == 60
 
 
 class TestOtherTasks:

@@ -1,0 +1,118 @@
+"""Keeps this release's files on Ray's head, for nodes with another release or none (docs/internals/adr/0061).
+
+For example, a store runs 1.1.0, and next week's workers have an image with 1.1.1. A member on such a worker first calls
+an *installer*, which unpacks the files of 1.1.0 and puts them on `sys.path`. Durable actors do the same.
+
+The nested functions below are pickled by value. They must not refer to any function or class of raft-actors.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import importlib.util
+import io
+import os
+import re
+import sys
+import tempfile
+import zipfile
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import lru_cache
+from pathlib import Path
+
+import ray
+
+from raft_actors._version import __version__
+from raft_actors.cluster.packages import DEPENDENCIES, OURS, packages_of
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import connection
+
+
+def upload() -> str:
+    """Stores raft-actors and its dependencies on the head, unless the head has them already. Returns their key."""
+    return _upload(connection())
+
+
+@lru_cache(maxsize=1)
+def _upload(connection_name: str | None) -> str:
+    files = {
+        f"{package.name}/{file.relative_to(Path(package.path).parent)}": file.read_bytes()
+        for package in packages_of(for_buckets=False)
+        for file in _files_in(Path(package.path))
+    }
+    digest = hashlib.sha256()
+    for name, data in files.items():
+        digest.update(f"{name} {len(data)} ".encode() + data)
+    key = f"raft-actors-files-{digest.hexdigest()[:32]}"
+    if ray_internals.read_from_head(key) is None:
+        buffer = io.BytesIO()
+        with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
+            for name, data in files.items():
+                archive.writestr(name, data)
+        ray_internals.write_to_head(key, buffer.getvalue())
+    return key
+
+
+def _files_in(path: Path) -> Iterator[Path]:
+    if path.is_file():
+        yield path
+    elif path.is_dir() and path.name != "__pycache__":
+        for entry in sorted(path.iterdir()):
+            yield from _files_in(entry)
+
+
+def unpacker(key: str) -> Callable[[], Path]:
+    """Returns a function that unpacks the files once on its node. The package NAME is then at RESULT/NAME/NAME."""
+    download = ray_internals.head_reader(key)
+
+    def unpack() -> Path:
+        context = ray.get_runtime_context()
+        folder = Path(context.get_temp_dir(), context.get_session_name(), key)
+        if not folder.exists():
+            folder.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
+                zipfile.ZipFile(io.BytesIO(download())).extractall(Path(scratch, key))
+                with suppress(OSError):  # another process of this node was faster
+                    Path(scratch, key).rename(folder)
+        return folder
+
+    return unpack
+
+
+def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
+    """Returns a function that installs whatever its process lacks.
+
+    Ray may give an actor a process in which a task has imported the node's own release. The installer unloads that
+    release if no client of a store can be using it, which is certain if the caller `owns_process`.
+    """
+    unpack = unpacker(key)
+
+    def has_ours() -> bool:
+        is_actor = ray.get_runtime_context().get_actor_id() is not None
+        if OURS in sys.modules:
+            may_unload = is_actor and (owns_process or f"{OURS}.kv" not in sys.modules)
+            if not may_unload or sys.modules[OURS].__version__ == __version__:
+                return True
+            for name in [name for name in sys.modules if name.partition(".")[0] == OURS]:
+                del sys.modules[name]
+        if (spec := importlib.util.find_spec(OURS)) is None or spec.origin is None:
+            return False
+        if is_actor:  # the store would reject an actor of another release
+            with suppress(OSError):
+                return f'"{__version__}"' in Path(spec.origin).with_name("_version.py").read_text("utf-8")
+        return True
+
+    def is_too_old(name: str) -> bool:
+        metadata = importlib.import_module("importlib.metadata")
+        with suppress(metadata.PackageNotFoundError):
+            return tuple(map(int, re.findall(r"\d+", metadata.version(name)))) < DEPENDENCIES[name]
+        return False
+
+    def install() -> None:
+        missing = [name for name in DEPENDENCIES if importlib.util.find_spec(name) is None]
+        if not has_ours():
+            missing += [OURS, *filter(is_too_old, DEPENDENCIES)]
+        sys.path[:0] = [os.fspath(unpack() / name) for name in missing]
+
+    return install

@@ -1,0 +1,126 @@
+"""A group runs one release, whatever its nodes have, and can be upgraded by the steps in the error (ADR 61)."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import sysconfig
+import venv
+from pathlib import Path
+
+import pytest
+import ray
+
+from raft_actors import __version__
+from raft_actors.cluster import release
+from raft_actors.cluster.actors import create_proxy, from_fragments, packed
+from tests.support.cluster.bare_nodes import PREAMBLE, bare_cluster, reported
+from tests.support.cluster.world import PATIENCE_S
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1200)]
+
+COMMIT_OF_1_0_0 = "840eff2c"
+
+
+def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_cluster: None, tmp_path: Path) -> None:
+    (tmp_path / "raft_actors").mkdir()
+    for name in ("__init__.py", "_version.py"):
+        (tmp_path / "raft_actors" / name).write_text('__version__ = "0.0.1"')
+
+    class Member:
+        def loaded(self) -> tuple[str, str]:
+            return __import__("raft_actors").__version__, __import__("raft_actors").__file__
+
+    class OnAnotherImage(from_fragments(Member)):
+        def __init__(self, *fragments: bytes, **installer: object) -> None:
+            sys.path.insert(0, str(tmp_path))
+            sys.modules.pop("raft_actors", None)
+            __import__("raft_actors")
+            super().__init__(*fragments, **installer)
+
+    actor = create_proxy(ray.remote(num_cpus=0)(OnAnotherImage), release.upload(), packed())
+    version, file = ray.get(actor.loaded.remote(), timeout=PATIENCE_S)
+    assert (version, release.upload() in file) == (__version__, True)
+
+
+@pytest.fixture
+def old_python(tmp_path: Path, a_real_disk: None) -> Path:
+    """An environment like this one, but with release 1.0.0 from the repository's history."""
+    venv.create(tmp_path / "old", symlinks=True)
+    installed = Path(sysconfig.get_path("purelib"))
+    packages = tmp_path / "old" / installed.relative_to(sys.prefix)
+    for entry in installed.iterdir():
+        if "raft_actors" not in entry.name:
+            (packages / entry.name).symlink_to(entry)
+    command = ["git", "archive", COMMIT_OF_1_0_0, "raft_actors", "kv", "analysis"]
+    subprocess.run(
+        ["tar", "-x"], cwd=packages, input=subprocess.check_output(command, cwd=Path(__file__).parents[3]), check=True
+    )
+    return tmp_path / "old" / "bin" / "python"
+
+
+DEFINITIONS = """
+from raft_actors.cluster.caller.lifecycle import member_rows
+
+@ray.remote(max_restarts=-1, max_task_retries=-1, num_cpus=0)
+@kv.durable(store="prod")
+class Counter:
+    def __init__(self):
+        self.n = 0
+    def add(self):
+        self.n += 1
+        return self.n
+
+def start(**more):
+    return kv.start("prod", members=1, data_dir="$RAFT_ACTORS_HOME/data", start_timeout_s=None, **more)
+
+def count():
+    return ray.get(Counter.options(name="counter", namespace="app", lifetime="detached").remote().add.remote())
+
+def versions():
+    return [[row.peer["node"], row.peer["version"]] for row in member_rows("prod", 60) if row.peer and row.server]
+"""
+REJECTED = """
+try:
+    start()
+except kv.IncompatibleVersion as error:
+    report(error=str(error))
+ray.kill(ray.get_actor("counter", namespace="app"))
+"""
+ON_THE_NEW_NODE = """
+kv.membership("prod").add(node="rack=a", timeout_s=None)
+report(added=versions())
+before = kv.status("prod", timeout_s=60).members[1].pid
+psutil.Process(before).kill()
+while kv.status("prod").members[1].pid in (before, None):
+    pass
+report(restarted=versions())
+"""
+
+
+@pytest.mark.slow_cluster
+def test_a_later_worker_with_another_release_runs_the_groups_release(tmp_path: Path, old_python: Path) -> None:
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", sys.executable)
+        cluster.run(DEFINITIONS + "start()")
+        cluster.add("a", old_python)
+        both = [["127.0.0.10", __version__], ["127.0.0.11", __version__]]
+        assert cluster.run(DEFINITIONS + ON_THE_NEW_NODE) == {"added": both, "restarted": both}
+
+
+@pytest.mark.slow_cluster
+def test_the_errors_steps_upgrade_a_store_and_a_durable_actor_from_1_0_0(tmp_path: Path, old_python: Path) -> None:
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", old_python)
+        start = f"storage_path={str(tmp_path / 'archive')!r}"
+        script = f"start({start}, replace_after_s=77).put('k', 1, timeout_s=None); report(n=count(), v=versions())"
+        output = cluster.command(old_python, "-c", f"{PREAMBLE}ray.init({cluster.address!r}){DEFINITIONS}{script}")
+        assert reported(output) == {"n": 1, "v": [["127.0.0.10", "1.0.0"]]}
+
+        error = cluster.run(DEFINITIONS + REJECTED)["error"]
+        for step in ("ray.kill", "with 1.0.0, run `raft-kv --name prod shutdown`", "must_exist=True", "same namespace"):
+            assert step in error
+        cluster.command(old_python, "-m", "raft_actors.kv", "--address", cluster.address, "--name", "prod", "shutdown")
+        script = f"report(k=start({start}, must_exist=True).get('k', timeout_s=None), n=count(), v=versions())\n"
+        script += "report(setting=kv.status('prod', timeout_s=60).settings['replace_after_s'])"
+        assert cluster.run(DEFINITIONS + script) == {"k": 1, "n": 2, "v": [["127.0.0.10", __version__]], "setting": 77}
