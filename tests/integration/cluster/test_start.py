@@ -31,6 +31,7 @@ from tests.support import error_cases
 from tests.support.cluster.world import (
     FAST,
     NO_FORKS,
+    PATIENCE_S,
     REPOSITORY,
     Tally,
     actors_of,
