@@ -88,7 +88,7 @@ class FakeRay:
         self.next = name, {key: options[key] for key in ("resources", "label_selector") if key in options}
         return self
 
-    def remote(self, *_: object, install: object) -> str:
+    def remote(self, *_: object, **__: object) -> str:
         name, pin = self.next
         assert name not in self.actors, "Ray gives a name once"
         self.actors[name] = ActorState(state="PENDING_CREATION", node_id=None, pin=pin)
