@@ -81,8 +81,10 @@ def durable(
     Ray restarts the actor and retries its calls without limit, unless you give `max_restarts` or `max_task_retries`. A
     call with `retry_exceptions` gets only the retries that you give.
 
-    `__init__` runs at each start, and then the saved attributes replace those that it has created. Async methods
-    overlap as in the plain class, and sync methods run one at a time. Subclasses of a durable class are durable too.
+    `__init__` runs at each start. At a restart, the saved attributes then replace those that it has created, except for
+    the attributes that hold only threads, tasks, executors, metrics or child actors.
+
+    Async methods overlap as in the plain class, and sync methods run one at a time. Subclasses are durable too.
 
     Args:
         store: The store's name.
@@ -91,7 +93,7 @@ def durable(
             namespace. The state of an actor without a name lasts as long as that actor. For an object that is not a Ray
             actor, the default is the name of the class.
         transient: The names of the attributes that are not saved, and keep the value that `__init__` gives them. List
-            connections, threads, tasks, caches, configuration and secrets here.
+            connections, files, caches, configuration and secrets here.
         version: The version of the class's state. If the stored state has a higher version, calls raise
             `DurableActorError`.
         migrate: Called as `migrate(attributes, version)` if the stored state has a lower version. It receives the saved

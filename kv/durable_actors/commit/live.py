@@ -69,8 +69,8 @@ class LiveObject:
         self.is_discarded = False
         self.has_blocks_in_threads = False
         self.made_again = resources.ResourceAttributes(cls.__name__, {})
-        self.created_handles: list[Any] = []
-        """The handles that a load has replaced. Ray ends a named child when its creator drops the first handle."""
+        self.kept_alive: list[Any] = []
+        """Objects of `__init__` that a load has replaced, and whose end would kill a named child or delete a folder."""
         self.unsent = StateCheckpoint()
         """Becomes the next checkpoint."""
         self.running: Final[set[ActorCall]] = set()
@@ -132,7 +132,7 @@ class LiveObject:
             return True
         saved = all_attributes(self.actor)
         unsaved = [saved.pop(name, None) for name in self._settings.transient]
-        return resources.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.created_handles])
+        return resources.needs_a_new_process(self.actor, saved.values(), [*unsaved, *self.kept_alive])
 
     def has_threads(self) -> bool:
         return bool(self._in_threads or self._threads.running) or self.has_blocks_in_threads

@@ -186,10 +186,10 @@ class BodyEnding:
         """Returns the ending as it is now. It may refer to live state, which later calls change before it leaves."""
         failure = self.failure
         if failure is None:
-            return self if type(self.result) in SCALARS else BodyEnding(_copied(self.result))
+            return self if type(self.result) in SCALARS else BodyEnding(pickled_copy(self.result))
         if SCALARS.issuperset(map(type, (*failure.args, *vars(failure).values()))):
             return self
-        copied = _copied(failure)
+        copied = pickled_copy(failure)
         copied.__cause__, copied.__context__ = failure.__cause__, failure.__context__
         copied.__suppress_context__ = failure.__suppress_context__
         return BodyEnding(failure=copied.with_traceback(failure.__traceback__))
@@ -268,7 +268,7 @@ _SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable co
 """The objects that a copy shares with its original, and the classes whose objects it is known to copy."""
 
 
-def _copied(value: Any) -> Any:
+def pickled_copy(value: Any) -> Any:
     """Copies by pickling, which is several times as fast as `copy.deepcopy`. A value that cannot be pickled is returned
     as it is: Ray may have a serializer for it."""
     for reducer in (_reduce_shared, _reduce_without_rules):

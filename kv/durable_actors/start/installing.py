@@ -12,12 +12,13 @@ from collections.abc import Collection, Iterable
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
 from raft_actors.kv.durable_actors.start.versions import CreatedState
 from raft_actors.kv.durable_actors.state.attributes import all_attributes, set_attributes
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
-from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, kind_of
-from raft_actors.kv.durable_actors.state.parts import saved_among
+from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_constant, is_read_only, kind_of
+from raft_actors.kv.durable_actors.state.parts import reachable, saved_among
 from raft_actors.kv.durable_actors.state.resources import ResourceAttributes, releases_something
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.protocol.conditions import MISSING
@@ -57,6 +58,16 @@ class StateInstaller:
         if replaced:
             self._require_released(replaced, self._live.attributes(), is_restart=False)
 
+    def detached(self, arguments: Iterable[Any]) -> list[Any]:
+        """Returns the arguments for a later run of `__init__` in this process. After `self.items = items`, calls change
+        the argument itself, so that run needs a copy."""
+        actor, arguments = self._live.actor, list(arguments)
+        if is_constant(tuple(arguments)):
+            return arguments
+        parts = parts_of(self.created.attributes.values(), actor)
+        changing = {key for key, part in parts.items() if can_be_replaced(part) and not is_read_only(part)}
+        return [x if changing.isdisjoint(map(id, reachable([x], actor))) else pickled_copy(x) for x in arguments]
+
     def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
         """Returns the attributes with one of these parts, and all attributes that share something with those."""
         others = {
@@ -95,8 +106,10 @@ class StateInstaller:
         """`snapshots`: from which the attributes were loaded. Raises `DurableActorError`, and whatever `__setstate__`
         raises."""
         live, created = self._live, self.created.attributes
-        live.created_handles = [
-            part for part in parts_of(created.values(), live.actor).values() if kind_of(part) is TypeKind.HANDLE
+        live.kept_alive = [
+            part
+            for part in parts_of(created.values(), live.actor).values()
+            if kind_of(part) is TypeKind.HANDLE or releases_something(part)
         ]
         attributes = self._with_originals(attributes, snapshots)
         new = self._new_among(attributes)

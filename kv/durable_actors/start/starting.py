@@ -134,6 +134,7 @@ class ObjectBuilder:
                     installer.install_saved(attributes, snapshots)
                 else:
                     snapshots = ObjectSnapshots(self._class_name, live.codec, {})
+                    self._detach_arguments(installer)
                     installer.keep_created()
                 changes = snapshots.take(live.attributes())
         with live.scheduler.hold():
@@ -156,6 +157,11 @@ class ObjectBuilder:
             vars(live.actor).update(construction.preset)
         if inspect.iscoroutine(result := construction.init(live.actor, *construction.args, **construction.kwargs)):
             await result
+
+    def _detach_arguments(self, installer: StateInstaller) -> None:
+        old = self._construction
+        kwargs = dict(zip(old.kwargs, installer.detached(old.kwargs.values()), strict=True))
+        self._construction = replace(old, args=tuple(installer.detached(old.args)), kwargs=kwargs)
 
     def _try_state(
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]

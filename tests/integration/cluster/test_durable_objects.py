@@ -187,7 +187,7 @@ def outcome(reference: Any) -> Any:
         return str(failure).partition("because ")[2][:9]
 
 
-@pytest.mark.parametrize("is_async", [True, pytest.param(False, marks=pytest.mark.slow_cluster)])
+@pytest.mark.parametrize("is_async", [True, False])
 def test_no_call_waits_for_a_reference_and_an_idle_actor_saves_its_outcome(store: kv.Client, is_async: bool) -> None:
     key = f"references-{is_async}"
 
@@ -240,7 +240,7 @@ def local(store: kv.Client, request: pytest.FixtureRequest) -> Any:
 
 def test_saving_pins_nothing(local: Any) -> None:
     def is_pinned(ray_id: str) -> bool:
-        return ray_id in ray._private.worker.global_worker.core_worker.get_all_reference_counts().__repr__()
+        return ray_id in repr(ray._private.worker.global_worker.core_worker.get_all_reference_counts())
 
     actor, gates = local(), Gates.remote()
     references = [ray.put(1), gates.after.remote("never", int)]

@@ -93,6 +93,23 @@ def test_the_copy_for_a_holder_keeps_aliases_and_temporary_folders() -> None:
     actor.model.folder.cleanup()
 
 
+def test_a_second_init_in_one_process_gets_the_arguments_as_they_were(store: kv.Client) -> None:
+    @kv.durable
+    class Keeping:
+        def __init__(self, items: list[int], *, config: Any) -> None:
+            self.items, self.more = items, config.items
+
+        def add(self) -> list[int]:
+            self.items.append(1)
+            self.more.append(2)
+            return self.items + self.more
+
+    actor = Keeping([], config=SimpleNamespace(items=[]))
+    for _ in range(3):
+        assert actor.add() == [1, 2]
+        kv.delete_durable(store, "it")
+
+
 class Expiring(OrderedDict[str, int]):
     """Like an `ExpiringDict`: a closure refers to the object, and the pickle leaves the closure out."""
 
@@ -176,6 +193,16 @@ def test_what_a_new_thread_does_before_the_load_is_kept_and_a_dead_threads_item_
     assert (actor.go.is_set(), list(actor.jobs.queue), actor.jobs.unfinished_tasks) == (True, ["saved", "new"], 2)
 
 
+def test_a_thread_may_use_a_queue_without_an_atomic_block(block: Any, caplog: pytest.LogCaptureFixture) -> None:
+    actor = start(lambda self: {"jobs": queue.Queue(), "count": 0, "thread": running(block, self)})
+    running(actor.jobs.put, 1).join()
+    actor.do(id)
+    assert not caplog.text
+    running(setattr, actor, "count", 1).join()
+    actor.do(id)
+    assert "kv.atomic" in caplog.text
+
+
 # -- resources --------------------------------------------------------------------------------------------------------
 
 
@@ -204,6 +231,12 @@ def test_such_an_attribute_is_saved_while_it_holds_something_else() -> None:
     assert restart().pool._max_workers == 1
     with pytest.raises(kv.TypeMismatch, match=r"Subject\.pool .*ThreadPoolExecutor"):
         restart().set(pool=[ThreadPoolExecutor(), 1])
+
+
+def test_a_resource_that_an_earlier_class_has_saved_gives_way_to_that_of_init(block: Any) -> None:
+    start(lambda _: {"thread": None}).set(thread=threading.Thread())
+    for _ in range(2):
+        assert start(lambda _: {"thread": running(block)}).thread.is_alive()
 
 
 def test_a_new_key_among_the_threads_of_init_warns_and_the_advice_keeps_it(caplog: pytest.LogCaptureFixture) -> None:
@@ -288,6 +321,23 @@ def test_transient_is_not_advised_for_the_data_of_a_call() -> None:
         start(lambda _: {}).set(job={"done": 3, "pool": pool}, lazy=pool)
     start(lambda _: {}, transient=("pool", "lazy")).set(job={"done": 3}, pool=pool, lazy=pool)
     assert start(lambda _: {}, transient=("pool", "lazy")).job == {"done": 3}
+
+
+def test_a_state_that_is_no_dict_leaves_the_object_out_in_getstate() -> None:
+    @kv.durable
+    class Paired:
+        def __init__(self, count: int, length: int) -> None:
+            self.count, self.pool, self.length = count, ThreadPoolExecutor(), length
+
+        def __getstate__(self) -> Any:
+            return (self.count, self.pool)[: self.length]
+
+        def __setstate__(self, state: Any) -> None:
+            self.count = state[0]
+
+    with pytest.raises(kv.TypeMismatch, match=r"leave that object out in __getstate__$"):
+        Paired(5, length=2)
+    assert Paired(5, length=1).count == Paired(0, length=1).count == 5
 
 
 def test_a_state_that_is_too_deep_is_saved_once_it_is_linked_by_ids() -> None:

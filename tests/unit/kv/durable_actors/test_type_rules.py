@@ -366,7 +366,7 @@ def test_a_result_that_a_rule_cannot_pickle_is_still_copied() -> None:
     counts: Any = Counter("a")
     counts.lock = threading.Lock()
     jobs = [1]
-    copy = actor_call._copied((jobs, counts))
+    copy = actor_call.pickled_copy((jobs, counts))
     jobs.append(2)
     assert copy == ([1], counts)
 
