@@ -1,0 +1,167 @@
+"""The rows of kv/protocol/type_rules.py, against the real libraries. `make test-pickles` installs those."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import kv
+from raft_actors.kv import testing
+from raft_actors.kv.durable_actors import advice
+from tests.support.kv.boxes import Sketch, box
+
+torch = pytest.importorskip("torch")
+gymnasium = pytest.importorskip("gymnasium")
+histogram = pytest.importorskip("hdrh.histogram")
+pydantic = pytest.importorskip("pydantic")
+rtree = pytest.importorskip("rtree")
+
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]
+
+
+@pytest.fixture
+def store() -> Iterator[kv.Client]:
+    advice.GIVEN.clear()
+    with testing.memory_store() as store:
+        yield store
+
+
+def trainer_class() -> Any:
+    """Returns a local class, which Ray sends by value like a class of a user's script."""
+
+    class Votes(Counter[str]):
+        def __init__(self, name: str) -> None:
+            self.name = name
+
+    class Trainer:
+        def begin(self) -> int:
+            torch.manual_seed(0)
+            self.model = torch.nn.Linear(2, 1)
+            self.optimizer = torch.optim.SGD(self.model.parameters(), lr=0.1, momentum=0.9)
+            self.events: list[str] = []
+            self.model.weight.register_hook(lambda gradient: 2 * gradient)
+            self.model.bias.register_post_accumulate_grad_hook(lambda _: self.events.append("gradient"))
+            self.model.register_forward_hook(lambda *_: self.events.append("forward"))
+            self.optimizer.register_step_post_hook(lambda *_: self.events.append("step"))
+            self.model(torch.ones(2)).sum().backward()
+            self.environment = gymnasium.make("Hopper-v5")
+            self.environment.reset(seed=0)
+            self.environment.action_space.seed(0)
+            self._simulate()
+            self.latencies = histogram.HdrHistogram(1, 1000, 2)
+            self.latencies.record_value(10)
+            self.votes, self.sketch = Votes("poll"), Sketch([1])
+            self.votes.update("aab")
+            return os.getpid()
+
+        def _simulate(self) -> Any:
+            return [self.environment.step(self.environment.action_space.sample())[0].tolist() for _ in range(20)]
+
+        def finish(self) -> Any:
+            self.model.weight.register_hook(lambda gradient: gradient + 1)  # must not take the id of a saved hook
+            self.optimizer.step()
+            self.model(torch.ones(2)).sum().backward()
+            self.optimizer.step()
+            self.latencies.record_value(20)
+            return {
+                "torch": (self.model.weight.tolist(), self.events),
+                "gymnasium": (self._simulate(), self.environment.reset()[0].tolist()),
+                "hdrhistogram": self.latencies.encode(),
+                "own": (self.votes.name, dict(self.votes), self.sketch.counts),
+                "warnings": [each for each in advice.GIVEN.values() if "come" in str(each)],
+            }
+
+    return Trainer
+
+
+@pytest.mark.usefixtures("ray_cluster")
+def test_after_a_kill_the_actor_gives_the_results_of_the_plain_class() -> None:
+    advice.GIVEN.clear()
+    (plain := trainer_class()()).begin()
+    rule = kv.TypeRule(Sketch, save=lambda sketch: sketch.counts, load=Sketch)
+    with testing.ray_store(members=1) as store:
+        durable = kv.durable(types=[rule])(trainer_class())
+        actor = ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(durable).remote()
+        os.kill(ray.get(actor.begin.remote()), signal.SIGKILL)
+        assert ray.get(actor.finish.remote()) == plain.finish()
+        store.put("latencies", plain.latencies)
+        store.queue("latencies").put(plain.latencies)
+        read = ray.remote(lambda: [store.get("latencies").encode(), store.queue("latencies").get().encode()])
+        assert ray.get(read.options(num_cpus=0).remote()) == [plain.latencies.encode()] * 2
+
+
+def test_a_call_that_only_reads_writes_nothing(store: kv.Client) -> None:
+    actor = box()
+    (trainer := trainer_class()()).begin()
+    actor.keep(trainer)
+    before = dict(store.scan_iter(".durable/"))
+    actor.run(lambda _: None)
+    assert dict(store.scan_iter(".durable/")) == before
+
+
+@pytest.mark.usefixtures("store")
+@pytest.mark.parametrize("place", ["attribute", "entry"])
+@pytest.mark.parametrize("name", ["Adam", "LBFGS"])
+def test_an_optimizer_with_a_scheduler_continues(name: str, place: str) -> None:
+    def make() -> Any:
+        weights = torch.ones(2, requires_grad=True)
+        weights.register_hook(lambda gradient: gradient / 2)
+        optimizer = getattr(torch.optim, name)([weights], lr=0.01)
+        return weights, optimizer, torch.optim.lr_scheduler.StepLR(optimizer, 1)
+
+    def step(parts: Any) -> Any:
+        weights, optimizer, scheduler = parts
+        optimizer.step(lambda: ((loss := (weights**4).sum()).backward(), loss.detach())[1])
+        scheduler.step()
+        return weights.tolist()
+
+    plain = make()
+    box().keep(make(), place)
+    for _ in range(3):
+        assert box().run(lambda self: step(self.kept(place))) == step(plain)
+
+
+@pytest.mark.usefixtures("store")
+def test_a_lost_autograd_graph_is_announced_and_then_raises(caplog: pytest.LogCaptureFixture) -> None:
+    loss = torch.ones(2, requires_grad=True).sum()
+    box().keep(loss.detach())
+    assert "autograd" not in caplog.text
+    box().keep(loss)
+    assert "would lose the autograd graph of Box.attribute" in caplog.text
+    assert box().run(lambda self: self.attribute.item()) == 2
+    with pytest.raises(kv.ValueUnreadable, match="forward pass"):
+        box().run(lambda self: (2 * self.attribute).backward())
+
+
+@pytest.mark.usefixtures("store")
+def test_an_environment_whose_simulation_cannot_be_pickled_is_rejected() -> None:
+    environment = gymnasium.utils.EzPickle()
+    environment.frames = (each for each in "ab")
+    with pytest.raises(kv.TypeMismatch, match="attribute"):
+        box().keep(environment)
+
+
+@pytest.mark.usefixtures("store")
+def test_an_rtree_is_rejected_and_the_advice_works() -> None:
+    with pytest.raises(kv.TypeMismatch, match="keep the items in a list"):
+        box().keep(rtree.Index())
+    box().keep([(7, (0, 0, 1, 1), None)])
+    assert box().run(lambda self: list(rtree.Index(iter(self.attribute)).intersection((0, 0, 2, 2)))) == [7]
+
+
+def test_a_new_field_of_a_pydantic_model_gets_its_default(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    def release(**fields: Any) -> Any:
+        model = pydantic.create_model("Job", __module__=__name__, name=str, **fields)
+        monkeypatch.setattr(sys.modules[__name__], "Job", model, raising=False)
+        return model
+
+    store.put("job", release()(name="a"))
+    job = release(tries=(int, 3), tags=(list, pydantic.Field(default_factory=list)))
+    assert store.get("job").model_dump() == job(name="a").model_dump()
