@@ -29,7 +29,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-buckets test-platforms \
+.PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-pickles test-buckets test-platforms \
 	campaign bench docs release-data
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
@@ -114,6 +114,14 @@ build/libraries/.extras: pyproject.toml constraints.txt tests/integration/librar
 	$(MAKE) --no-print-directory VENV=build/libraries build/libraries/.installed
 	build/libraries/bin/python -m pip --disable-pip-version-check --quiet install --constraint constraints.txt \
 		--constraint tests/integration/libraries/constraints.txt 'ray[data,default,serve,train,tune]' ipykernel nbclient
+	touch $@
+
+test-pickles: $(STAMP) build/pickles/.installed ## Test that the objects of PyTorch, Gymnasium and other libraries survive a restart.
+	PYTHONPATH="$$PWD/build/pickles" $(PYTEST) tests/integration/pickles $(ARGS)
+
+build/pickles/.installed: tests/integration/pickles/requirements.txt constraints.txt | $(STAMP)
+	rm -rf $(@D)
+	$(PIP) install --no-compile --target $(@D) --constraint constraints.txt --requirement $<
 	touch $@
 
 BUCKET_SERVERS ?= seaweedfs minio azurite

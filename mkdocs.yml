@@ -99,6 +99,7 @@ nav:
           - reference/durable-actors.md
           - reference/archive.md
           - reference/keys-and-values.md
+          - reference/pickles.md
           - reference/transactions.md
           - reference/locks.md
           - reference/queues.md

@@ -87,8 +87,7 @@ def is_pickled_by_position(cls: type) -> bool:
         "__slots__" in vars(cls)
         and getattr(cls.__getstate__, "__name__", "") == "_dataclass_getstate"
         and getattr(getattr(cls, "__setstate__", None), "__name__", "") == "_dataclass_setstate"
-        and (cls.__new__, cls.__reduce__, cls.__reduce_ex__)
-        == (object.__new__, object.__reduce__, object.__reduce_ex__)
+        and all(getattr(cls, name) is getattr(object, name) for name in ("__new__", "__reduce__", "__reduce_ex__"))
     )
 
 

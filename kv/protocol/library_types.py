@@ -12,6 +12,7 @@ import operator
 import pickle
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from raft_actors.kv.protocol.stored_names import (
@@ -21,6 +22,7 @@ from raft_actors.kv.protocol.stored_names import (
     new_object,
     raise_graph_lost,
     set_attributes,
+    step_for_scheduler,
 )
 from raft_actors.kv.protocol.subclasses import PICKLE_METHODS, attributes_of, overridden
 
@@ -97,8 +99,9 @@ def optimizer_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
 def _reduce_optimizer(optimizer: Any) -> Any:
     state = optimizer.__getstate__()
     others = {name: value for name, value in vars(optimizer).items() if name not in state}
-    if hasattr(others.get("step"), "_wrapped_by_lr_sched"):  # only counts calls for a warning, through a weak reference
-        del others["step"]
+    if hasattr(others.get("step"), "_wrapped_by_lr_sched"):  # its weak reference cannot be pickled
+        others["step"] = partial(step_for_scheduler, optimizer)
+        others["step"]._wrapped_by_lr_sched = True
     arguments = _last_hook_id(others), new_object, type(optimizer), object
     return new_hook_holder, arguments, (state, others), None, None, fill_object
 
@@ -114,7 +117,7 @@ def _last_hook_id(attributes: Mapping[str, Any]) -> int:
 def environment_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
     """`EzPickle` saves only the constructor's arguments, and the rule saves the attributes.
 
-    MuJoCo's simulation can be pickled. One that cannot, such as Box2D's, is then an error and not a new episode."""
+    MuJoCo's simulation can be pickled. One that cannot is then an error and not a new episode."""
     return None if overridden(cls, base) & PICKLE_METHODS else _reduce_to_attributes
 
 

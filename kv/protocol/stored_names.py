@@ -76,6 +76,12 @@ def new_hook_holder(last_hook_id: int, make: Any, *arguments: Any) -> Any:
     return make(*arguments)
 
 
+def step_for_scheduler(optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+    """The `step` of a loaded optimizer that has a scheduler. The scheduler warns unless it learns of the step."""
+    optimizer._opt_called = True
+    return type(optimizer).step(optimizer, *args, **kwargs)
+
+
 def raise_graph_lost(_gradient: Any) -> None:
     """The backward hook of a loaded tensor that was part of an autograd graph."""
     raise ValueUnreadable(

@@ -54,7 +54,7 @@ def container_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
 
 
 def _reduce_container(base: Any, runs_own_code: bool, container: Any) -> Any:
-    cls = type(container)
+    cls: Any = type(container)
     state = cls.__getstate__(container)
     if state is None and not runs_own_code:
         return NotImplemented
@@ -87,7 +87,8 @@ def _reduce_value(base: Any, has_constructor: bool, obj: Any) -> Any:
     if not attributes and not has_constructor:
         return NotImplemented
     cls = type(obj)
-    make, arguments, state, *_ = *obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL), None
+    make, arguments, *rest = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+    state = rest[0] if rest else None
     if make is cls:
         make, arguments = new_object, (cls, base, *arguments)
     elif make is copyreg.__newobj__:  # type: ignore[attr-defined]

@@ -112,7 +112,8 @@ class TypeRule:
             raise ConfigError("kv.TypeRule: save= and load= work as a pair: pass a function for each")
         if self.reject is not None and (self.save or not self.reject or not isinstance(self.reject, str)):
             raise ConfigError("kv.TypeRule: reject= is the error's text: pass a str, and leave out save= and load=")
-        if not isinstance(self.old_names, Collection) or not all(map(_is_full_name, self.old_names)):
+        old_names: object = self.old_names
+        if not isinstance(old_names, Collection) or not all(map(_is_full_name, old_names)):
             raise ConfigError(f'kv.TypeRule: old_names={self.old_names!r:.80} must be a list such as ["jobs.Job"]')
         if self.old_names and isinstance(self.cls, str):
             raise ConfigError("kv.TypeRule: old_names= needs the class: pass the class itself, and not its name")

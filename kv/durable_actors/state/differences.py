@@ -114,7 +114,8 @@ def _how_it_differs(pair: _Pair) -> str | None:
     if kind is TypeKind.ARRAY:
         is_equal = live.shape == copy.shape and (live.dtype.kind not in "biufcmMSU" or _sample(live) == _sample(copy))
         return None if is_equal else "comes back with other items"
-    if (length := _length(live)) != (other := _length(copy)):
+    has_gained_keys = type(live) is dict and 0 < len(live) < len(copy)  # a `__setstate__` may add default settings
+    if not has_gained_keys and (length := _length(live)) != (other := _length(copy)):
         return f"has length {length}, and comes back with length {other}"
     return None
 
@@ -157,17 +158,17 @@ def _attributes(value: Any, is_own: bool) -> dict[str, Any]:
 
 
 def _items(live: Any, copy: Any) -> Iterator[tuple[str, Any, Any]]:
-    """Yields the key as text, the live item and the copy's item, for two containers of one length."""
+    """Yields the key as text, the live item and the copy's item."""
     base = _container_base(live)
     if base in (set, frozenset):
         for item in islice(base.__iter__(live), 2 * END_ITEMS):
             if type(item) in (int, str, bytes) and not base.__contains__(copy, item):
                 yield "...", item, _ABSENT
     elif base in (dict, OrderedDict):
-        for (key, value), (_, at_its_place) in zip(_ends(base.items(live)), _ends(base.items(copy)), strict=True):
+        for (key, value), (_, at_its_place) in zip(_ends(base.items(live)), _ends(base.items(copy)), strict=False):
             if type(key) in (int, str, bytes):
                 yield f"{key!r:.40}", value, dict.get(copy, key, _ABSENT)
-            else:  # the copy of such a key may not equal the key
+            elif len(base.keys(live)) == len(base.keys(copy)):  # the copy of such a key may not equal the key
                 yield "...", value, at_its_place
     elif base is not None:
         for index in _ends(range(base.__len__(live))):

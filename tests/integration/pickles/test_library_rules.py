@@ -81,7 +81,6 @@ def trainer_class() -> Any:
     return Trainer
 
 
-@pytest.mark.usefixtures("ray_cluster")
 def test_after_a_kill_the_actor_gives_the_results_of_the_plain_class() -> None:
     advice.GIVEN.clear()
     (plain := trainer_class()()).begin()
@@ -97,9 +96,11 @@ def test_after_a_kill_the_actor_gives_the_results_of_the_plain_class() -> None:
         assert ray.get(read.options(num_cpus=0).remote()) == [plain.latencies.encode()] * 2
 
 
-def test_a_call_that_only_reads_writes_nothing(store: kv.Client) -> None:
+def test_an_open_viewer_is_left_out_and_a_call_that_only_reads_writes_nothing(store: kv.Client) -> None:
     actor = box()
     (trainer := trainer_class()()).begin()
+    renderer = trainer.environment.unwrapped.mujoco_renderer
+    renderer.viewer = renderer._viewers["human"] = (each for each in "")  # like a window, this cannot be pickled
     actor.keep(trainer)
     before = dict(store.scan_iter(".durable/"))
     actor.run(lambda _: None)
@@ -109,7 +110,7 @@ def test_a_call_that_only_reads_writes_nothing(store: kv.Client) -> None:
 @pytest.mark.usefixtures("store")
 @pytest.mark.parametrize("place", ["attribute", "entry"])
 @pytest.mark.parametrize("name", ["Adam", "LBFGS"])
-def test_an_optimizer_with_a_scheduler_continues(name: str, place: str) -> None:
+def test_an_optimizer_with_a_scheduler_continues(name: str, place: str, caplog: pytest.LogCaptureFixture) -> None:
     def make() -> Any:
         weights = torch.ones(2, requires_grad=True)
         weights.register_hook(lambda gradient: gradient / 2)
@@ -126,6 +127,7 @@ def test_an_optimizer_with_a_scheduler_continues(name: str, place: str) -> None:
     box().keep(make(), place)
     for _ in range(3):
         assert box().run(lambda self: step(self.kept(place))) == step(plain)
+    assert "is incomplete" not in caplog.text
 
 
 @pytest.mark.usefixtures("store")

@@ -1,7 +1,7 @@
 """Counts the hits and false alarms of the warning about incomplete pickles, on the real objects in objects.txt.
 
 An object is *lossy* if its loaded copy shows a program something else than the object does. Without the built-in rules,
-the known lossy classes stand for unknown ones. `pytest -s` prints each object that is missed or falsely reported.
+the known lossy classes stand for unknown ones. `pytest -s` prints each object that is lossy or reported.
 """
 
 from __future__ import annotations
@@ -58,7 +58,13 @@ def verdict(line: str, folder: Path) -> str:
     return result
 
 
-@pytest.mark.parametrize(("has_rules", "expected"), [(True, {}), (False, {})])
+@pytest.mark.parametrize(
+    ("has_rules", "expected"),
+    [
+        (True, {"hit": 7, "miss": 3, "false alarm": 3, "quiet": 90, "rejected": 3}),
+        (False, {"hit": 19, "miss": 7, "false alarm": 3, "quiet": 75, "rejected": 2}),
+    ],
+)
 def test_hits_and_false_alarms(
     has_rules: bool, expected: dict[str, int], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -52,6 +52,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
         ({"a": [0] * 999 + [1]}, {"a": [0] * 1000}, ["x.a[999] comes back with another value"]),
         ({"a": {1}}, {"a": {2}}, ["x.a[...] does not come back"]),
         ({"a": np.ones(2)}, {"a": np.zeros(2)}, ["x.a comes back with other items"]),
+        ({"a": {"k": 1}}, {"a": {"new": 0, "k": 1}}, []),
         ({"_items": [1]}, {}, ["x has length 1, and comes back with length 0"]),
         ({"_a": Sketch([1])}, {"_a": Sketch([1])}, ["x._a.counts has length 1, and comes back with length 0"]),
         ({"_cache": {1: 2}, "cached": 3, "lock": threading.Lock()}, {"_cache": {}}, []),

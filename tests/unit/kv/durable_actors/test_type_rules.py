@@ -30,6 +30,7 @@ from raft_actors.kv.durable_actors.scheduling import actor_call
 from raft_actors.kv.protocol import pickles, type_rules, values
 from tests.support.kv.boxes import Sketch, box
 from tests.support.kv.durable import DurableRig, passes
+from tests.support.repository.blocks import DOCS, blocks
 
 pytestmark = pytest.mark.usefixtures("rig", "own_type_rules")
 
@@ -337,6 +338,12 @@ def test_a_rule_saves_what_the_own_pickle_loses(save: Save, cls: Any) -> None:
     kv.register_types(kv.TypeRule(cls, save=lambda sketch: sketch.counts, load=Sketch))
     first, second = save([Sketch([1])] * 2)()
     assert (first.counts, second) == ([1], first)
+
+
+def test_the_example_of_the_manual_runs(store: kv.Client) -> None:
+    program = blocks(DOCS / "reference" / "pickles.md", "python")
+    exec(program, {"__name__": "example", "store": store})
+    assert store.get("sketch").counts == [1, 2]
 
 
 def test_a_subclass_needs_a_rule_of_its_own() -> None:
