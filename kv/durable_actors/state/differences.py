@@ -26,9 +26,9 @@ from raft_actors.kv.protocol.subclasses import PICKLE_METHODS, attributes_of
 OBJECTS_MAX: Final = 10_000
 """The most pairs of objects that one walk compares."""
 END_ITEMS: Final = 50
-"""Of a long container, this many items are compared at each end."""
+"""How many items are compared at each end of a long container."""
 ARRAY_ITEMS: Final = 10_000
-"""Of a large array, about this many items are compared, at equal distances."""
+"""About how many items of a large array are compared, at equal distances."""
 
 _CONTAINERS: Final[tuple[Any, ...]] = (OrderedDict, dict, list, tuple, deque, set, frozenset, bytearray, array.array)
 _COMPOUND: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
