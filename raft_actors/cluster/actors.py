@@ -33,7 +33,15 @@ from raft_actors.application.settings import HostLimits
 from raft_actors.cluster import release
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.memory import memory_kill
-from raft_actors.cluster.nodes import ActorState, RayNode, live_nodes, own_variables, pin_in_words, state_of
+from raft_actors.cluster.nodes import (
+    ActorState,
+    RayNode,
+    group_resource,
+    live_nodes,
+    own_variables,
+    pin_in_words,
+    state_of,
+)
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.packages import with_packages
 from raft_actors.cluster.placement import is_unschedulable
@@ -404,6 +412,8 @@ class Actors:
                 archive=self.archive,
             )
             actor_options = {**peer_actor_options(peer), **own_variables(**self._priority), **pin}
+            if options.placement is None:
+                actor_options["resources"] = {**pin.get("resources", {}), **group_resource(group)}
             pair.peer = _created(RAFT_PEER, actor_options, options.release_key, peer_options)
             self.crashes.created(peer, pair.peer)
         if pair.server is None:

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar
 
 import ray
 import ray.util
+import xxhash
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from raft_actors._version import __version__
@@ -53,6 +54,7 @@ NOT_READ: Final = "the member's data directory was not read within"
 """The start of the message for a directory that could not be read in time. Such a directory may well be intact."""
 PIN_AMOUNT: Final = 0.001
 """The amount of a node's `node:<address>` resource that an actor requests in order to be pinned to the node."""
+GROUP_RESOURCE: Final = "raft_actors_"
 MARKET_TYPE_LABEL: Final = "ray.io/market-type"
 SPOT_MARKET_TYPES: Final = ("spot", "preemptible")
 TASK: Final[Any] = ray.remote(num_cpus=0, max_retries=0)
@@ -81,7 +83,11 @@ def state_of(actor: Any) -> ActorState | None:
     """Returns the state of the actor with this handle, or None if this version of Ray does not report it."""
     if (row := ray_internals.find_actor_row(actor)) is None:
         return None
-    addresses = {name: amount for name, amount in row.resources.items() if name.startswith("node:")}
+    addresses = {
+        name: amount
+        for name, amount in row.resources.items()
+        if name.startswith("node:") and GROUP_RESOURCE not in name
+    }
     pin = {"resources": addresses, "label_selector": row.label_selector}
     return ActorState(
         state=row.state,
@@ -227,6 +233,14 @@ def preferably_on_the_head() -> dict[str, Any]:
 def pin_to_address(address: str) -> dict[str, Any]:
     """Returns actor options that pin an actor to an address, which unlike a node id survives the node's restart."""
     return {"resources": {f"node:{address}": PIN_AMOUNT}}
+
+
+def group_resource(group: str, amount: float = PIN_AMOUNT) -> dict[str, float]:
+    """Returns `amount` of a resource of which every node has one unit for this group. The group's actors hold a little
+    of it, so a task that needs the whole unit fits only on another node (docs/internals/adr/0060)."""
+    # Hashed, because Ray takes a resource with "_group_" in its name for that of a placement group.
+    name = ray_internals.implicit_resource(GROUP_RESOURCE + xxhash.xxh64_hexdigest(group.encode()))
+    return {} if name is None else {name: amount}
 
 
 def pin_here() -> dict[str, Any]:

@@ -78,6 +78,8 @@ class StartProgress(TypedDict):
     """The exception in `failure` that prevents the keeper from creating members, if any."""
     failure_count: int
     """The number of exceptions so far, in the keeper and in the `failed` members."""
+    demand: str | None
+    """Says that a repair needs another machine, and whether the keeper is asking the autoscaler for one."""
     rounds: int
     """The number of times that the keeper has checked the members."""
     rejection: tuple[dict[str, Any], RaftActorsError] | None

@@ -2,7 +2,7 @@
 
 The keeper (the actor that supervises the members) calls these pure functions with the `NodeReport`s of nodes.py, which
 list the data directories on each node. A member with data must run where its data is; new members are spread over the
-machines. A *pin* is the Ray actor options that tie a member to its node.
+machines and zones. A *pin* is the Ray actor options that tie a member to its node.
 
 Members are pinned by address or by label, never by node id, because a machine gets a new node id when it restarts.
 """
@@ -10,7 +10,7 @@ Members are pinned by address or by label, never by node id, because a machine g
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
@@ -126,21 +126,37 @@ def preference(node: RayNode) -> tuple[bool, bool, bool, str, str]:
     return not node.is_head, node.is_spot, node.has_gpu, node.address, node.node_id
 
 
+def best_node(nodes: Iterable[RayNode], occupied: Sequence[RayNode]) -> RayNode | None:
+    """Chooses the node of every new member: on the machine with the fewest members, then in the zone with the fewest
+    members, then by `preference`. `occupied` holds the node of each other member."""
+    by_machine, by_node = Counter(node.address for node in occupied), Counter(node.node_id for node in occupied)
+    by_zone = Counter(map(zone_of, occupied))
+
+    def cost(node: RayNode) -> tuple[object, ...]:
+        return by_machine[node.address], by_zone[zone_of(node)], by_node[node.node_id], preference(node)
+
+    return min(nodes, key=cost, default=None)
+
+
 def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeReport]) -> dict[str, Any]:
     """Returns the actor options for a member of a new group: its labels from `placement`, or else an address, chosen so
-    that the members are spread over the machines.
+    that the members are spread (`best_node`).
 
     If several machines match the labels, the member is pinned to one address. Otherwise Ray might put the member's peer
     and server on different machines.
     """
-    wanted = {} if placement is None else placement[member_id]
-    nodes = sorted((report.node for report in reports if _matches(wanted, report.node)), key=preference)
-    addresses = list(dict.fromkeys(node.address for node in [each for each in nodes if not each.draining] or nodes))
-    if placement is not None and len(addresses) < 2:
+    occupied: list[RayNode] = []
+    for number in range(member_id + 1):  # each member's node depends on the nodes of the members before it
+        wanted = {} if placement is None else placement[number]
+        nodes = sorted((each.node for each in reports if _matches(wanted, each.node)), key=preference, reverse=True)
+        machines = {node.address: node for node in [each for each in nodes if not each.draining] or nodes}
+        if (node := best_node(machines.values(), occupied)) is not None:
+            occupied.append(node)
+    if placement is not None and len(machines) < 2:
         return pin_to_labels(wanted)
-    if not addresses:
+    if node is None:
         raise RuntimeError("all nodes that were checked for the new group have left the Ray cluster")
-    return pin_to_address(addresses[member_id % len(addresses)])
+    return pin_to_address(node.address)
 
 
 def for_empty_slot(
@@ -151,7 +167,7 @@ def for_empty_slot(
     occupied: Sequence[RayNode],
     failures: Mapping[str, int],
 ) -> RayNode | None:
-    """Chooses a new member's node: the requested node, else a node with the member's labels, else the least busy node.
+    """Chooses a new member's node: the requested node, else a node with the member's labels, else the `best_node`.
 
     `occupied` holds the node of each other member. `failures` says, by node id, how many new members have failed to
     start there; such a node is tried last. Returns None if none of `nodes` is the requested node.
@@ -160,12 +176,8 @@ def for_empty_slot(
         nodes = [node for node in nodes if names(selector, node)]
     elif placement is not None and member_id < len(placement):
         nodes = [node for node in nodes if _matches(placement[member_id], node)] or nodes
-    by_machine, by_node = Counter(node.address for node in occupied), Counter(node.node_id for node in occupied)
-
-    def cost(node: RayNode) -> tuple[object, ...]:
-        return failures.get(node.node_id, 0), by_machine[node.address], by_node[node.node_id], preference(node)
-
-    return min(nodes, key=cost, default=None)
+    fewest = min((failures.get(node.node_id, 0) for node in nodes), default=0)
+    return best_node((node for node in nodes if failures.get(node.node_id, 0) == fewest), occupied)
 
 
 def names(selector: str, node: RayNode) -> bool:
@@ -244,20 +256,26 @@ def shared_machines(addresses: Mapping[MemberId, str], size: int) -> Iterator[st
 
 
 def _in_few_zones(placed: Placed, reports: Sequence[NodeReport]) -> Iterator[str]:
-    there = {zone for report in reports if (zone := _zone(report.node)) is not None}
-    zones = {member_id: _zone(each.node) for member_id, each in placed.items()}
-    unknown = [member_id for member_id, zone in zones.items() if zone is None]
+    there = zones_of(report.node for report in reports)
+    nodes = {member_id: each.node for member_id, each in placed.items()}
+    unknown = [member_id for member_id, node in nodes.items() if zone_of(node) is None]
     if there and unknown:
         yield (
             f"the zone of {members_named(unknown)} is not known (no label {ZONE_LABELS[0]}), and other nodes have one, "
             "so the group may not survive the loss of a zone: set that label on every node"
         )
-    for zone, members in _grouped({member_id: zone for member_id, zone in zones.items() if zone is not None}):
-        if len(there) > 1 and len(members) >= majority(len(placed)) and len(placed) > 1:
-            yield (
-                f"{members_named(members)} are in the zone {zone}, so the group does not survive the loss of that "
-                "zone: use the placement option to spread them over the other zones"
+    if len(there) > 1 and (risk := zone_with_majority(nodes, len(placed))):
+        yield f"{risk}: for fault tolerance, run the members in at least three zones"
+
+
+def zone_with_majority(nodes: Mapping[MemberId, RayNode], size: int) -> str | None:
+    """Describes the zone that holds a majority of a group's `size` voters, if there is such a zone."""
+    for zone, members in _grouped({member_id: zone for member_id, node in nodes.items() if (zone := zone_of(node))}):
+        if len(members) >= majority(size) > 1:
+            return (
+                f"{members_named(members)} are in the zone {zone}, so the group does not survive the loss of that zone"
             )
+    return None
 
 
 def _without_a_volume(placed: Placed) -> Iterator[str]:
@@ -283,7 +301,11 @@ def _grouped(keys: Mapping[MemberId, str]) -> list[tuple[str, list[MemberId]]]:
     return [(key, [member_id for member_id, each in keys.items() if each == key]) for key in sorted({*keys.values()})]
 
 
-def _zone(node: RayNode) -> str | None:
+def zones_of(nodes: Iterable[RayNode]) -> set[str]:
+    return set(filter(None, map(zone_of, nodes)))
+
+
+def zone_of(node: RayNode) -> str | None:
     return next((node.labels[label] for label in ZONE_LABELS if node.labels.get(label)), None)
 
 

@@ -149,6 +149,17 @@ def is_head_node(resources: Mapping[str, float]) -> bool:
     return "node:__internal_head__" in resources
 
 
+IMPLICIT_RESOURCES: Final = Ability(
+    "ray._raylet:IMPLICIT_RESOURCE_PREFIX", loss="the keeper cannot ask the autoscaler for a machine"
+)
+
+
+def implicit_resource(name: str) -> str | None:
+    """Returns a resource of which every node has one unit, also a node that the autoscaler has yet to launch."""
+    found = IMPLICIT_RESOURCES.find()
+    return None if found is None else f"{found[0]}{name}"
+
+
 UPLOADS: Final = Ability(
     "ray._private.runtime_env.py_modules:upload_py_modules_if_needed",
     loss="packages cannot be sent to the nodes that lack them",

@@ -6,6 +6,7 @@ from the configuration in the Raft log. Read the files in this order:
 - actor.py is the Ray actor, and supervisor.py is its loop.
 - machine.py and stages/ decide how to start the group, and where to recreate a member that still has its data.
 - reconciler.py adds and removes members, as plan.py and repairs.py decide.
+- demand.py asks the autoscaler for a missing machine, and advice.py says what a person can do.
 
 This folder imports nothing from caller/, which runs in the user's process.
 """

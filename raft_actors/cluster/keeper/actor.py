@@ -35,6 +35,7 @@ from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
 from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.relays import Relays
 from raft_actors.cluster.keeper.supervisor import STOP_TIMEOUT_S, Supervisor
+from raft_actors.cluster.nodes import group_resource
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.packages import OURS, supply_from
 from raft_actors.cluster.repetition import origin_in
@@ -145,4 +146,5 @@ def keeper_actor_options(group: str) -> dict[str, Any]:
         # Restarts are unlimited: the keeper has no state, and needs only its arguments and the members' logs.
         **detached(keeper_name(group), max_restarts=-1),
         "max_concurrency": 4,  # calls do not wait for each other
+        "resources": group_resource(group),  # a head without a member must not satisfy the demand for a machine
     }

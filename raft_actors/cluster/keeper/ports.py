@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any
 
+import ray
+
 from raft_actors.cluster import keeper
 from raft_actors.cluster.actors import Actors
 from raft_actors.cluster.clock import BlockingClock
@@ -22,6 +24,7 @@ from raft_actors.cluster.nodes import (
     RayNode,
     contents_of,
     draining_nodes,
+    group_resource,
     live_nodes,
     preflight,
     quarantine_on,
@@ -89,6 +92,19 @@ class Nodes:
     def request(self, pin: Mapping[str, Any]) -> object:
         """Submits an empty task with this pin. The pending task tells Ray's autoscaler that a node is needed."""
         return ask_head(lambda: _demand.options(**pin).remote(), once=True)
+
+    def request_machine(self, unfit_ids: Sequence[str]) -> object | None:
+        """Like `request`, for any node that has no member and is not one of these. None if this Ray cannot do that."""
+        if not (resources := group_resource(self._options.group, 1)):
+            return None
+        others = {"label_selector": {"ray.io/node-id": f"!in({','.join(unfit_ids)})"}} if unfit_ids else {}
+        return self.request({"resources": resources, **others})
+
+    def is_pending(self, request: Any) -> bool:
+        return not ray.wait([request], timeout=0)[0]
+
+    def cancel(self, request: Any) -> None:
+        ray.cancel(request)
 
     def survey(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
         return survey(nodes, self._options.data_dir, self._options.group)

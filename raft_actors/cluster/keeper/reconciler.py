@@ -8,7 +8,8 @@ that runs Raft for a member. Each pass of the keeper's loop (a *check*) ends wit
 3. repairs.py decides which member moves or is replaced, and on which node. plan.py lists the routine steps, such as
    filling an empty slot or promoting a learner.
 4. It asks the leader for the most urgent change, and returns to step 2 until no change is due.
-5. It creates and kills actors to match the membership, and chooses the pause before the next check.
+5. It asks the autoscaler for a machine if one is missing (demand.py).
+6. It creates and kills actors to match the membership, and chooses the pause before the next check.
 
 Safety depends on nothing that the reconciler remembers, because the keeper may restart at any time. To *quarantine* a
 directory is to rename it, so that its data is kept but no member uses it.
@@ -38,14 +39,16 @@ from ray.exceptions import RayError
 from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan, repairs
+from raft_actors.cluster.keeper.demand import Demand
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
-from raft_actors.cluster.placement import is_draining, names, pin_of, takes
+from raft_actors.cluster.placement import is_draining, names, pin_of, takes, zone_with_majority, zones_of
 from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
 from raft_actors.core.events import Change, ChangeRequested, RemoveMember, TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.failures import Failures
+from raft_actors.network.names import shell_command
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.peer.status import PeerDescription, PeerState
 
@@ -116,6 +119,8 @@ class Reconciler:
         """The leader that answered last."""
         self.notes: dict[MemberId, str] = {}
         """Why an empty slot is not filled yet."""
+        self.demand = Demand(options.group, ports)
+        self._zone_risk: str | None = None
 
     def request_node(self, member_id: MemberId, node: str | None) -> None:
         """Notes that a user waits for this empty slot to be filled on `node`; None: on any node."""
@@ -165,6 +170,8 @@ class Reconciler:
                 break
         assert view is not None, "the loop runs at least once"
         self._lost = decision.lost.union(plan.lost_learners(view))
+        self.demand.renew(decision, self._nodes)
+        self._warn_of_zone(view, member_sites)
         self._start_and_stop_actors(steps, view, decision, descriptions)
         self._pace(steps, view, is_urgent=is_urgent)
         return decision.leaving
@@ -183,8 +190,21 @@ class Reconciler:
             spread_before_recovery=spread_before_recovery,
         )
         if repairs.needs_survey(situation):
-            situation = replace(situation, reports=self._usable_nodes({site.address for site in sites.values()}))
+            usable = self._usable_nodes({site.address for site in sites.values()})
+            problems = {node_id: report.problem for node_id, (report, _) in self._reports.items() if report.problem}
+            situation = replace(situation, reports=usable, problems=problems)
         return repairs.decide(situation)
+
+    def _warn_of_zone(self, view: Membership, sites: Mapping[MemberId, repairs.Site]) -> None:
+        """Logs once that the repairs have left a majority in one zone. A new group's start gives its own warning."""
+        nodes = {member_id: site.node for member_id, site in sites.items() if site.node is not None}
+        if any(self.repair_counts.values()) and len(nodes) == view.size and not view.moves:
+            risk = zone_with_majority(nodes, view.size) if len(zones_of(self._nodes)) > 1 else None
+            if risk not in (None, self._zone_risk):
+                LOG.warning(
+                    "group=%s %s: see %s", self._options.group, risk, shell_command(self._options.group, "doctor")
+                )
+            self._zone_risk = risk
 
     def _pace(self, steps: Sequence[plan.Step], view: Membership, *, is_urgent: bool) -> None:
         is_settled = view.committed and all(member.voter for member in view.members) and not view.moves

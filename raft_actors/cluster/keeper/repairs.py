@@ -61,6 +61,7 @@ LEAVE_S: Final = 4.0
 """Seconds before a drain's deadline at which a member leaves, unless the group would lose its majority."""
 FAILURES_MAX: Final = 3
 """The keeper does not spread the members onto a node on which this many new members have failed to start."""
+EPHEMERAL: Final = "its disk is lost with its container, and the group has no archive"
 
 RepairKind: TypeAlias = Literal[
     "move", "finish_move", "cancel_move", "replace", "shrink", "spread", "transfer", "record", "evacuate", "restart"
@@ -98,6 +99,8 @@ class Situation:
     """All live nodes."""
     reports: Sequence[NodeReport] = ()
     """The nodes that can run a new member. It may be empty unless `needs_survey` is true."""
+    problems: Mapping[str, str] = field(default_factory=dict)
+    """By node id: why a node that was surveyed is not in `reports`."""
     failures: Mapping[str, int] = field(default_factory=dict)
     """By node id: how many new members have failed to start there."""
     requests: Mapping[MemberId, str | None] = field(default_factory=dict)
@@ -117,6 +120,14 @@ class Repair:
     reason: str
 
 
+@dataclass(frozen=True, slots=True)
+class Shortage:
+    """The group needs another machine to restore its spread, and no free machine can take a member."""
+
+    unfit: Mapping[str, str]
+    """For the id of each live node without a member: why the node cannot take one."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairPlan:
     """What the keeper does in this check, in addition to `plan.next_steps`."""
@@ -130,6 +141,9 @@ class RepairPlan:
     """The members on draining nodes that should stop now, because no successor will be ready in time."""
     lost: frozenset[DirectoryId] = frozenset()
     """The directories of the members that are due to be replaced."""
+    shortage: Shortage | None = None
+    remaining_voters: frozenset[DirectoryId | None] = frozenset()
+    """The directories of the voters that are not doomed. While they stay the same, a shortage is the same shortage."""
 
 
 def decide(situation: Situation) -> RepairPlan:
@@ -165,7 +179,7 @@ class _Planner:
     def needs_nodes(self) -> bool:
         if next(self._shrink(), None) is not None:  # a survey may take longer than the drain
             return False
-        is_crowded = self._spread() < self._target_spread() and self._has_free_machine()
+        is_crowded = (self._spread() < self._target_spread() or self._lacks_a_machine()) and self._has_free_machine()
         return bool(self._unfilled() or self._lost or self._unmoved() or is_crowded)
 
     def decision(self) -> RepairPlan:
@@ -180,6 +194,10 @@ class _Planner:
             homes={member_id: self._homes[member_id] for member_id in self._unfilled() if member_id in self._homes},
             leaving=frozenset(member.member_id for member in self._draining if self._must_leave(member.member_id)),
             lost=frozenset(member.directory_id for member in self._lost if member.directory_id is not None),
+            shortage=self._shortage(),
+            remaining_voters=frozenset(
+                each.directory_id for each in self._voters if not self._is_doomed(each.member_id)
+            ),
         )
 
     # -- the repairs, most urgent first -------------------------------------------------------------------------------
@@ -345,7 +363,9 @@ class _Planner:
     def _spread_home(self, source: MemberId) -> RayNode | None:
         failures = self._situation.failures
         reports = [each for each in self._suitable(source) if failures.get(each.node.node_id, 0) < FAILURES_MAX]
-        return self._best_node(source, reports, may_share=False) if self._may_move else None
+        reports = [each for each in reports if each.node.address != self._site(source).address]
+        others = self._occupied(without=source)  # the source is about to leave its zone
+        return self._best_node(source, reports, may_share=False, occupied=others) if self._may_move else None
 
     def _home_for_empty_slot(self, member_id: MemberId) -> RayNode | None:
         """A slot that a repair has emptied follows the rules for repairs. A user's choice is never overruled."""
@@ -403,6 +423,50 @@ class _Planner:
     def _has_free_machine(self) -> bool:
         taken = {node.address for node in self._occupied()}
         return any(not node.draining and node.address not in taken for node in self._situation.nodes)
+
+    # -- asking for a machine -----------------------------------------------------------------------------------------
+
+    def _shortage(self) -> Shortage | None:
+        if not self._lacks_a_machine():
+            return None
+        kept, used = self._kept_machines(), {node.node_id for node in self._occupied()}
+        unfit: dict[str, str] = {}
+        for node in self._situation.nodes:
+            if node.draining or (node.address in kept and node.node_id in used):
+                continue
+            if (why := "its machine has a member" if node.address in kept else self._why_unfit(node)) is None:
+                return None
+            unfit[node.node_id] = why
+        return Shortage(unfit)
+
+    def _lacks_a_machine(self) -> bool:
+        if not self._may_move or self._options.replace_after_s == math.inf:
+            return False
+        spread = self._target_spread() if self._view.moves else max(self._spread(), self._target_spread())
+        return len(self._kept_machines()) < spread
+
+    def _kept_machines(self) -> set[str | MemberId]:
+        """Returns the machines that keep a member or are getting one. A member's id stands for an unknown machine."""
+        failures = self._situation.failures
+        members = (member.member_id for member in self._view.members if not self._needs_machine(member))
+        chosen = (node.address for node in self._occupied() if failures.get(node.node_id, 0) < FAILURES_MAX)
+        return {*(self._site(member_id).address or member_id for member_id in members), *chosen}
+
+    def _needs_machine(self, member: MemberView) -> bool:
+        """A machine that came long before a replacement is due would be idle, and the autoscaler would remove it."""
+        is_due_soon = (member.silent_ms or 0) / 1000 + GRACE_S >= (self._options.replace_after_s or 0)
+        can_go = is_due_soon or member.member_id in self._unmoved()
+        return member.directory_id is None or (self._is_doomed(member.member_id) and can_go)
+
+    def _why_unfit(self, node: RayNode) -> str | None:
+        """Returns why no member that needs a machine can go to this free node. None also if it was not surveyed."""
+        if self._situation.failures.get(node.node_id, 0) >= FAILURES_MAX:
+            return "new members have failed to start there"
+        homeless = [member.member_id for member in self._view.members if self._needs_machine(member)]
+        is_ephemeral = any(each.node == node and each.ephemeral_scope for each in self._situation.reports)
+        if is_ephemeral and all(map(self._needs_disk, homeless or filter(self._shares_its_machine, self._members))):
+            return EPHEMERAL
+        return self._situation.problems.get(node.node_id)
 
     # -- facts about the group ----------------------------------------------------------------------------------------
 

@@ -97,6 +97,7 @@ class Supervisor:
             "failure": self._failures.repeated(),
             "stuck": None if is_stopping else self._failures.repeated(only=CHECKING),
             "failure_count": self._failures.count + health.failure_count,
+            "demand": self._reconciler.demand.status,
             "rounds": health.rounds,
             "rejection": None if state.rejection is None else (self._options.request(), state.rejection),
             "problem": SHUTTING_DOWN if is_stopping and state.rejection is None else problem,
@@ -131,7 +132,9 @@ class Supervisor:
         while not self._stop.wait(self._pace.start_s if self._state.has_started else intervals.next_pause()):
             self._wakeup.clear()
             waited_for = self._state.waiting_for
+            demand = self._reconciler.demand  # a check that begins a recovery replaces the reconciler
             self._check()
+            demand.end_check()
             if self._state.waiting_for != waited_for and self._state.problem is None:
                 intervals.reset()
             if self._state.has_started:
@@ -139,6 +142,7 @@ class Supervisor:
                 self._pause(min(self._reconciler.pause_s, away_s))
             elif self._state.recovery is not None and self._state.problem is not None:
                 self._stop.wait(RETRY_INTERVAL_S)
+        self._reconciler.demand.withdraw()
         if self._archive is not None:
             self._archive.release()
 

@@ -2,4 +2,5 @@
 root).
 
 `losses.py` chooses and plays the node losses, `load.py` uses the store meanwhile, and `verdict.py` checks the record.
+`usage.py` measures the processes of the store, and checks that they do not grow.
 """

@@ -1,6 +1,9 @@
 """Drains and kills the worker nodes of a store under load, while Ray's autoscaler replaces them with empty ones.
 
 The store must repair itself. Run as root: `python -m tests.campaigns.churn`.
+
+With `--no-spare`, the autoscaler has `min_workers=0`, so every new worker comes because the keeper has asked for it.
+That run also checks that the store's processes do not grow, and that the cluster shrinks to its head in the end.
 """
 
 from __future__ import annotations
@@ -11,32 +14,46 @@ import statistics
 import sys
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from random import Random
 from typing import Any, Final
 
 import ray
+from ray.autoscaler.sdk import request_resources
 
 from raft_actors import kv
 from tests.campaigns.campaign import COMPLETE
 from tests.campaigns.churn.counter import STORE
 from tests.campaigns.churn.load import Load
-from tests.campaigns.churn.losses import DEFAULT_KINDS, DRAINS, KILLS, Loss, Losses, schedule
+from tests.campaigns.churn.losses import DEFAULT_KINDS, DRAINS, KILLS, TARGETS, Loss, Losses, schedule
+from tests.campaigns.churn.usage import Sample, growth, measure, trends
 from tests.campaigns.churn.verdict import Record, findings, longest_pause_s
 from tests.campaigns.outcome import ROOT, Finding, UnitResult
 from tests.campaigns.results import row_of, table, write_row
 from tests.campaigns.state import RunState
 from tests.support.cluster.isolated_cluster import Cluster, NodeType, run_isolated
-from tests.support.cluster.world import PATIENCE_S
+from tests.support.cluster.machines import HEAD
+from tests.support.cluster.world import PATIENCE_S, eventually
 
 RESULTS: Final = ROOT / "docs" / "results" / "churn.csv"
+IDLE_S: Final = 60.0
+"""After this long, the autoscaler removes an idle worker. This is KubeRay's default."""
+WITH_SPARE: Final = {"losses": 20, "minutes": 0.0, "nodes": 3, "kind": DEFAULT_KINDS, "target": TARGETS}
+NO_SPARE: Final = {"losses": 30, "minutes": 90.0, "nodes": 2, "kind": ("drain", *KILLS), "target": ("any member",)}
+"""No loss aims at the keeper, whose restart would hide a leak, or at the leader, which would take a person's act."""
 
 
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.churn", description=__doc__)
-    parser.add_argument("--losses", type=int, default=20, help="a pair of nodes is one loss (default 20)")
+    parser.add_argument(
+        "--no-spare", action="store_true", help="min_workers=0, 2 workers, an archive; 30 losses and 90 minutes"
+    )
+    parser.add_argument("--losses", type=int, help="at least this many; a pair of nodes is one loss (default 20)")
+    parser.add_argument("--minutes", type=float, help="continue the losses for at least this long (default 0)")
+    parser.add_argument("--target", action="append", choices=TARGETS, help="only this target; may be repeated")
+    parser.add_argument("--autoscaler", type=int, choices=(1, 2), default=2, help="its version (default 2)")
     parser.add_argument("--kind", action="append", choices=(*DRAINS, *KILLS), help="only this kind; may be repeated")
     parser.add_argument(
         "--option",
@@ -46,15 +63,19 @@ def parse_arguments() -> argparse.Namespace:
         metavar="NAME=VALUE",
         help="an argument of kv.start, such as replace_after_s=5; may be repeated (default: none)",
     )
-    parser.add_argument("--nodes", type=int, default=3, help="worker nodes that the autoscaler keeps (default 3)")
+    parser.add_argument("--nodes", type=int, help="worker nodes at the start (default 3)")
     parser.add_argument("--containers", action="store_true", help="every node's disk ends with its container")
-    parser.add_argument("--whole-within-s", type=float, default=180.0, help="the wait after each loss (default 180)")
+    parser.add_argument("--whole-within-s", type=float, help="the wait after each loss (default 180)")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--no-record", action="store_true", help="write nothing to docs/results")
     options = parser.parse_args()
+    for name, default in (NO_SPARE if options.no_spare else WITH_SPARE).items():
+        if getattr(options, name) is None:
+            setattr(options, name, default)
+    # Without a spare node, a repair includes a node's launch, which the autoscaler may have to repeat.
+    options.whole_within_s = options.whole_within_s or (360.0 if options.no_spare else 180.0)
     if options.losses < 1 or options.nodes < 2:
         parser.error("a run needs at least 1 loss and 2 worker nodes")
-    options.kind = options.kind or DEFAULT_KINDS
     return options
 
 
@@ -75,23 +96,22 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
         print(f"churn: {time.monotonic() - began_s:4.0f} s: {text}", file=sys.stderr, flush=True)
 
     ray._private.worker.print_to_stdstream = lambda *_, **__: None  # Ray's long reports of each lost node
-    workers = NodeType(min_workers=options.nodes, max_workers=options.nodes, container=options.containers)
-    cluster.start_head(autoscale={"worker": workers}, container=options.containers)
-    report(f"the autoscaler has started {options.nodes} worker nodes")
-    kv.start(STORE, **{"start_timeout_s": PATIENCE_S, **dict(options.option)}).close()
+    start(options, cluster)
     losses = Losses(cluster, Random(options.seed), options.whole_within_s)
     report(f"the store has started: {members()}")
     load = Load(options.seed)
     played: list[Loss] = []
     found: list[Finding] = []
+    samples: list[Sample] = []
+    until_s, end = time.monotonic() + 60 * options.minutes, "stopped"
     try:
         load.wait_for_progress()
-        for number, (kind, target) in enumerate(schedule(options.losses, options.kind), start=1):
+        for number, (kind, target) in enumerate(schedule(options.kind, options.target), start=1):
             if target == "leader":
                 losses.aim_at_leader()
                 load.wait_for_progress()  # the transfer's pause is not part of the loss
             played.append(loss := losses.play(kind, target))
-            name = f"loss {number} of {options.losses}, {describe(loss)}"
+            name = f"loss {number}, {describe(loss)}"
             if loss.problem is not None:
                 text = f"{name}: after {loss.whole_after_s:.0f} s, {loss.problem}"
                 found.append(Finding(rule="the store did not become whole by itself", text=text))
@@ -99,20 +119,62 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
             pause_s = longest_pause_s(load.record, loss.began, loss.ended)
             report(f"{name}: writes paused for {pause_s:.1f} s, whole after {loss.whole_after_s:.0f} s: {members()}")
             load.wait_for_progress()
+            samples += measure(cluster) if options.no_spare else ()
+            if number >= options.losses and time.monotonic() >= until_s:
+                end = COMPLETE
+                break
     except (AssertionError, kv.RaftActorsError) as failure:  # the record is still worth checking
         found.append(Finding(rule="the run could not continue", text=f"after {len(played)} losses: {failure}"))
     if found:
         report(f"{found[0].rule}; stopping the load")
     load.finish()
     found += findings(load.record)
+    counted = counters(played, load.record)
+    if options.no_spare and end == COMPLETE:
+        counted["workers launched"] = launched = len(ray.nodes()) - 1 - options.nodes
+        if launched > (lost := sum(len(loss.nodes) for loss in played)):
+            found.append(Finding(rule="the cluster grew too much", text=f"{launched} new workers for {lost} lost ones"))
+        measured = trends(samples)
+        report("\n".join(["the last hour:", *map(str, measured)]) if measured else "too short to judge the growth")
+        found += growth(measured, is_required=options.minutes > 60)
+        found += shut_down(cluster, report)
     state = RunState(started=started.strftime("%Y-%m-%dT%H:%M:%SZ"), parameters=parameters(options), code="")
-    state.add(0, UnitResult(done=len(played), counters=counters(played, load.record), findings=tuple(found)))
+    state.add(0, UnitResult(done=len(played), counters=counted, findings=tuple(found)))
     state.seconds = time.monotonic() - began_s
     print_verdict(state)
     if not options.no_record:
-        end = COMPLETE if len(played) == options.losses else "stopped"
         write_row(RESULTS, row_of(state, noun="losses", end=end, planned=1, workers=1))
     return int(bool(found))
+
+
+def start(options: argparse.Namespace, cluster: Cluster) -> None:
+    """Starts the cluster and the store. Without spare nodes, a job brings the first workers, and then ends."""
+    least, most = (0, options.nodes + 3) if options.no_spare else (options.nodes, options.nodes)
+    cluster.start_head(
+        autoscale={"worker": NodeType(min_workers=least, max_workers=most, container=options.containers)},
+        autoscaler_version=options.autoscaler,
+        idle_timeout_s=IDLE_S,
+        container=options.containers,
+    )
+    request_resources(num_cpus=options.nodes)
+    eventually(lambda: len(cluster.live_nodes()) > options.nodes)
+    archive = {"storage_path": cluster.root / "archive"} if options.no_spare else {}
+    kv.start(STORE, **{"start_timeout_s": PATIENCE_S, **archive, **dict(options.option)}).close()
+    request_resources(num_cpus=0)
+    nodes = {member.node for member in kv.status(STORE).members}
+    assert HEAD in nodes and len(nodes) == 3, f"the store is not on the head and two workers: {members()}"
+
+
+def shut_down(cluster: Cluster, report: Callable[[str], None]) -> list[Finding]:
+    """Shuts the store down, and checks that the autoscaler then removes all workers."""
+    try:
+        kv.shutdown(STORE)
+        eventually(lambda: cluster.live_nodes().keys() == {HEAD}, IDLE_S + PATIENCE_S)
+    except (AssertionError, kv.RaftActorsError) as failure:
+        text = f"the live nodes are {sorted(cluster.live_nodes())}: {failure}"
+        return [Finding(rule="the cluster did not shrink to its head", text=text)]
+    report("after the shutdown, the cluster has shrunk to its head")
+    return []
 
 
 def members() -> str:
@@ -127,7 +189,11 @@ def describe(loss: Loss) -> str:
 
 def parameters(options: argparse.Namespace) -> dict[str, Any]:
     return {
-        **{name: getattr(options, name) for name in ("losses", "nodes", "containers", "seed")},
+        **{
+            name: getattr(options, name)
+            for name in ("losses", "minutes", "nodes", "no_spare", "autoscaler", "containers", "seed")
+        },
+        "targets": ", ".join(options.target),
         "kinds": " ".join(options.kind),
         "options": " ".join(f"{name}={value}" for name, value in options.option),
     }

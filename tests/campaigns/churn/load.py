@@ -93,6 +93,7 @@ class Load:
             self._counter = start_counter()
             count = ray.get(self._counter.add.remote(0), timeout=FINISH_S)
             self.record.final = FinalState(values=values, count=count)
+        ray.kill(self._counter)  # the actor would keep its node from being scaled down
 
     def _repeat(self, step: Callable[[kv.Client], None], every_s: float) -> None:
         with self._recording_failure(threading.current_thread().name), kv.connect(STORE) as store:

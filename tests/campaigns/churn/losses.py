@@ -7,8 +7,9 @@ that transfer, which only makes a loss worse, the campaign changes nothing in th
 
 from __future__ import annotations
 
+import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -51,10 +52,10 @@ class Loss:
     """Why the store was not whole when the wait ran out."""
 
 
-def schedule(count: int, kinds: Sequence[str]) -> list[tuple[str, str]]:
-    """Returns the kind and the target of each loss. Each combination comes up before any is repeated."""
-    rounds_and_places = (divmod(number, len(kinds)) for number in range(count))
-    return [(kinds[place], TARGETS[(round_ + place) % len(TARGETS)]) for round_, place in rounds_and_places]
+def schedule(kinds: Sequence[str], targets: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yields the kind and the target of each loss, without end. Each combination comes up before any is repeated."""
+    rounds_and_places = (divmod(number, len(kinds)) for number in itertools.count())
+    return ((kinds[place], targets[(round_ + place) % len(targets)]) for round_, place in rounds_and_places)
 
 
 class Losses:

@@ -35,7 +35,13 @@ from typing import Any, Final
 import psutil
 import ray
 from ray.autoscaler.node_provider import NodeProvider
-from ray.autoscaler.tags import NODE_KIND_HEAD, TAG_RAY_NODE_KIND, TAG_RAY_USER_NODE_TYPE
+from ray.autoscaler.tags import (
+    NODE_KIND_HEAD,
+    STATUS_UP_TO_DATE,
+    TAG_RAY_NODE_KIND,
+    TAG_RAY_NODE_STATUS,
+    TAG_RAY_USER_NODE_TYPE,
+)
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 from tests.support.cluster.machines import HEAD, HOME, Machines
@@ -122,6 +128,7 @@ class Cluster:
         self,
         *,
         autoscale: Mapping[str, NodeType] | None = None,
+        autoscaler_version: int = 2,
         idle_timeout_s: float = 300.0,
         resources: Mapping[str, float] | None = None,
         labels: Mapping[str, str] | None = None,
@@ -129,7 +136,7 @@ class Cluster:
     ) -> None:
         """Starts the head, by default without a CPU, and connects this process to Ray.
 
-        With `autoscale`, Ray's autoscaler (version 2) runs, and the call waits for each node type's `min_workers`.
+        With `autoscale`, Ray's autoscaler runs, and the call waits for each node type's `min_workers`.
         """
         self.machines.become_head(container=container)
         options, environment = ["--head", "--include-dashboard=false"], {}
@@ -139,7 +146,10 @@ class Cluster:
             config = self.root / "autoscaler.yaml"
             config.write_text(json.dumps(_autoscaler_config(autoscale, idle_timeout_s)))
             options.append(f"--autoscaling-config={config}")
-            environment = {"RAY_enable_autoscaler_v2": "1", **_instance_variables(HEAD, NODE_KIND_HEAD)}
+            environment = {
+                "RAY_enable_autoscaler_v2": str(int(autoscaler_version == 2)),
+                **_instance_variables(HEAD, NODE_KIND_HEAD),
+            }
         _start_ray(self.machines, HEAD, options, {"CPU": 0, **(resources or {})}, labels or {}, environment)
         ray.init(address=ADDRESS, log_to_driver=False, logging_level="ERROR")
         workers = sum(node_type.min_workers for node_type in (autoscale or {}).values())
@@ -212,7 +222,13 @@ class Provider(NodeProvider):
     def __init__(self, provider_config: dict[str, Any], cluster_name: str) -> None:
         super().__init__(provider_config, cluster_name)
         self._machines = Machines(Path(os.environ[ROOT_VARIABLE]))
-        self._tags = {HEAD: {TAG_RAY_NODE_KIND: NODE_KIND_HEAD, TAG_RAY_USER_NODE_TYPE: NODE_KIND_HEAD}}
+        self._tags = {
+            HEAD: {
+                TAG_RAY_NODE_KIND: NODE_KIND_HEAD,
+                TAG_RAY_USER_NODE_TYPE: NODE_KIND_HEAD,
+                TAG_RAY_NODE_STATUS: STATUS_UP_TO_DATE,
+            }
+        }
 
     def non_terminated_nodes(self, tag_filters: dict[str, str]) -> list[str]:
         matching = [address for address, tags in self._tags.copy().items() if tag_filters.items() <= tags.items()]
@@ -227,6 +243,9 @@ class Provider(NodeProvider):
     def node_tags(self, node_id: str) -> dict[str, str]:
         return self._tags[node_id]
 
+    def set_node_tags(self, node_id: str, tags: dict[str, str]) -> None:
+        self._tags[node_id].update(tags)
+
     def internal_ip(self, node_id: str) -> str:
         return node_id
 
@@ -240,7 +259,7 @@ class Provider(NodeProvider):
     ) -> None:
         for _ in range(count):
             address = self._machines.create(container=node_config["container"])
-            self._tags[address] = dict(tags)
+            self._tags[address] = {**tags, TAG_RAY_NODE_STATUS: STATUS_UP_TO_DATE}
             variables = _instance_variables(address, tags[TAG_RAY_USER_NODE_TYPE])
             try:
                 _start_ray(self._machines, address, JOIN, resources, labels, variables)

@@ -132,11 +132,10 @@ def _pin_of_new_member(step: Step, member_id: MemberId) -> Mapping[str, Any]:
     """Prefers a machine without a member, because nodes may have come or gone since the others were created."""
     check = step.check
     pins = [*check.created.values(), *(actor.pin for actor in check.actor_states.values() if actor is not None)]
-    free = [
-        each for each in check.reports if each.answered and not any(placement.takes(each.node, pin) for pin in pins)
-    ]
-    if free and step.options.placement is None:
-        return pin_to_address(min((each.node for each in free), key=placement.preference).address)
+    occupied = [each.node for each in check.reports if any(placement.takes(each.node, pin) for pin in pins)]
+    free = [each.node for each in check.reports if each.answered and each.node not in occupied]
+    if step.options.placement is None and (node := placement.best_node(free, occupied)):
+        return pin_to_address(node.address)
     return placement.first_pin(member_id, step.options.placement, check.reports)
 
 
