@@ -238,6 +238,18 @@ class Status:
         return next((member.keeper_failure for member in self.members), None)
 
     @property
+    def advice(self) -> str | None:
+        """What to do about members whose data is missing or damaged, such as the command that replaces a member or
+        recovers the store. None if there are no such members, or while the keeper is in charge of a recovery."""
+        return next((member.advice for member in self.members), None)
+
+    @property
+    def demand(self) -> str | None:
+        """Says that a repair waits for another machine, and whether the keeper is asking Ray's autoscaler for one. None
+        if no machine is missing."""
+        return next((member.demand for member in self.members), None)
+
+    @property
     def archive_lag_s(self) -> float | None:
         """Seconds since the archive last held all committed writes. None without an archive or without a leader."""
         return next((member.archive_lag_s for member in self.members if member.id == self.leader), None)

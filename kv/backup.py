@@ -28,7 +28,7 @@ from raft_actors.cluster.caller.arguments import (
 from raft_actors.cluster.caller.backup import Backup, OnCount, restore_group, save_group
 from raft_actors.cluster.caller.group import start_and_write
 from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
-from raft_actors.cluster.caller.recovery import RecoveryPlan, carry_out, stop_without_quorum
+from raft_actors.cluster.caller.recovery import RecoveryPlan, carry_out, stop_without_quorum, with_spread
 from raft_actors.cluster.caller.recovery import plan_recovery as plan_of
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
@@ -314,7 +314,7 @@ def recover(
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         running = _running(plan.group)
         if running:
-            options = options_of_running(running, group=plan.group, **A_STORE)
+            options = with_spread(options_of_running(running, group=plan.group, **A_STORE))
         else:
             archive = archive_options(storage_path, storage_options, upload_every_s)
             options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=archive)
@@ -362,6 +362,7 @@ def recover_from_archive(
                 f"store {name!r} has no storage_path, and so no archive to restore: recover it from a member's data "
                 "with kv.recover (`raft-kv recover`)"
             )
+        options = with_spread(options)
         on_progress("stopping the remaining members")
         stop_without_quorum(name)
         options = replace(options, restore_point=NEWEST, must_exist=True)

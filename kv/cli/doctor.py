@@ -32,8 +32,8 @@ from raft_actors.cluster.caller.group import (
     group_status,
     low_priority,
     memory_problem,
-    shared_machine,
 )
+from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
 from raft_actors.config import MIB
@@ -76,6 +76,7 @@ class Findings:
     knows_data_dir: bool = True
     """False if the keeper, which reports `data_dir`, does not answer."""
     data_dir: str | None = None
+    has_placement: bool = False
     nodes: list[dict[str, Any]] = field(default_factory=list)
     members: list[dict[str, Any]] = field(default_factory=list)
     data: list[dict[str, Any]] = field(default_factory=list)
@@ -150,10 +151,12 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
         found.knows_data_dir = False
         found.problems.append(
             "the keeper (the actor that restarts members) does not respond, so lost members are not recreated and "
-            "their data_dir is unknown; see `ray status`, and run `raft-kv start` if the keeper is gone"
+            f"their data_dir is unknown; see `ray status`, and run {shell_command(found.group, 'start')} if the keeper "
+            "is gone"
         )
         return
     found.data_dir = options["data_dir"]
+    found.has_placement = bool(options.get("placement"))
 
 
 # -- nodes -----------------------------------------------------------------------------------------------------------
@@ -262,7 +265,9 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
     found.problems.extend(filter(None, [memory_problem([each for each in members if each.memory_kill != each.error])]))
     risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, archive_thinned))
     found.risks.extend(filter(None, risks))
-    found.risks.extend(filter(None, [shared_machine(found.group, members, nodes)]))
+    crowded = shared_machine(found.group, members, nodes, has_placement=found.has_placement)
+    found.risks.extend(filter(None, [crowded, shared_zone(found.group, members, nodes)]))
+    found.risks.extend({member.demand for member in members if member.demand})
     found.risks.extend(quota_risks(found.group, members))
     if (problem := archive_problem(members)) is not None:
         found.problems.append(problem)
@@ -275,6 +280,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
         found.problems.append(
             "the store has no leader, so writes and linearizable reads wait; bring a majority of the members back"
         )
+    found.problems.extend({member.advice for member in members if member.advice})
 
 
 def _add_member_problems(found: Findings, reports: Sequence[NodeReport]) -> None:
@@ -284,7 +290,8 @@ def _add_member_problems(found: Findings, reports: Sequence[NodeReport]) -> None
     unsearched = {report.node.address for report in reports if report.problem is not None}
     for row in found.members:
         row.update(fsync_ms=fsync.get(row["node"]), data=paths.get(row["directory_id"]))
-        found.problems.extend(member_problems(row, searched=found.knows_data_dir and row["node"] not in unsearched))
+        searched = found.knows_data_dir and row["node"] not in unsearched
+        found.problems.extend(member_problems(found.group, row, searched=searched))
 
 
 def archive_progress(members: Sequence[MemberStatus]) -> str | None:
@@ -311,9 +318,9 @@ def quota_risks(group: str, members: Sequence[MemberStatus]) -> list[str]:
     ]
 
 
-def member_problems(row: dict[str, Any], *, searched: bool = True) -> list[str]:
+def member_problems(group: str, row: dict[str, Any], *, searched: bool = True) -> list[str]:
     """`searched` says whether the member's data directory would have been found if it exists."""
-    problems = []
+    problems, restart = [], shell_command(group, f"restart-member {row['member']}")
     if row["state"] == "unreachable":
         where = f" on node {row['node']}" if row["node"] else ""
         return [f"member {row['member']}: its peer{where} is unreachable: {row['error']}"]
@@ -323,15 +330,13 @@ def member_problems(row: dict[str, Any], *, searched: bool = True) -> list[str]:
         problems.append(row["failure"])
     elif row["data"] is None and searched:
         problems.append(
-            "its data directory was not found on any node; if the directory was deleted or moved, replace the member "
-            f"with `raft-kv member replace {row['member']}`"
+            "its data directory was not found on any node; if the directory was moved, put it back; if it was "
+            "deleted, and the other members are a majority, run "
+            + shell_command(group, f"member replace {row['member']}")
         )
     for part in ("peer", "server"):
         if row[f"{part}_ms"] is None:
-            problems.append(
-                f"its {part} actor does not respond; check the load on its node, or run `raft-kv restart-member "
-                f"{row['member']}`"
-            )
+            problems.append(f"its {part} actor does not respond; check the load on its node, or run {restart}")
     return [f"member {row['member']}: {sentence}" for sentence in problems]
 
 

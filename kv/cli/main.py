@@ -21,9 +21,10 @@ from ray.exceptions import RayActorError, RayError
 from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus, archive_thinned, memory_problem, shared_machine
+from raft_actors.cluster.caller.group import MemberStatus, archive_thinned, memory_problem
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
+from raft_actors.cluster.caller.spreading import shared_machine
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
@@ -268,8 +269,9 @@ def status(common: Common) -> None:
     """
     with common.connected():
         found = kv.status(common.name, timeout_s=common.timeout_s)
-        hint = "" if found.has_quorum or found.keeper_phase is None else _recovery_hint(common.name, found.keeper_phase)
-        crowded = shared_machine(common.name, found.members, live_nodes())
+        running = (found.keeper_phase and ask(keeper_name(common.name), "options", timeout_s=KEEPER_TIMEOUT_S)) or {}
+        hint = _recovery_hint(found, has_archive=bool(running.get("storage_path")))
+        crowded = shared_machine(common.name, found.members, live_nodes(), has_placement=bool(running.get("placement")))
     superseded = next(filter(None, (member.superseded for member in found.members)), None)
     with preserve_exit_code(0 if found.has_quorum and not superseded else NO):
         common.show(found.rows(), STATUS_COLUMNS)
@@ -277,7 +279,7 @@ def status(common: Common) -> None:
         if found.keeper_failure:
             say(found.keeper_failure)
         warnings = (member.warning for member in found.members)
-        for warning in filter(None, (crowded, *warnings, memory_problem(found.members))):
+        for warning in filter(None, (found.advice, found.demand, crowded, *warnings, memory_problem(found.members))):
             say(warning)
         if not superseded and (sentence := found.archive_problem or archive_progress(found.members)):
             say(sentence)
@@ -292,18 +294,17 @@ def status(common: Common) -> None:
     if not found.has_quorum:
         raise No(
             f"Store {common.name!r} has no quorum: a majority of its members is not working, so it cannot accept "
-            f"writes. Check the members' errors, or run `raft-kv doctor`.{hint}"
+            f"writes. Check the members' errors, or run {shell_command(common.name, 'doctor')}.{hint}"
         )
 
 
-def _recovery_hint(name: str, keeper_phase: str | None) -> str:
-    """Returns a sentence on how to restore a store without a quorum from its archive, or "" if it has no archive."""
-    if keeper_phase == RECOVERING:
+def _recovery_hint(found: kv.Status, *, has_archive: bool) -> str:
+    """Returns a sentence on how to restore a store without a quorum from its archive, unless the keeper has advice."""
+    if found.keeper_phase == RECOVERING:
         return " The keeper is recovering the store."
-    running = ask(keeper_name(name), "options", timeout_s=KEEPER_TIMEOUT_S)
-    if not running or not running.get("storage_path"):
+    if found.advice or not has_archive:
         return ""
-    command = shell_command(name, "recover --from-archive")
+    command = shell_command(found.name, "recover --from-archive")
     return f" If most of the members' disks are permanently lost, run {command} to restore the store."
 
 

@@ -78,6 +78,8 @@ class StartProgress(TypedDict):
     """The exception in `failure` that prevents the keeper from creating members, if any."""
     failure_count: int
     """The number of exceptions so far, in the keeper and in the `failed` members."""
+    advice: str | None
+    """What a person can do about the voters that cannot run on their data."""
     demand: str | None
     """Says that a repair needs another machine, and whether the keeper is asking the autoscaler for one."""
     rounds: int
@@ -173,6 +175,8 @@ class GroupOptions:
     """Plain class of the application actor (raft_actors.application.actor.ApplicationActor or a subclass)."""
     open_storage: OpenStorage
     """The persister: opens a member's directory (raft_actors.storage)."""
+    spread_before_recovery: int = 0
+    """If a person has recovered the group: the number of machines that its members were on, and should return to."""
 
     config: RaftConfig = _derived(Lifetime.UNTIL_SHUTDOWN)
     allow_unsafe_data_dir: bool = _derived(Lifetime.UNTIL_SHUTDOWN)

@@ -18,7 +18,6 @@ from raft_actors.cluster.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address, pin_to_labels
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import DirectoryId, MemberId
-from raft_actors.network.names import shell_command
 
 Placement: TypeAlias = tuple[Mapping[str, str], ...] | None
 """One label selector for each of the first members (GroupOptions.placement)."""
@@ -85,23 +84,22 @@ def copies_among(held: Sequence[Held]) -> list[Held]:
     return [each for each in held if ids[each[1].directory_id] > 1]
 
 
-def copied_directory(group: str, member_id: MemberId, held: Sequence[Held]) -> str:
+def copied_directory(held: Sequence[Held]) -> str:
     """Returns the message for a member whose directory exists on several machines.
 
     The older copy has the same id, but lacks votes and entries that other members rely on (docs/internals/adr/0007).
     """
     return (
         f"the member's data directory exists on several machines ({_in_words(held)}), and the keeper cannot tell which "
-        f"is the original: move the outdated copy away, or run {shell_command(group, f'member replace {member_id}')}"
+        "is the original: move the outdated copy away"
     )
 
 
-def old_directory(group: str, member_id: MemberId, held: Held, last: int, acknowledged: int) -> str:
+def old_directory(held: Held, last: int, acknowledged: int) -> str:
     """Returns the message for a member of whose directory only an outdated copy was found."""
     return (
         f"the member's current data directory is on no live node, and {_in_words([held])} is an old copy (its log ends "
-        f"at entry {last}, but the member had acknowledged entry {acknowledged}): bring the original disk back, or run "
-        + shell_command(group, f"member replace {member_id}")
+        f"at entry {last}, but the member had acknowledged entry {acknowledged}): bring the original disk back"
     )
 
 

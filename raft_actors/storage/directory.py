@@ -396,5 +396,8 @@ def _draw_identity(files: Files, directory: int, path: str, group: str, member_i
 def _identity_damaged(path: str, why: str) -> LogDamaged:
     file = os.path.join(path, IDENTITY)
     return LogDamaged(
-        f"{file} is {why}, or replace the member (`raft-kv member replace`)", file=file, offset=0, index=0
+        f"{file} is {why}, or, if the other members are a majority, replace the member (`raft-kv member replace`)",
+        file=file,
+        offset=0,
+        index=0,
     )

@@ -391,7 +391,7 @@ def damaged(directory: str, name: str, offset: int, index: int, why: str) -> Log
     file = os.path.join(directory, name)
     return LogDamaged(
         f"{file} is damaged at byte {offset}, near log index {index}: {why}; "
-        "the other members hold the data, so replace this member (`raft-kv member replace`)",
+        "if the other members are a majority, replace this member (`raft-kv member replace`)",
         file=file,
         offset=offset,
         index=index,

@@ -354,7 +354,7 @@ class SnapshotRecords:
         """Returns the error for corrupted bytes. Subclasses for other kinds of file override it."""
         return SnapshotDamaged(
             f"{self._file} is damaged at byte {offset}: {why}; a restarted member uses its previous snapshot if it "
-            "can; otherwise replace the member (`raft-kv member replace`)",
+            "can; otherwise, if the other members are a majority, replace the member (`raft-kv member replace`)",
             file=self._file,
             offset=offset,
             why=why,

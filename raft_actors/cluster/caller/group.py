@@ -53,10 +53,10 @@ from raft_actors.cluster.caller.unused_arguments import unused_placement
 from raft_actors.cluster.deadline import Deadline, start_limit_s
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.memory import memory_kill
-from raft_actors.cluster.nodes import RayNode, live_nodes
+from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions, RestorePoint, StartProgress
 from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
-from raft_actors.cluster.placement import members_named, shared_machines
+from raft_actors.cluster.placement import members_named
 from raft_actors.cluster.recorder import start_recorder
 from raft_actors.config import ARCHIVE_SETTINGS, RaftConfig
 from raft_actors.core.configuration import majority
@@ -615,6 +615,11 @@ class MemberStatus:
     keeper_failure: str | None = None
     """The exception that keeps repeating in the group's keeper, or that Ray's memory monitor has recently killed the
     keeper; the same in every row."""
+    advice: str | None = None
+    """What to do about the voters that cannot run on their data; the same in every row."""
+    demand: str | None = None
+    """Says that a repair waits for another machine, and whether the keeper is asking Ray's autoscaler for one; the same
+    in every row."""
     memory_kill: str | None = None
     """If Ray's memory monitor has killed the member's peer or server in the last minute: on which node, and what to
     do."""
@@ -690,6 +695,8 @@ def _status_rows(answers: Sequence[MemberAnswers], progress: StartProgress | Non
             failure=crashes.get(row.id, row.failure),
             failure_count=0 if row.id in crashes else row.failure_count,
             keeper_failure=progress["failure"],
+            advice=progress["advice"],
+            demand=progress["demand"],
         )
         for row in rows
     )
@@ -736,13 +743,13 @@ def with_missing_members(statuses: Sequence[MemberStatus], waited_for: Mapping[i
         else status
         for status in statuses
     ]
-    missing = {*_voters(statuses), *waited_for} - {status.id for status in statuses}
+    missing = {*voters_of(statuses), *waited_for} - {status.id for status in statuses}
     why = "none of the member's Ray actors exists: call `start` again to recreate them"
     rows = [*statuses, *(MemberStatus(id=member, error=waited_for.get(member, why)) for member in missing)]
     return tuple(sorted(rows, key=lambda status: status.id))
 
 
-def _voters(rows: Sequence[MemberStatus]) -> Sequence[int]:
+def voters_of(rows: Sequence[MemberStatus]) -> Sequence[int]:
     knows_most = max(rows, key=lambda status: (status.term, status.commit_index or 0), default=None)
     return (knows_most and knows_most.voters) or ()
 
@@ -750,11 +757,11 @@ def _voters(rows: Sequence[MemberStatus]) -> Sequence[int]:
 def blocked_by(group: str, rows: Sequence[MemberStatus]) -> StartFailed | None:
     """Returns the error for a start if so many voters have failed, or keep failing, that the rest are not a
     majority."""
-    voters = _voters(rows) or [row.id for row in rows]
+    voters = voters_of(rows) or [row.id for row in rows]
     failures = {row.id: row.failure for row in rows if row.failure and row.id in voters}
     if not failures or len(voters) - len(failures) >= majority(len(voters)):
         return None
-    return members_failed(group, failures, [row.id for row in rows if row.state == "failed"])
+    return members_failed(group, failures, [row.id for row in rows if row.state == "failed"], rows[0].advice)
 
 
 def low_priority(rows: Sequence[MemberStatus]) -> str | None:
@@ -772,19 +779,6 @@ def low_priority(rows: Sequence[MemberStatus]) -> str | None:
 def memory_problem(rows: Sequence[MemberStatus]) -> str | None:
     """Returns a message if Ray's memory monitor has recently killed members; otherwise None."""
     return each_reason_once({row.id: row.memory_kill for row in rows if row.memory_kill}) or None
-
-
-def shared_machine(group: str, rows: Sequence[MemberStatus], nodes: Sequence[RayNode]) -> str | None:
-    """Returns a warning if running voters share a machine in a Ray cluster of several machines; otherwise None."""
-    voters = _voters(rows)
-    machines = {MemberId(row.id): row.node for row in rows if row.id in voters and row.state == "running" and row.node}
-    addresses = {node.address for node in nodes if not node.draining}
-    if len(addresses) < 2:
-        return None
-    cure = "" if addresses - {*machines.values()} else "add a machine, and then "
-    for risk in shared_machines(machines, len(voters)):
-        return f"{risk}; {cure}spread the members with {shell_command(group, 'member rebalance')}"
-    return None
 
 
 def dropped_archive(rows: Sequence[MemberStatus]) -> str | None:
@@ -873,6 +867,8 @@ def _warn(options: GroupOptions, began: Began) -> None:
     sentences = [
         each_reason_once({row.id: row.failure for row in rows if row.failure}),
         next((row.keeper_failure for row in rows), None),
+        next((row.advice for row in rows), None),
+        next((row.demand for row in rows), None),
         *(row.warning for row in rows),
         memory_problem(rows),
         None if began == "running" else low_priority(rows),
@@ -912,9 +908,10 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
             rows = group_status(group)
             waiting_for = {row.id: row.error for row in rows if row.error}
             why = each_reason_once(waiting_for) or archive_problem(rows) or "no member reports a cause"
+            cure = (rows and rows[0].advice) or f"run {shell_command(group, 'doctor')}, fix the cause, and start again"
             raise StartTimeout(
                 f"group {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); the members "
-                "keep trying: run `raft-kv doctor`, fix the cause, and start again",
+                f"keep trying; {cure}",
                 waiting_for=waiting_for,
             )
         time.sleep(POLL_S)

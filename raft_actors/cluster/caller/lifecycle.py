@@ -315,7 +315,7 @@ def _report(phases: PhaseReporter, progress: StartProgress) -> None:
 
 def how_far(progress: StartProgress) -> str:
     """Describes in one sentence what a start waits for."""
-    waits = [each_reason_once(progress["waiting_for"]), progress["problem"]]
+    waits = [each_reason_once(progress["waiting_for"]), progress["problem"], progress["advice"]]
     return "; ".join(filter(None, waits)) or "looking for its members"
 
 
@@ -366,17 +366,21 @@ def _why_blocked(group: str, progress: StartProgress) -> StartFailed | None:
         return None
     reasons = progress["waiting_for"] | progress["crashes"]
     return members_failed(
-        group, {each: reasons.get(each, "it failed") for each in progress["failed"]}, progress["stopped"]
+        group,
+        {each: reasons.get(each, "it failed") for each in progress["failed"]},
+        progress["stopped"],
+        progress["advice"],
     )
 
 
-def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[int]) -> StartFailed:
+def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[int], advice: str | None) -> StartFailed:
     """Returns the error for a start that these failed members block. Members in `stopped` need a manual restart."""
     by_hand = " ".join(str(member_id) for member_id in sorted(reasons) if member_id in stopped)
     then = f"run {shell_command(group, f'restart-member {by_hand}')}" if by_hand else "start it again"
     return StartFailed(
         f"group {group!r} cannot start without members that fail ({each_reason_once(reasons)}): fix the cause, then "
-        f"{then}; to start it with other options or code, run {shell_command(group, 'shutdown')} first",
+        f"{then}; to start it with other options or code, run {shell_command(group, 'shutdown')} first"
+        + (f"; {advice}" if advice else ""),
         waiting_for=dict(reasons),
     )
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from raft_actors.cluster.actors import ask_membership, peers_of
@@ -123,6 +123,14 @@ def plan_recovery(
         holdings=_holdings(group, reports),
         problems=() if cut_off else tuple(report.problem for report in reports if report.problem is not None),
     )
+
+
+def with_spread(options: GroupOptions) -> GroupOptions:
+    """Adds on how many machines the members run or last ran, so that the recovered group spreads out again."""
+    if options.placement is not None:
+        return options
+    machines = {row.peer["node"] if row.peer else row.last_node for row in member_rows(options.group, QUORUM_TIMEOUT_S)}
+    return replace(options, spread_before_recovery=len(machines - {None}))
 
 
 def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:

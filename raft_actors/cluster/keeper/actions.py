@@ -138,7 +138,7 @@ class Reconcile:
     gone: frozenset[MemberId]
     """The members whose node is dead, and whose directory is on no live node."""
     spread_before_recovery: int
-    """`RecoveryRecord.spread`, or 0 if the group has not been recovered."""
+    """The number of machines that the members were on, or 0 if the group has not been recovered."""
 
 
 # -- the archive (archive_start.py) -----------------------------------------------------------------------------------

@@ -21,9 +21,11 @@ from raft_actors.core.types import DirectoryId
 LOG: Final = logging.getLogger("raft_actors.keeper")
 
 USELESS_MAX: Final = 3
-"""The keeper stops asking after this many new machines that cannot take a member, because each machine costs money."""
-PATIENCE_S: Final = 600.0
-"""Seconds that such a machine gets before the keeper asks for another. Ray may install packages for this long."""
+"""A new machine that cannot take a member is *useless*. The keeper asks for none while this many of them are alive."""
+PAUSE_S: Final = 600.0
+"""Seconds from the first useless machine to the next demand. Ray may still be installing packages for this long."""
+PAUSE_S_MAX: Final = 86_400.0
+"""The pause doubles up to this. A machine with the wrong kind of disk brings this pause at once."""
 
 
 class Demand:
@@ -38,28 +40,23 @@ class Demand:
         self._voters: Set[DirectoryId | None] = frozenset()
         self._known: Set[str] | None = None
         """The ids of the live nodes when the keeper last asked; None while it expects no machine."""
-        self._useless: list[str] = []
-        """For each new machine that could not take a member: the reason."""
-        self._awaited: tuple[str, float] = "", 0.0
-        """The id of the last such node, and until when the node may still become usable."""
+        self._useless: set[str] = set()
+        """The ids of the useless machines that are alive."""
+        self._pause_s = self._paused_at_s = 0.0
 
     def renew(self, plan: RepairPlan, nodes: Sequence[RayNode]) -> None:
         """Makes the demand match the plan. Call this before starting members: a task that is still pending when a
         member takes the new machine would bring a second machine."""
         self._is_renewed = True
         if plan.remaining_voters != self._voters:
-            self._voters, self._known, self._useless, self._awaited = plan.remaining_voters, None, [], ("", 0.0)
+            self._voters, self._known, self._useless, self._pause_s = plan.remaining_voters, None, set(), 0.0
         if (shortage := plan.shortage) is None:
             self.withdraw()
             return
         self._note_useless_machine(shortage)
-        awaited, until_s = self._awaited
-        if len(self._useless) >= USELESS_MAX or EPHEMERAL in self._useless:
+        if self._is_paused():
             self._cancel()
-            action = f"has stopped asking, because the last new machine was unfit ({self._useless[-1]}): add a node"
-        elif awaited in shortage.unfit and self._now_s() < until_s:
-            self._cancel()
-            action = f"gives a new machine {PATIENCE_S:.0f} s to become fit before it asks for another"
+            action = "waits before it asks again, because the last new machine could not take a member: add a node"
         else:
             if self._task is None or not self._nodes.is_pending(self._task):
                 self._task = self._nodes.request_machine(sorted(shortage.unfit))
@@ -88,7 +85,15 @@ class Demand:
             self._task = None
 
     def _note_useless_machine(self, shortage: Shortage) -> None:
-        if self._known is not None and (new := shortage.unfit.keys() - self._known):
+        self._useless &= shortage.unfit.keys()
+        if self._known is not None and (new := min(shortage.unfit.keys() - self._known, default=None)):
             self._known = None  # until the keeper asks again, new nodes have come for someone else
-            self._useless.append(shortage.unfit[min(new)])
-            self._awaited = min(new), self._now_s() + PATIENCE_S
+            self._useless.add(new)
+            doubled_s = min(2 * self._pause_s or PAUSE_S, PAUSE_S_MAX)
+            self._pause_s = PAUSE_S_MAX if shortage.unfit[new] == EPHEMERAL else doubled_s
+            self._paused_at_s = self._now_s()
+
+    def _is_paused(self) -> bool:
+        if self._pause_s <= PAUSE_S and not self._useless:  # the first one may only have been preempted
+            return False
+        return len(self._useless) >= USELESS_MAX or self._now_s() < self._paused_at_s + self._pause_s

@@ -56,9 +56,8 @@ LOST: Final = (
 RECEIVING: Final = "the member is receiving the group's initial configuration"
 NOT_NAMED: Final = (
     "the member's data directory is empty, and is not the directory in the group's configuration: bring the old "
-    "directory back, or replace the member with {}"
+    "directory back"
 )
-"""`{}` stands for the command that replaces the member."""
 
 OWN_COUNT_MS_MIN: Final = 1000
 """How long a member must be silent under the current leader before its silence under earlier leaders is added."""

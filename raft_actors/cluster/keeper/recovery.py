@@ -99,7 +99,7 @@ def cluster_being_replaced(state: KeeperState) -> str | None:
 def majority_resumes(group: str) -> str:
     return (
         "the lost majority resumes, and no write is lost; if the recovery has quarantined a surviving member's "
-        f"directory, that member counts as lost, and {shell_command(group, 'member replace')} replaces it at once"
+        f"directory, that member counts as lost, and {shell_command(group, 'member replace ID')} replaces it at once"
     )
 
 

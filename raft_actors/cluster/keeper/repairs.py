@@ -59,6 +59,9 @@ URGENT_S: Final = 10.0
 """Seconds before a drain's deadline at which the keeper stops waiting for successors to protect the majority."""
 LEAVE_S: Final = 4.0
 """Seconds before a drain's deadline at which a member leaves, unless the group would lose its majority."""
+LAUNCH_S: Final = 30.0
+"""Seconds before a drain's deadline at which a member stops waiting for the autoscaler to launch a machine. This is a
+pod's whole notice, so a deleted pod ends without delay."""
 FAILURES_MAX: Final = 3
 """The keeper does not spread the members onto a node on which this many new members have failed to start."""
 EPHEMERAL: Final = "its disk is lost with its container, and the group has no archive"
@@ -331,7 +334,8 @@ class _Planner:
     def _must_leave(self, member_id: MemberId) -> bool:
         is_late = self._stops_in_s(member_id) < LEAVE_S
         if self._has_staying_majority():
-            return is_late or not self._has_successor(member_id)
+            awaits_machine = LAUNCH_S < self._stops_in_s(member_id) < math.inf and self._lacks_a_machine()
+            return is_late or not (self._has_successor(member_id) or awaits_machine)
         if is_late and not self._staying:  # no voter would remain, so use the time to flush the archive
             return True
         # While a removal or a move off a draining node is possible, the group needs this vote to commit it. So the

@@ -148,6 +148,8 @@ class KeeperState:
     waiting_for: Mapping[MemberId, str] = field(default_factory=dict)
     problem: str | None = None
     """Why the last check could not be completed."""
+    advice: str | None = None
+    """What a person can do about the voters without data, as of the last check (advice.py)."""
     placement_risks: Sequence[str] = ()
 
     @property

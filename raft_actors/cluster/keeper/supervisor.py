@@ -97,6 +97,7 @@ class Supervisor:
             "failure": self._failures.repeated(),
             "stuck": None if is_stopping else self._failures.repeated(only=CHECKING),
             "failure_count": self._failures.count + health.failure_count,
+            "advice": None if is_stopping else state.advice,
             "demand": self._reconciler.demand.status,
             "rounds": health.rounds,
             "rejection": None if state.rejection is None else (self._options.request(), state.rejection),

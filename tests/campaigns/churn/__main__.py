@@ -99,7 +99,7 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
     start(options, cluster)
     losses = Losses(cluster, Random(options.seed), options.whole_within_s)
     report(f"the store has started: {members()}")
-    load = Load(options.seed)
+    load = Load(options.seed, is_steady=options.no_spare)
     played: list[Loss] = []
     found: list[Finding] = []
     samples: list[Sample] = []
@@ -119,7 +119,9 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
             pause_s = longest_pause_s(load.record, loss.began, loss.ended)
             report(f"{name}: writes paused for {pause_s:.1f} s, whole after {loss.whole_after_s:.0f} s: {members()}")
             load.wait_for_progress()
-            samples += measure(cluster) if options.no_spare else ()
+            if options.no_spare:
+                samples += (latest := list(measure(cluster)))
+                report("MiB, threads, open files: " + "; ".join(map(str, latest)))
             if number >= options.losses and time.monotonic() >= until_s:
                 end = COMPLETE
                 break
@@ -162,7 +164,7 @@ def start(options: argparse.Namespace, cluster: Cluster) -> None:
     kv.start(STORE, **{"start_timeout_s": PATIENCE_S, **archive, **dict(options.option)}).close()
     request_resources(num_cpus=0)
     nodes = {member.node for member in kv.status(STORE).members}
-    assert HEAD in nodes and len(nodes) == 3, f"the store is not on the head and two workers: {members()}"
+    assert (HEAD in nodes, len(nodes)) == (True, 3), f"the store is not on the head and two workers: {members()}"
 
 
 def shut_down(cluster: Cluster, report: Callable[[str], None]) -> list[Finding]:

@@ -36,17 +36,25 @@ FINISH_S: Final = 90.0
 SHARED_KEYS: Final = ("shared/a", "shared/b", "shared/c")
 GUARDED_KEY: Final = "guarded"
 ONCE_PREFIX: Final = "once/"
+RECENT_KEYS: Final = 3000
+"""A steady load checks and deletes nine of ten keys once this many newer keys exist, which takes a few losses."""
+BALLAST_BYTES: Final = 32 * 1024
 
 
 class Load:
     """Starts the clients. `finish` stops them, and completes `record`."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, is_steady: bool) -> None:
+        """`is_steady`: the state hardly grows, and the log is compacted every few minutes. Otherwise both grow for
+        hours, and the members' memory with them."""
+        self._checked: dict[str, object] = {}
+        """The values that the deleted keys had."""
         self.record = Record()
         self._numbers = itertools.count(1)
+        self._oldest = 0
         self._stopping = threading.Event()
         self._counter = start_counter()
-        steps: dict[str, tuple[Callable[[kv.Client], None], float]] = {
+        steps: dict[str, tuple[Callable[[kv.Client], object], float]] = {
             "writer": (self._write_new_key, WRITE_EVERY_S),
             "sharer-1": (partial(self._use_shared_key, Random(f"{seed} 1")), STEP_EVERY_S),
             "sharer-2": (partial(self._use_shared_key, Random(f"{seed} 2")), STEP_EVERY_S),
@@ -56,6 +64,10 @@ class Load:
             "consumer": (self._consume, 0.0),
             "counter": (self._count, STEP_EVERY_S),
         }
+        if is_steady:
+            ballast = Random(seed).randbytes(BALLAST_BYTES)
+            steps["ballast"] = (lambda store: store.put("ballast", ballast), STEP_EVERY_S)
+            steps["cleaner"] = (self._delete_old_keys, STEP_EVERY_S)
         self._threads = [
             threading.Thread(target=self._repeat, args=step, name=name, daemon=True) for name, step in steps.items()
         ]
@@ -83,7 +95,7 @@ class Load:
             if thread.is_alive():
                 self.record.failures.append(f"{thread.name}: a call did not return within {FINISH_S:.0f} s")
         with self._recording_failure("the final reads"), kv.connect(STORE, timeout_s=FINISH_S) as store:
-            values = dict(store.scan_iter(ONCE_PREFIX))
+            values = self._checked | dict(store.scan_iter(ONCE_PREFIX))
             for key in (*SHARED_KEYS, GUARDED_KEY):
                 self._get(store, key)
             deadline_s = time.monotonic() + FINISH_S
@@ -95,7 +107,7 @@ class Load:
             self.record.final = FinalState(values=values, count=count)
         ray.kill(self._counter)  # the actor would keep its node from being scaled down
 
-    def _repeat(self, step: Callable[[kv.Client], None], every_s: float) -> None:
+    def _repeat(self, step: Callable[[kv.Client], object], every_s: float) -> None:
         with self._recording_failure(threading.current_thread().name), kv.connect(STORE) as store:
             while not self._stopping.wait(every_s):
                 try:
@@ -114,6 +126,14 @@ class Load:
 
     def _write_new_key(self, store: kv.Client) -> None:
         self._put(store, f"{ONCE_PREFIX}{len(self.record.writes)}", self.record.writes)
+
+    def _delete_old_keys(self, store: kv.Client) -> None:
+        while self._oldest < len(self.record.writes) - RECENT_KEYS and not self._stopping.is_set():
+            if self._oldest % 10:
+                key = self.record.writes[self._oldest].key
+                self._checked.setdefault(key, store.get(key))  # a repeat may find the key deleted
+                store.delete(key)
+            self._oldest += 1
 
     def _use_shared_key(self, rng: Random, store: kv.Client) -> None:
         self._put(store, rng.choice(SHARED_KEYS), self.record.calls)

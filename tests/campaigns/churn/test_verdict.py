@@ -13,6 +13,7 @@ from raft_actors.analysis import Call, Op, Outcome
 from raft_actors.analysis.checker.history import Found, Written
 from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.cluster.caller.membership import MemberRow
+from tests.campaigns.churn.usage import GROWTH_MAX, SERIES, Sample, growth, trends
 from tests.campaigns.churn.verdict import (
     Delivery,
     FinalState,
@@ -97,6 +98,27 @@ def test_a_store_that_does_not_answer_in_the_end_is_not_reported_to_have_lost_da
 def test_a_pause_that_overlaps_a_loss_is_reported_in_full(began_s: int, ended_s: int, pause_s: int) -> None:
     writes = [put("k", 0, at_s * SECOND, None if at_s == 14 else at_s) for at_s in (10, 11, 14, 18, 19)]
     assert longest_pause_s(Record(writes=writes), began_s * SECOND, ended_s * SECOND) == pause_s
+
+
+def not_level(minutes: int = 90, leaks: str = "", restart_minute: int = 0) -> list[str]:
+    """Judges processes that warm up for 30 minutes. The keeper leaks two units of `leaks` with each loss."""
+    samples = []
+    for minute in range(0, minutes + 1, 3):
+        for actor, place in SERIES:
+            amounts = dict.fromkeys(GROWTH_MAX, 50.0 + min(minute, 30))
+            if actor == "Keeper" and leaks:
+                amounts[leaks] += 2 * minute / 3
+            samples.append(Sample(60 * minute, actor, place, actor == "Keeper" and minute < restart_minute, amounts))
+    found = growth(trends(samples), is_required=True)
+    return [line.partition(":")[0] for finding in found for line in finding.text.splitlines()]
+
+
+def test_only_processes_that_run_for_an_hour_without_growing_are_level() -> None:
+    assert not_level() == []
+    for unit in GROWTH_MAX:
+        assert not_level(leaks=unit) == [f"Keeper on the head, {unit}"]
+    assert not_level(restart_minute=60) == ["Keeper on the head, restarts"]
+    assert not_level(minutes=50) == ["the samples span less than an hour"]
 
 
 def problem(*, slots: tuple[str, ...] = ("voter",) * 3, lost: str = "old", **first_member: Any) -> str | None:

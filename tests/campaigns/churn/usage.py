@@ -1,8 +1,11 @@
 """Measures the memory, threads and open files of the store's processes, and checks that they are level.
 
-The campaign measures after each repair, so that all samples show a whole store. The last hour is *level* if the median
-of its last third exceeds the median of its first third by no more than `GROWTH_MAX`. The processes on the head run for
-the whole campaign. Those on the workers come and go, so they form one series for each kind of actor.
+The campaign measures after each repair, so that all samples show a whole store. The last hour is *level* if its last
+third exceeds its first third by no more than `GROWTH_MAX`. Threads and files are compared by their medians. Memory is
+compared by its peaks, because it rises and falls with the log.
+
+The processes on the head run for the whole campaign. Those on the workers come and go, so they form one series for each
+kind of actor.
 """
 
 from __future__ import annotations
@@ -20,8 +23,7 @@ from tests.support.cluster.machines import HEAD
 HOUR_S: Final = 3600.0
 SERIES: Final = (("Keeper", "head"), *product(("RayPeer", "KVServer"), ("head", "workers")))
 GROWTH_MAX: Final = {"MiB": 16.0, "threads": 3.0, "open files": 5.0}
-"""The two medians are 40 minutes and at least 13 losses apart, so one leaked thread or file for each loss is too much.
-In that time the load adds up to 48,000 keys, for which the memory must allow."""
+"""The thirds are 40 minutes and about 13 losses or more apart: one leaked thread or file for each loss is too much."""
 
 
 class Sample(NamedTuple):
@@ -31,6 +33,9 @@ class Sample(NamedTuple):
     pid: int
     amounts: dict[str, float]
     """By the units of `GROWTH_MAX`."""
+
+    def __str__(self) -> str:
+        return f"{self.actor} ({self.place}) " + " ".join(f"{amount:.0f}" for amount in self.amounts.values())
 
 
 class Trend(NamedTuple):
@@ -66,7 +71,8 @@ def trends(samples: Sequence[Sample]) -> list[Trend]:
         hour = [each for each in samples if (each.actor, each.place) == (actor, place) and each.at_s >= began_s]
         thirds = hour[: len(hour) // 3], hour[-(len(hour) // 3) :]
         for unit, allowed in GROWTH_MAX.items():
-            early, late = (statistics.median(each.amounts[unit] for each in third) for third in thirds)
+            amounts = ([each.amounts[unit] for each in third] for third in thirds)
+            early, late = (max(each) if unit == "MiB" else statistics.median(each) for each in amounts)
             found.append(Trend(f"{actor} on the {place}, {unit}", early, late, allowed))
         if place == "head":  # a restart would hide a leak
             found.append(Trend(f"{actor} on the head, restarts", 0, len({each.pid for each in hour}) - 1, 0))

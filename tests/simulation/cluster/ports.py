@@ -33,6 +33,7 @@ from raft_actors.peer.membership import Membership
 from tests.simulation.cluster.processes import Process, VirtualClock, block_on, current_process, exit_if_killed, sleep
 
 if TYPE_CHECKING:
+    from tests.simulation.cluster.autoscaler import Request
     from tests.simulation.cluster.ray import Actor, Machine, SimulatedRay
 
 CALL_S: Final = 0.01
@@ -129,7 +130,17 @@ class SimulatedNodes(_Port):
         """The keeper's node never drains."""
 
     def request(self, pin: Mapping[str, Any]) -> None:
-        """There is no autoscaler."""
+        """The autoscaler has no node types with labels."""
+
+    def request_machine(self, unfit_ids: Sequence[str]) -> Request:
+        self._at("demand")
+        return self._ray.autoscaler.submit(self._keeper.process, unfit_ids)
+
+    def is_pending(self, request: Request) -> bool:
+        return request in self._ray.autoscaler.pending
+
+    def cancel(self, request: Request) -> None:
+        self._ray.autoscaler.cancel(request)
 
     def preflight(self, nodes: Sequence[RayNode]) -> dict[str, str]:
         return {}

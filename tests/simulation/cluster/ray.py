@@ -21,6 +21,7 @@ from raft_actors.core.events import ChangeRequested, TransferRequested
 from raft_actors.core.types import MemberId
 from raft_actors.peer.membership import Membership
 from raft_actors.storage.inspection import Holds
+from tests.simulation.cluster.autoscaler import Autoscaler
 from tests.simulation.cluster.ports import CALL_S, Observer, SimulatedKeeper
 from tests.simulation.cluster.processes import Condition, Process, sleep
 from tests.simulation.cluster.simulation import Simulation
@@ -144,7 +145,8 @@ class SimulatedRay:
         self.processes: dict[Process, None] = {}
         self.records: dict[str, bytes] = {}
         """Ray's internal key-value store."""
-        self.watchers: list[Callable[[], None]] = []
+        self.autoscaler = Autoscaler(self)
+        self.watchers: list[Callable[[], None]] = [self.autoscaler.schedule]
         """Called after every change."""
         self.changes = Condition()
         self.cut_off: list[Peer] = []

@@ -148,6 +148,12 @@ class Checks:
 
     # -- other steps --------------------------------------------------------------------------------------------------
 
+    def before_demand(self) -> None:
+        options = self._world.options
+        self._world.counts["demand"] += 1
+        require(options.placement is None, "a group with a placement asks for a machine")
+        require(options.replace_after_s != math.inf, "a group that replaces no member asks for a machine")
+
     def before_ending(self, actor: Actor) -> None:
         directory = directory_of(actor)
         is_voter = directory and self._world.group.in_force.configuration.is_voter(directory.directory_id)

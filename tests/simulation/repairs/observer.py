@@ -63,6 +63,8 @@ class RepairObserver(ModelObserver):
                 world.trace(f"keeper: creates member {member_id} with {pin}")
                 if is_current and self._is_reconciling:
                     checks.before_filling(member_id, pin)
+            case ("demand",):
+                checks.before_demand()
             case "end", member_id:
                 world.trace(f"keeper: ends member {member_id}")
                 if is_current and (actor := self.keeper.actors.handles[member_id]) not in world.old_actors:

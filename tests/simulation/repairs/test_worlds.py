@@ -13,6 +13,7 @@ from tests.simulation.repairs.world import World
 MUST_BE_SEEN = {
     *get_args(RepairKind),
     *("drain", "kill", "pause", "user", "rebalance", "quarantine", "whole again", "the majority is lost"),
+    *("demand", "a machine is launched"),
     "the loss of a minority",
     "a drain of the majority with a long notice",
     "a drain of the majority with a short notice",

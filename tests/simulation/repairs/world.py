@@ -2,7 +2,8 @@
 
 In a *gentle* world, each incident begins when the group is whole. If the documents promise that the group survives the
 incident, it must not lose its quorum. In a *rough* world, incidents overlap, and users change the membership.
-If a group with an archive loses its majority, the keeper must recover it.
+If a group with an archive loses its majority, the keeper must recover it. In every third world, the missing
+machines come only if the keeper asks the autoscaler for them.
 """
 
 from __future__ import annotations
@@ -82,6 +83,8 @@ class World(ModelWorld):
         self._observers: list[RepairObserver] = []
         self._accident: tuple[str, int, bool] | None = None
         """At which kind of moment the keeper fails, after how many such moments, and whether it only stalls."""
+        if seed % 3 == 2 and labels is None and self.options.replace_after_s != math.inf:
+            self.ray.autoscaler.node_type = {"is_persistent": True}
         self.ray.watchers.append(self._watch)
         self.ray.changed()
 
@@ -278,8 +281,9 @@ class World(ModelWorld):
         self.wait(130.0, lambda: not any(e.is_draining or not e.answers for e in ray.listed))
         self.wait(self.rng.choice((0.0, 0.0, 20.0, 50.0)), self._is_whole)
         self.ray.late_rate = 0.0
-        self.trace("machines are provided")
-        self._provide_machines()
+        if ray.autoscaler.node_type is None:
+            self.trace("machines are provided")
+            self._provide_machines()
         waits_for_disks = self.options.replace_after_s == math.inf or (
             self.options.placement is not None and self.options.replace_after_s is None
         )
@@ -348,6 +352,7 @@ class World(ModelWorld):
         before = self.group.in_force.at, self.probes
         self.wait(15.0)
         require((self.group.in_force.at, self.probes) == before or not self._is_whole(), "the keeper does not rest")
+        require(not (self.ray.autoscaler.pending and self._is_whole()), "a whole group asks for a machine")
 
     # -- the true state -----------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.client.discovery import group_options
-from raft_actors.cluster.caller.group import shared_machine
+from raft_actors.cluster.caller.spreading import shared_machine
 from raft_actors.cluster.nodes import live_nodes, state_of
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import FAST, PATIENCE_S, Load, all_running, eventually, keeper_of

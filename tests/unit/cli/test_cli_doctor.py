@@ -34,24 +34,24 @@ NODE = RayNode(node_id="n", address="10.0.0.1", labels={})
 
 class TestProblems:
     def test_a_healthy_member_has_no_problem(self) -> None:
-        assert member_problems(HEALTHY) == []
+        assert member_problems("g", HEALTHY) == []
 
     def test_each_problem_of_a_member_is_one_sentence(self) -> None:
-        assert member_problems(HEALTHY | {"state": "failed", "error": "damage"}) == [
+        assert member_problems("g", HEALTHY | {"state": "failed", "error": "damage"}) == [
             "member 1: its state is 'failed': damage"
         ]
-        assert member_problems(HEALTHY | {"failure": "its server cannot attach"}) == [
+        assert member_problems("g", HEALTHY | {"failure": "its server cannot attach"}) == [
             "member 1: its server cannot attach"
         ]
-        assert "deleted or moved" in member_problems(HEALTHY | {"data": None})[0]
-        assert "server actor does not respond" in member_problems(HEALTHY | {"server_ms": None})[0]
+        assert "`raft-kv --name g member replace" in member_problems("g", HEALTHY | {"data": None})[0]
+        assert "server actor does not respond" in member_problems("g", HEALTHY | {"server_ms": None})[0]
         silent = {"state": "unreachable", "error": "its node is gone", "peer_ms": None, "data": None}
         for node, where in ((None, ""), ("10.0.0.7", " on node 10.0.0.7")):
-            (problem,) = member_problems(HEALTHY | silent | {"node": node})
+            (problem,) = member_problems("g", HEALTHY | silent | {"node": node})
             assert problem == f"member 1: its peer{where} is unreachable: its node is gone"
 
     def test_a_directory_is_not_called_deleted_if_its_node_could_not_be_searched(self) -> None:
-        assert member_problems(HEALTHY | {"data": None}, searched=False) == []
+        assert member_problems("g", HEALTHY | {"data": None}, searched=False) == []
 
     def test_a_nodes_version_is_ignored_because_members_bring_their_own_release(self) -> None:
         assert node_problems(NODE, {"raft_actors": "0.0.9"}, None) == []

@@ -181,7 +181,7 @@ def test_two_wiped_members_form_no_group_beside_a_member_with_the_genesis() -> N
     assert keeper.run_check() == {}, "the record names other directories"
     progress = keeper.progress()
     assert (progress["began"], progress["started"]) == ("resumed", False)
-    assert "`raft-kv --name g member replace 1`" in progress["waiting_for"][1]
+    assert "`raft-kv --name g recover --from 0 --force-new-cluster`" in progress["advice"]
 
 
 def test_a_member_that_missed_the_bootstrap_gets_the_same_genesis() -> None:
@@ -313,7 +313,7 @@ def test_a_group_runs_though_one_disk_was_lost() -> None:
     keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), MEMBERS[1]: holding(1, ALL), MEMBERS[2]: empty(2, 1)})
     keeper.run_check()
     assert keeper.progress()["started"]
-    assert "`raft-kv --name g member replace 2`" in keeper.progress()["waiting_for"][2]
+    assert "`raft-kv --name g member replace 2`" in keeper.progress()["advice"]
 
 
 class TestMustExist:

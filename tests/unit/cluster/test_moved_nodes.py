@@ -16,7 +16,7 @@ from raft_actors.cluster import actors
 from raft_actors.cluster.caller import backup
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
 from raft_actors.cluster.keeper.stages import surveying
-from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
+from raft_actors.cluster.nodes import GROUP_RESOURCE, ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
@@ -85,7 +85,10 @@ class FakeRay:
     # -- as an actor class --------------------------------------------------------------------------------------------
 
     def options(self, *, name: str, **options: Any) -> Self:
-        self.next = name, {key: options[key] for key in ("resources", "label_selector") if key in options}
+        pin = {key: options[key] for key in ("resources", "label_selector") if key in options}
+        if "resources" in pin:
+            pin["resources"] = {each: part for each, part in pin["resources"].items() if GROUP_RESOURCE not in each}
+        self.next = name, pin
         return self
 
     def remote(self, *_: object, **__: object) -> str:

@@ -71,7 +71,7 @@ def test_a_copy_on_another_machine_is_another_directory_and_another_raylet_is_no
     assert [node for node, _ in find_directory(directory_id(2), TWO, copied)] == [A, C]
     _, several = directories_by_member(copied)
     assert copies_among(several[TWO]) == several[TWO]
-    assert "10.0.0.1:/data and 10.0.0.3:/data" in copied_directory("g", TWO, several[TWO])
+    assert "10.0.0.1:/data and 10.0.0.3:/data" in copied_directory(several[TWO])
 
 
 def test_directories_of_different_ids_are_no_copies() -> None:

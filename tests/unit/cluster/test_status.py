@@ -59,7 +59,7 @@ def test_the_node_of_a_silent_member_is_where_it_ran_or_else_what_it_is_pinned_t
 
 def test_a_start_says_what_it_waits_for_members_with_the_same_reason_together() -> None:
     waiting_for = {0: "it does not answer", 1: "it is uninitialised", 2: "it does not answer"}
-    assert how_far({"waiting_for": waiting_for, "problem": "node ten is not well"}) == (
+    assert how_far({"waiting_for": waiting_for, "problem": "node ten is not well", "advice": None}) == (
         "each of members 0 and 2: it does not answer; member 1: it is uninitialised; node ten is not well"
     )
-    assert how_far({"waiting_for": {}, "problem": None}) == "looking for its members"
+    assert how_far({"waiting_for": {}, "problem": None, "advice": None}) == "looking for its members"

@@ -22,7 +22,6 @@ from raft_actors.cluster.keeper.state import Notes, Stage
 from raft_actors.cluster.nodes import NodeReport
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import MemberId
-from raft_actors.network.names import shell_command
 from raft_actors.protocol.entries import encode_genesis
 
 
@@ -138,8 +137,7 @@ def _send_genesis(step: Step, record: bytes) -> None:
     named, strangers = plan.empty_ones(record, step.check.descriptions)
     # A member in an empty slot is about to join, so skip it.
     for member_id in set(strangers).intersection(step.state.slots):
-        command = shell_command(step.options.group, f"member replace {member_id}")
-        step.wait_for(member_id, plan.NOT_NAMED.format(command))
+        step.wait_for(member_id, plan.NOT_NAMED)
     has_run = not named and queries.does_majority_run(step.state, step.state.configuration)
     step.state = replace(step.state, has_run=has_run, created_empty=frozenset())
     _send_to(step, named, record)

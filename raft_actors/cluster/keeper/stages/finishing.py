@@ -11,8 +11,8 @@ from dataclasses import replace
 from typing import Final
 
 from raft_actors.cluster.keeper import actions as do
+from raft_actors.cluster.keeper import advice, plan, recovery
 from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper import plan, recovery
 from raft_actors.cluster.keeper.stages import queries, recovering
 from raft_actors.cluster.keeper.stages.step import Step
 from raft_actors.cluster.keeper.state import Stage
@@ -56,7 +56,7 @@ def take(step: Step, observation: seen.Observation) -> None:
 
 def _reconcile(step: Step) -> None:
     state = step.state
-    spread = 0 if state.recovery is None else state.recovery.spread
+    spread = max(state.options.spread_before_recovery, 0 if state.recovery is None else state.recovery.spread)
     step.enter(
         Stage.RECONCILING, do.Reconcile(state.options, state.check.descriptions, queries.gone(step.state), spread)
     )
@@ -73,7 +73,7 @@ def _end_check(step: Step) -> None:
     if step.state.has_started and not step.state.actors.is_start_recorded:
         step.actions.append(do.RecordStart())
     recovering.record_completion(step)
-    step.state = replace(step.state, problem=None)
+    step.state = replace(step.state, problem=None, advice=advice.advise(step.state))
     step.enter(Stage.IDLE, do.FinishCheck())
 
 
@@ -85,6 +85,7 @@ def fail(step: Step, error: Exception) -> None:
             return
         step.actions.append(do.ReleaseArchive())
     step.expire_survey()
+    step.state = replace(step.state, advice=None)
     if isinstance(error, plan.Undecided):
         if str(error) != step.state.problem:
             step.actions.append(do.Warn(str(error)))

@@ -77,7 +77,7 @@ def choose_directories(step: Step, choice: Choice) -> None:
     """Reads the directories of each member that has several, and then creates the members."""
     for member_id, held in _undecided_directories(step, choice).items():
         if copies := placement.copies_among(held):
-            step.wait_for(member_id, placement.copied_directory(step.options.group, member_id, copies))
+            step.wait_for(member_id, placement.copied_directory(copies))
         else:
             step.enter(Stage.COMPARING_DIRECTORIES, do.ReadLastEntries(held), notes=choice)
             return

@@ -9,7 +9,6 @@ A *survey* runs a task on each node, which reports the group's data directories 
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
@@ -22,8 +21,7 @@ from raft_actors.cluster.keeper.state import Notes, Stage
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.placement import Held
 from raft_actors.core.entries import Member
-from raft_actors.core.types import DirectoryId, EntryId, MemberId
-from raft_actors.network.names import shell_command
+from raft_actors.core.types import DirectoryId, EntryId
 from raft_actors.storage.inspection import Holds
 
 
@@ -135,19 +133,15 @@ def _recreate_missing(step: Step, members: Sequence[Member]) -> None:
             step.enter(Stage.VERIFYING_MISSING, do.ReadLastEntries(held), notes=notes)
             return
         elif held:
-            step.wait_for(member.member_id, placement.copied_directory(step.options.group, member.member_id, held))
+            step.wait_for(member.member_id, placement.copied_directory(held))
         else:
-            step.wait_for(member.member_id, _why_not_found(step, member.member_id))
+            step.wait_for(member.member_id, _why_not_found(step))
     step.enter(Stage.CREATING)
 
 
-def _why_not_found(step: Step, member_id: MemberId) -> str:
+def _why_not_found(step: Step) -> str:
     problems = (report.problem for report in step.check.reports if report.problem is not None)
-    silent = next(problems, "bring that node back")
-    command = shell_command(step.options.group, f"member replace {member_id}")
-    advice = f"the member's data directory is on no live node: {silent}, or replace the member with {command}"
-    is_automatic = step.options.placement is None and step.options.replace_after_s != math.inf
-    return f"{advice}; the keeper replaces it by itself once a machine is free" if is_automatic else advice
+    return f"the member's data directory is on no live node: {next(problems, 'bring that node back')}"
 
 
 def _home_of(step: Step, member: Member, last: EntryId | None) -> RayNode | str:
@@ -156,7 +150,7 @@ def _home_of(step: Step, member: Member, last: EntryId | None) -> RayNode | str:
     (held,) = _directories_of(step, member)
     acknowledged = step.notes(Verification).acknowledged.get(member.directory_id, 0)
     if last is not None and last.index < acknowledged:
-        return placement.old_directory(step.options.group, member.member_id, held, last.index, acknowledged)
+        return placement.old_directory(held, last.index, acknowledged)
     return surveying.reason_to_delay(step, member.member_id) or held[0]
 
 
