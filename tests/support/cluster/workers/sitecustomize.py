@@ -16,6 +16,6 @@ if addresses and sys.argv[0].endswith(forked):
 
 # Block slow imports that Ray makes in advance. Members do not need them; if one did, a test would fail.
 sys.modules["pyarrow"] = None  # type: ignore[assignment]  # as if it were not installed
-if not sys.argv[0].endswith("/autoscaler/v2/monitor.py"):  # the autoscaler checks its configuration with them
+if not sys.argv[0].endswith("/monitor.py"):  # the autoscaler checks its configuration with them
     sys.modules["requests"] = ModuleType("requests")
     sys.modules["jsonschema"] = ModuleType("jsonschema")
