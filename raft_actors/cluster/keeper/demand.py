@@ -1,6 +1,6 @@
 """Asks Ray's autoscaler for a machine while a repair needs one (docs/internals/adr/0060).
 
-For example, Ray drains one of a cluster's two workers, and no machine is free. repairs.py reports a `Shortage`, and the
+For example, Ray drains one of a cluster's two workers, and no machine is free. repairs.py reports the shortage, and the
 keeper submits an empty task that fits on no member's node. That pending task is the *demand*: the autoscaler launches a
 machine for the task, and the keeper then starts a member there.
 
@@ -14,7 +14,7 @@ from collections.abc import Sequence, Set
 from typing import Final
 
 from raft_actors.cluster.keeper.ports import KeeperPorts
-from raft_actors.cluster.keeper.repairs import EPHEMERAL, RepairPlan, Shortage
+from raft_actors.cluster.keeper.repairs import EPHEMERAL, MachineShortage, RepairPlan
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.core.types import DirectoryId
 
@@ -28,7 +28,7 @@ PAUSE_S_MAX: Final = 86_400.0
 """The pause doubles up to this. A machine with the wrong kind of disk brings this pause at once."""
 
 
-class Demand:
+class MachineDemand:
     """One group's demand for a machine. Only `status` may be read by other threads than the keeper's loop."""
 
     def __init__(self, group: str, ports: KeeperPorts) -> None:
@@ -84,7 +84,7 @@ class Demand:
             self._nodes.cancel(self._task)
             self._task = None
 
-    def _note_useless_machine(self, shortage: Shortage) -> None:
+    def _note_useless_machine(self, shortage: MachineShortage) -> None:
         self._useless &= shortage.unfit.keys()
         if self._known is not None and (new := min(shortage.unfit.keys() - self._known, default=None)):
             self._known = None  # until the keeper asks again, new nodes have come for someone else

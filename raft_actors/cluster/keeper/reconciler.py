@@ -39,7 +39,7 @@ from ray.exceptions import RayError
 from raft_actors.cluster.actors import node_of
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan, repairs
-from raft_actors.cluster.keeper.demand import Demand
+from raft_actors.cluster.keeper.demand import MachineDemand
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.nodes import FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
@@ -119,7 +119,7 @@ class Reconciler:
         """The leader that answered last."""
         self.notes: dict[MemberId, str] = {}
         """Why an empty slot is not filled yet."""
-        self.demand = Demand(options.group, ports)
+        self.demand = MachineDemand(options.group, ports)
         self._zone_risk: str | None = None
 
     def request_node(self, member_id: MemberId, node: str | None) -> None:

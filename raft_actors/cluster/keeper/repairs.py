@@ -124,7 +124,7 @@ class Repair:
 
 
 @dataclass(frozen=True, slots=True)
-class Shortage:
+class MachineShortage:
     """The group needs another machine to restore its spread, and no free machine can take a member."""
 
     unfit: Mapping[str, str]
@@ -144,7 +144,7 @@ class RepairPlan:
     """The members on draining nodes that should stop now, because no successor will be ready in time."""
     lost: frozenset[DirectoryId] = frozenset()
     """The directories of the members that are due to be replaced."""
-    shortage: Shortage | None = None
+    shortage: MachineShortage | None = None
     remaining_voters: frozenset[DirectoryId | None] = frozenset()
     """The directories of the voters that are not doomed. While they stay the same, a shortage is the same shortage."""
 
@@ -430,7 +430,7 @@ class _Planner:
 
     # -- asking for a machine -----------------------------------------------------------------------------------------
 
-    def _shortage(self) -> Shortage | None:
+    def _shortage(self) -> MachineShortage | None:
         if not self._lacks_a_machine():
             return None
         kept, used = self._kept_machines(), {node.node_id for node in self._occupied()}
@@ -441,7 +441,7 @@ class _Planner:
             if (why := "its machine has a member" if node.address in kept else self._why_unfit(node)) is None:
                 return None
             unfit[node.node_id] = why
-        return Shortage(unfit)
+        return MachineShortage(unfit)
 
     def _lacks_a_machine(self) -> bool:
         if not self._may_move or self._options.replace_after_s == math.inf:
