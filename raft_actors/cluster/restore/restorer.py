@@ -241,6 +241,8 @@ class Restorer:
             "failure": None,
             "stuck": None,
             "failure_count": 0,
+            "advice": None,
+            "demand": None,
             "rounds": 0,
             "rejection": None,
             "problem": "its first directory is being restored from a backup or from a member's data",
