@@ -262,7 +262,7 @@ def test_a_thread_elsewhere_comes_back_as_ended(container: Any, block: Any) -> N
     pool.shutdown(wait=False)
     start(lambda _: {}).set(jobs=jobs)
     for _ in range(2):
-        ended, timer, future = start(lambda _: {}).do(lambda self: (each for each in self.jobs.values()))
+        ended, timer, future = start(lambda _: {}).jobs.values()
         ended.join(), timer.cancel()
         assert (type(ended), ended.name, ended.url, ended.is_alive()) == (Download, "download", "a", False)
         assert concurrent.futures.wait([future], timeout=0).done == {future}
