@@ -109,8 +109,10 @@ class UnknownGroup(RequestRejected):
         Args:
             group: The name that was not found.
         """
+        start = "kv.start()" if group == "default" else f"kv.start({group!r})"
         return cls(
-            f"no group {group!r} runs on this Ray cluster: start it first, or check the name with `raft-kv list`"
+            f"no group {group!r} runs on this Ray cluster: start it first (a store with {start}), or check the name "
+            "with `raft-kv list`"
         )
 
 

@@ -54,6 +54,7 @@ def durable(
     types: Sequence[TypeRule] = ...,
     consistency: ActorConsistency = ...,
     keep_calls: int = ...,
+    keep_large_calls: int = ...,
     keep_bytes: int = ...,
     keep_after_start_s: float = ...,
 ) -> Callable[[C], C]: ...
@@ -69,6 +70,7 @@ def durable(
     types: Sequence[TypeRule] = (),
     consistency: ActorConsistency = "linearizable",
     keep_calls: int = 10_000,
+    keep_large_calls: int = 100_000,
     keep_bytes: int = 16 * 1024 * 1024,
     keep_after_start_s: float = 3600.0,
 ) -> Any:
@@ -110,6 +112,8 @@ def durable(
             the members run at nearly the same rate; see `kv.connect`. Calls that change something are not affected.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
             calls that changed something, and calls of `once` methods.
+        keep_large_calls: The number of such calls with a result above 50 KiB that are remembered in addition, at 8
+            bytes each. Ray repeats such a call at any later time, if the result is lost with its node.
         keep_bytes: The most bytes of stored results, not counting those of up to 256 bytes. A retry of a call whose
             result is no longer stored raises `Interrupted`.
         keep_after_start_s: After a restart, the calls from before it are remembered for at least this many seconds. A
@@ -144,6 +148,7 @@ def durable(
         types=checked_rules(types),
         consistency=consistency,
         keep_calls=keep_calls,
+        keep_large_calls=keep_large_calls,
         keep_bytes=keep_bytes,
         keep_after_start_s=keep_after_start_s,
     )

@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable
 from dataclasses import dataclass
-from itertools import chain, islice
-from typing import Any, Final
+from itertools import islice
+from typing import Any
 
 from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes
-from raft_actors.kv.durable_actors.layout import INDEX, KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.layout import INDEX, KEYS_AT_ONCE, MANIFESTS, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots, read_index
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
-
-ASKED_MAX: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,16 +119,6 @@ def delete_durable(store: Client, key: str) -> bool:
             if not store.commit(compare=version_of(keys.head) == 0, then=dict.fromkeys(page, MISSING)).held:
                 break  # an instance has started, and removes the rest itself
     return existed
-
-
-def delete_dead(store: Client, own_key: str, is_dead: Callable[[str], bool]) -> None:
-    """Deletes the states of unnamed actors that are dead, which no actor can ever load again. It asks about a few of
-    them, those after its own random key, so that many actors that start together do not all ask about each other."""
-    prefix = MANIFESTS + UNNAMED
-    after = store.scan_iter(prefix, start_after=MANIFESTS + own_key, limit=ASKED_MAX)
-    for name in dict(islice(chain(after, store.scan_iter(prefix, limit=ASKED_MAX)), ASKED_MAX)):
-        if re.fullmatch("[0-9a-f]{32}", actor_id := name.removeprefix(prefix)) and is_dead(actor_id):
-            delete_durable(store, UNNAMED + actor_id)
 
 
 def _checked(key: str) -> str:

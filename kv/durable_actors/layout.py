@@ -24,6 +24,8 @@ FORMAT: Final = 2
 MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
+UNNAMED_OBJECTS: Final = UNNAMED + "object-"
+"""The same for an object of Ray's subclass that a test has created directly."""
 KEYS_AT_ONCE: Final = 2000
 """Keys of one page, and of one step of a staged change or a clean-up."""
 REPLACED_MAX: Final = 32
@@ -39,6 +41,8 @@ TABLES: Final = "t/"
 CHUNKS: Final = "c/"
 # And these, beside the records, are the paths of the records' generation:
 RESULTS: Final = "r/"
+LARGE_CALLS: Final = RESULTS + "large/"
+"""Among the results, where release 1.0.0 does not take an unknown path for damage."""
 RESERVE: Final = "reserve"
 
 Changes: TypeAlias = dict[str, Any]
@@ -99,6 +103,8 @@ class ActorManifest:
     """The attributes that `__init__` has created, each with the fingerprint of its first value."""
     replaced: tuple[str, ...] = (NO_ACTOR,) * REPLACED_MAX
     """The Ray actors that have lost the state, latest first. The size is constant, as the head's is."""
+    cluster: str | None = None
+    """The Ray cluster whose actor has created the state; None: it is not known."""
 
     def encode(self) -> dict[str, Any]:
         return {
@@ -109,6 +115,7 @@ class ActorManifest:
             "replaced": self.replaced,
             "format": FORMAT,
             "initial": self.initial,
+            **({} if self.cluster is None else {"cluster": self.cluster}),
         }
 
     @staticmethod
@@ -140,6 +147,7 @@ class ActorManifest:
                     records_generation=records_generation,
                     initial=initial,
                     replaced=value.get("replaced", (NO_ACTOR,) * REPLACED_MAX),
+                    cluster=value.get("cluster"),
                 )
             case _:
                 raise damaged("manifest")

@@ -29,6 +29,7 @@ class DurableSettings:
     allow_pickle: bool
     consistency: ActorConsistency
     keep_calls: int
+    keep_large_calls: int
     keep_bytes: int
     keep_after_start_s: float
     types: tuple[TypeRule, ...] = ()
@@ -51,7 +52,7 @@ class DurableSettings:
                 f'kv.durable: consistency={self.consistency!r:.80} must be "linearizable" or "lease"; mark a method '
                 "with @kv.stale if it may answer from old state"
             )
-        for name in ("version", "keep_calls", "keep_bytes"):
+        for name in ("version", "keep_calls", "keep_large_calls", "keep_bytes"):
             if type(value := getattr(self, name)) is not int or not 1 <= value < 2**63:
                 raise ConfigError(f"kv.durable: {name}={value!r:.80} must be a whole number above 0")
         if type(value := self.keep_after_start_s) not in (int, float) or not 0 <= value < math.inf:

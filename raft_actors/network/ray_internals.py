@@ -522,6 +522,32 @@ def drop_retries_if_exceptions_retry(method: Callable[..., Any], retries: int) -
         vars(function)["__ray_invocation_decorator__"] = drop_default_retries
 
 
+ATTEMPTS: Final = Ability(
+    "ray._private.worker:global_worker",
+    "ray._raylet:CoreWorker.get_current_task_attempt_number",
+    loss="a call that kills its durable actor is retried without end",
+)
+
+
+def attempt_number() -> int:
+    """Returns how often Ray has sent the running call before. In an async actor this is always 0."""
+    return 0 if (found := ATTEMPTS.find()) is None else int(found[1](found[0].core_worker))
+
+
+OWN_ACTOR: Final = Ability(
+    "ray._private.worker:global_worker",
+    "ray._private.worker:global_worker.actors",
+    loss="a durable actor's class that is created directly inside another actor uses that actor's key",
+)
+
+
+def is_own_actor(instance: object) -> bool:
+    """Whether Ray has created this object as the actor of this process."""
+    if (found := OWN_ACTOR.find()) is None:
+        return ray.is_initialized() and ray.get_runtime_context().get_actor_id() is not None
+    return any(each is instance for each in found[0].actors.values())
+
+
 # -- Ray Serve and Ray Data --------------------------------------------------------------------------------------------
 
 LIBRARY_ACTORS: Final = Ability(

@@ -2,6 +2,8 @@
 
 - wrappers.py: how a class becomes durable. methods.py: how a method becomes a call.
 - instance.py: runs one call, waits for its commit, and runs the call again if the commit was undone.
+- lifecycle.py: builds the object for the calls, at the start and after a failed commit.
+- crashes.py: stops a call that keeps killing its process, and slows other crash loops down.
 - nested.py: methods and blocks that run inside a call, or as background work.
 - progress.py: commits in the middle of a body, as in a resumable loop.
 - streams.py: the body of a generator's call. generators.py: hands its items to the consumer.

@@ -11,21 +11,18 @@ import asyncio
 import contextlib
 import logging
 import time
-import weakref
 from collections.abc import Callable
 from types import AsyncGeneratorType, GeneratorType
 from typing import Any, Final
 
-from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
 from raft_actors.kv.calls import discard_coroutine
-from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
+from raft_actors.kv.durable_actors.calls.lifecycle import ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
@@ -33,42 +30,29 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ActorCall,
     BodyEnding,
     StreamItems,
-    own_copy,
     replay,
 )
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
-from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.sharing import SharingPolicy
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
-from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
+from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.errors import InvalidArgument
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
-REBUILD_S: Final = 1.0
-"""Seconds after which a discarded object with background work is built again, if no call has done so."""
 
-
-class DurableInstance:
+class DurableInstance(ObjectLifecycle):
     """What makes one object durable. Thread-safe."""
 
     def __init__(
         self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]
     ) -> None:
-        """`on_built`: called with each new object of the user's class."""
-        self.live: LiveObject | None = None
-        """The latest object, which may be discarded; None: none could be built yet."""
-        self._class_name = construction.cls.__name__
-        self._host = host
-        self._on_built = on_built
+        super().__init__(construction, settings, host, on_built)
         self._hint = ConcurrencyHint(self._class_name)
         self._sharing = SharingPolicy()
-        self._builder = ObjectBuilder(construction, settings, host)
-        self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
-        self._outage: tuple[float, Exception] | None = None
-        """When a build last failed because the store was down, and how."""
+        self._counts_deaths = self._crashes.is_restarted and not construction.is_async
         self._open: dict[str, Latch] = {}
         """The ids of the open calls that let others run, each with what its repeats wait for."""
 
@@ -127,6 +111,7 @@ class DurableInstance:
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
             if await self._wait_for_commit(waiter, live, checkpoint):
                 _note_raised(live, call, ending)
+                self._crashes.note_answer(call)
                 return ending
             await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
             if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
@@ -182,6 +167,10 @@ class DurableInstance:
                     return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
                 _require_runnable(call, arguments)
                 assert arguments is not None
+                if self._counts_deaths and (
+                    deadly := self._crashes.before_body(call, method.name, has_progress=recorded is not None)
+                ):
+                    return BodyEnding(failure=deadly), live.checkpoint(call)
                 began_s = time.monotonic()
                 ending = await self._run_body(waiter, live, method, call, arguments)
                 took_s = time.monotonic() - began_s
@@ -224,104 +213,6 @@ class DurableInstance:
             live.committer.close()
             raise
         return BodyEnding(result).copy()
-
-    # -- building the object ------------------------------------------------------------------------------------------
-
-    async def start(self, waiter: CallWaiter) -> None:
-        """Builds the first object. Ray would never restart an actor whose constructor has raised, so only the class's
-        own failure is raised here, as by the plain class. Any other is left for the calls to meet."""
-        try:
-            await self._build(waiter, waits=True)
-        except ClassFailed as failed:
-            failure = failed.failure
-            is_ours = isinstance(failure, RaftActorsError)
-            if not (
-                isinstance(failure, (*OUTAGES, UnknownGroup, Superseded)) or (is_ours and self._host.is_restarted())
-            ):
-                raise failure from failure.__cause__
-        except Exception as failure:
-            LOG.warning(
-                "%s could not load its durable state, and will try again at each call: %s", self._class_name, failure
-            )
-
-    async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
-        """Returns an object that is not discarded, and builds one for this call if necessary."""
-        if self.live is not None and not self.live.is_discarded:
-            return self.live
-        arrived_s = time.monotonic()
-        await self._build_mutex.acquire(waiter, f"{self._class_name}.__init__")
-        try:
-            if (old := self.live) is not None and not old.is_discarded:
-                return old
-            if old is not None:
-                await old.committer.drain(waiter)
-            may_have_run = self._may_have_run(call)
-            if not may_have_run and self._outage is not None and self._outage[0] > arrived_s:
-                raise own_copy(self._outage[1])  # the call has waited for that build, and does not wait again
-            return await self._build_for_a_call(waiter, may_have_run=may_have_run)
-        finally:
-            self._build_mutex.release()
-
-    def _may_have_run(self, call: ActorCall) -> bool:
-        """Whether a commit may hold this call, which must then not fail as not done."""
-        if self.live is None:
-            return self._host.is_restarted()
-        return call.may_have_committed_part or (call.id is not None and self.live.committer.find(call.id)[1])
-
-    async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
-        try:
-            try:
-                return await self._build(waiter, waits=may_have_run)
-            except ClassFailed as failed:
-                self._restart_if_stuck(failed.failure)
-                raise failed.failure from failed.failure.__cause__
-        except RaftActorsError as failure:
-            if may_have_run:
-                failure.add_note("an earlier attempt of this call may have been committed")
-                failure.outcome = "unknown"
-            elif isinstance(failure, OUTAGES):
-                self._outage = time.monotonic(), failure
-            raise
-
-    def _restart_if_stuck(self, failure: BaseException) -> None:
-        """An `__init__` that has worked once may fail the second time because the discarded object still has its port,
-        or its memory. Only a new process helps then."""
-        if self.live is not None and not isinstance(failure, RaftActorsError) and self._host.will_restart():
-            LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
-            self._host.restart()
-
-    async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
-        old, instance = self.live, weakref.ref(self)
-        self.live = await self._builder.build(waiter, lambda live: _discard(live, instance), waits=waits)
-        self._on_built(self.live.actor)
-        watchdog.watch(self.live)
-        has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
-        if old is not None and (old.committer.has_head_changed or has_gone_back):
-            LOG.warning(
-                "the state %r was restored or deleted under the running %s, which has run __init__ again and continues "
-                "from what the store holds now",
-                self.live.current.key,
-                self._class_name,
-            )
-        return self.live
-
-
-def _discard(live: LiveObject, instance: weakref.ref[DurableInstance]) -> None:
-    """Discards the object. Its background work would stay cancelled until the next call, so a timer builds the next."""
-
-    async def rebuild(waiter: CallWaiter) -> None:
-        try:
-            if (alive := instance()) is not None:
-                await alive.ready(waiter, ActorCall("the timer that restarts background work"))
-        except OUTAGES:
-            run_later(live.scheduler.loop, REBUILD_S, rebuild)
-        except Exception as failure:
-            LOG.error("the background work of %s has stopped: %s", type(live.actor).__name__, failure)
-
-    has_background_work = live.has_background_work
-    live.discard()
-    if has_background_work:
-        run_later(live.scheduler.loop, REBUILD_S, rebuild)
 
 
 _STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)

@@ -53,9 +53,11 @@ def instance_of(facade: object) -> DurableInstance | None:
     return INSTANCES.get(id(facade))
 
 
-def choose_host(cls: type) -> Host:
-    libraries.require_own_process(cls)
-    return ray_host.RayHost() if ray_internals.is_actor_class(cls) else LocalHost(cls.__name__)
+def choose_host(facade: object) -> Host:
+    libraries.require_own_process(cls := type(facade))
+    if not ray_internals.is_actor_class(cls):
+        return LocalHost(cls.__name__)
+    return ray_host.RayHost() if ray_internals.is_own_actor(facade) else LocalHost(None)
 
 
 # -- the class --------------------------------------------------------------------------------------------------------
@@ -101,6 +103,16 @@ def _adapt_subclass(cls: Any) -> None:
         plain = {name: each for name, each in methods.items() if not is_async_function(each)}
         for name, wrapper in plain.items():
             setattr(cls, name, wrap(getattr(wrapper, WRAPPED), is_async=True))
+
+
+@functools.lru_cache(256)
+def _with_sync_methods(cls: type) -> type:
+    """For a test that creates Ray's subclass directly. Returns a subclass whose plain methods are sync again."""
+    subclass = type(cls.__name__, (cls,), {"__module__": cls.__module__})
+    for name, function in _functions(ray_internals.users_class(cls)).items():
+        if not (inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)):
+            setattr(subclass, name, function)
+    return subclass
 
 
 def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
@@ -275,7 +287,9 @@ async def _start(
         preset=dict(vars(facade)) if cls.__dictoffset__ else {},
         key=settings.key(*args, **kwargs) if callable(settings.key) else settings.key,
     )
-    host = choose_host(cls)
+    host = choose_host(facade)
+    if construction.is_async and construction.cls is not cls and not host.has_own_process:
+        object.__setattr__(facade, "__class__", _with_sync_methods(cls))
     try:
         reference: Callable[[], Any] = weakref.ref(facade)
         weakref.finalize(facade, INSTANCES.pop, id(facade), None).atexit = False

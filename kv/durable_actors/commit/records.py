@@ -10,18 +10,19 @@ in which the actor was down does not count.
 
 from __future__ import annotations
 
-import hashlib
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice, pairwise
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors.commit.large_calls import HASH_BYTES, LargeCalls, hash_of, hashes_in
 from raft_actors.kv.durable_actors.commit.owner import Expiring
-from raft_actors.kv.durable_actors.layout import RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
+from raft_actors.kv.durable_actors.layout import LARGE_CALLS, RESERVE, RESULTS, CallsRecord, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state.chunks import split
 from raft_actors.kv.protocol.conditions import MISSING
+from raft_actors.network.ray_internals import inline_limits
 
 SMALL_RESULT_BYTES: Final = 256
 """A result up to this size is part of its record. A larger one has keys of its own."""
@@ -30,7 +31,6 @@ RECORD_CALLS_MAX: Final = 200
 FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so a backlog shrinks."""
 RESERVE_CALLS: Final = 1024
-HASH_BYTES: Final = 8
 EMPTY_RESERVE: Final = bytes(RESERVE_CALLS * HASH_BYTES)
 
 
@@ -46,6 +46,8 @@ class RecordsUpdate:
     dropped: list[RecordedEnding] = field(default_factory=list)
     """The endings that lose their results."""
     reserve: dict[bytes, RecordedEnding] | None = None
+    large_calls: Changes = field(default_factory=dict)
+    """The part of `changes` that `LargeCalls` has prepared."""
 
 
 class _Records:
@@ -92,8 +94,13 @@ class RememberedCalls:
         self._large_bytes = 0
         self._open: dict[str, RecordedEnding] = {}
         """The partial endings of this instance's calls, by id. These calls are still open, and are never forgotten."""
-        self._reserve = {each: RecordedEnding("returned") for each in _hashes(stored.get(RESERVE, b""))}
+        self._reserve = {each: RecordedEnding("returned") for each in hashes_in(stored.get(RESERVE, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
+        self._large_calls = LargeCalls(stored, settings.keep_large_calls)
+        self._inline_bytes = inline_limits()[0] // 2
+        """A result up to this size is surely not in Ray's object store, although Ray encodes it in another way."""
+        self._unlisted = deque(self._reserve, maxlen=settings.keep_large_calls)
+        """The hashes of the calls that may be large, and that a full store has kept out of `_large_calls`."""
         self._found = _Records()
         """The loaded records. Their repeats may still be on their way."""
         self._own = _Records()
@@ -105,7 +112,9 @@ class RememberedCalls:
             self._remember(record)
         used = {path for ending in self._large for path in ending.paths}
         self.repairs: Final[Changes] = {
-            path: MISSING for path in stored if path.startswith(RESULTS) and path not in used
+            path: MISSING
+            for path in stored
+            if path.startswith(RESULTS) and not path.startswith(LARGE_CALLS) and path not in used
         }
         """What the start has to write, by path."""
         if RESERVE not in stored:
@@ -113,7 +122,8 @@ class RememberedCalls:
 
     def find(self, call_id: str) -> RecordedEnding | None:
         """The reserve comes first: a record with the same id may be older, and permit another run."""
-        return (self._reserve and self._reserve.get(_hash(call_id))) or self._endings.get(call_id)
+        found = (self._reserve and self._reserve.get(hash_of(call_id))) or self._endings.get(call_id)
+        return RecordedEnding("returned") if found is None and call_id in self._large_calls else found
 
     # -- preparing a commit, which may still be rejected --------------------------------------------------------------
 
@@ -138,7 +148,19 @@ class RememberedCalls:
             update.changes[record.name] = record.encode()
             update.added.append(record)
         self._drop_results(update, free_bytes)
+        if endings and (hashes := [*self._unlisted, *self._hashes_of_large(endings)]):
+            update.large_calls = self._large_calls.prepare(hashes)
+            update.changes |= update.large_calls
         return update
+
+    def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
+        """The items of a stream, and a result that could not be encoded, may have any size."""
+        return [
+            hash_of(call_id)
+            for call_id, ending in endings.items()
+            if ending.item_count is not None
+            or (ending.kind != "partial" and (ending.data is None or len(ending.data) > self._inline_bytes))
+        ]
 
     def _move_large_results(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
         """Gives each large result keys of its own, as far as `free_bytes` go. Returns what is left of them."""
@@ -173,8 +195,8 @@ class RememberedCalls:
         if any(ending.item_count is not None for ending in endings.values()):
             return None
         # The other open calls keep their records, which say more than a hash does after a restart.
-        newest = {_hash(each): ending for each, ending in self._open.items() if _hash(each) in self._reserve}
-        newest |= {_hash(call_id): replace(ending, data=None) for call_id, ending in endings.items()}
+        newest = {hash_of(each): ending for each, ending in self._open.items() if hash_of(each) in self._reserve}
+        newest |= {hash_of(call_id): replace(ending, data=None) for call_id, ending in endings.items()}
         if len(newest) > RESERVE_CALLS // 2:
             return None
         older = [(each, ending) for each, ending in self._reserve.items() if each not in newest]
@@ -198,13 +220,17 @@ class RememberedCalls:
             self._remember(record)
         if update.reserve is not None:
             self._reserve = update.reserve
+            self._unlisted += self._hashes_of_large(update.endings)
+        elif update.endings:
+            self._large_calls.apply(update.large_calls)
+            self._unlisted.clear()
         for call_id, ending in update.endings.items():
             if ending.kind == "partial":
                 self._open[call_id] = ending
             else:
                 self._open.pop(call_id, None)
-            if update.added and self._reserve and _hash(call_id) in self._reserve:
-                self._reserve[_hash(call_id)] = self._endings[call_id]
+            if update.added and self._reserve and hash_of(call_id) in self._reserve:
+                self._reserve[hash_of(call_id)] = self._endings[call_id]
 
     def _remember(self, record: CallsRecord) -> None:
         for call_id, ending in record.endings.items():
@@ -215,11 +241,3 @@ class RememberedCalls:
 
     def _age_ms(self, now_s: float) -> int:
         return self._start_ms + int(1000 * (now_s - self._loaded_s))
-
-
-def _hash(call_id: str) -> bytes:
-    return hashlib.sha256(call_id.encode(errors="surrogatepass")).digest()[:HASH_BYTES]
-
-
-def _hashes(reserve: bytes) -> list[bytes]:
-    return [each for start in range(0, len(reserve), HASH_BYTES) if any(each := reserve[start : start + HASH_BYTES])]

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Protocol
 
+from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
+
 
 class Host(Protocol):
     """The process in which an instance runs."""
@@ -13,6 +15,10 @@ class Host(Protocol):
     """32 hex digits, the same in all processes of one Ray actor."""
     former_key: str | None
     """The default key that format 1 gave this actor, if `default_key` has returned another one."""
+    cluster: str | None
+    """The name of the actor's Ray cluster, which no other cluster has."""
+    has_own_process: bool
+    """Whether the process exists for this object, and may exit to be restarted."""
 
     def default_key(self) -> str:
         """Returns the key of an actor whose class gives none. Raises `DurableActorError` and `HeadUnreachable`."""
@@ -26,12 +32,24 @@ class Host(Protocol):
     def is_dead(self, actor_id: str) -> bool:
         """True only if Ray reports that this actor is dead."""
 
+    def is_unknown(self, actor_id: str) -> bool:
+        """True only if Ray's head answers that it has no such actor."""
+
     def is_other_tenant(self, actor_id: str) -> bool:
         """Whether that actor lives in another namespace, and shares the default key only because the key leaves the
         namespace out. Raises `HeadUnreachable`."""
 
     def call_id(self, method: str) -> str | None:
         """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
+
+    def is_retry(self) -> bool:
+        """Whether Ray has sent the present call before. Only a sync actor knows."""
+
+    def read_history(self) -> str | None:
+        """Returns what a process of this actor has last passed to `write_history`; None if that is lost."""
+
+    def write_history(self, text: str) -> None:
+        """Keeps the crash history for the actor's next process, if possible. It needs no store."""
 
     def takes_one_call_at_a_time(self) -> bool:
         """Whether the next call cannot begin before the present one has returned. Asked during a call."""
@@ -49,13 +67,17 @@ class Host(Protocol):
 class LocalHost:
     """The host of an ordinary object, as in a test. Each object is treated as a separate actor."""
 
-    def __init__(self, class_name: str) -> None:
-        self._class_name = class_name
+    former_key: str | None = None
+    cluster: str | None = None
+    has_own_process = False
+
+    def __init__(self, key: str | None) -> None:
+        """`key`: the default key. None: one that no other object has."""
         self.actor_id = os.urandom(16).hex()
-        self.former_key: str | None = None
+        self._key = key or UNNAMED_OBJECTS + self.actor_id
 
     def default_key(self) -> str:
-        return self._class_name
+        return self._key
 
     def is_restarted(self) -> bool:
         return False
@@ -66,11 +88,23 @@ class LocalHost:
     def is_dead(self, actor_id: str) -> bool:
         return False
 
+    def is_unknown(self, actor_id: str) -> bool:
+        return False
+
     def is_other_tenant(self, actor_id: str) -> bool:
         return False
 
     def call_id(self, method: str) -> str | None:
         return None
+
+    def is_retry(self) -> bool:
+        return False
+
+    def read_history(self) -> str | None:
+        return None
+
+    def write_history(self, text: str) -> None:
+        """The object has no next process."""
 
     def takes_one_call_at_a_time(self) -> bool:
         return False

@@ -13,7 +13,7 @@ from typing import Final
 
 import ray
 from ray.actor import ActorClass
-from ray.exceptions import RayTaskError
+from ray.exceptions import RayError, RayTaskError
 
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.durable_actors.errors import DurableActorError
@@ -56,6 +56,10 @@ class RayHost:
         self._context = runtime_context()
         self.actor_id: str = self._context.get_actor_id()
         self.former_key: str | None = None
+        self.cluster: str | None = self._context.get_session_name()
+        self.has_own_process = True
+        self._history_key = f"durable-crashes-{self.actor_id[:5]}"
+        """No process could delete the key after the actor's end. So actors share a bounded number of keys."""
         self._omitted_namespace: str | None = None
         """The actor's namespace, if the default key leaves it out."""
 
@@ -90,12 +94,17 @@ class RayHost:
 
     def will_restart(self) -> bool:
         with contextlib.suppress(HeadUnreachable):
-            return (row := _actor_row(self.actor_id)) is None or bool(row.max_restarts)
+            return (row := _actor_row(self.actor_id)) is None or not 0 <= row.max_restarts <= row.restarts
         return True
 
     def is_dead(self, actor_id: str) -> bool:
         with contextlib.suppress(HeadUnreachable):
             return (row := _actor_row(actor_id)) is not None and row.state == "DEAD"
+        return False
+
+    def is_unknown(self, actor_id: str) -> bool:
+        with contextlib.suppress(HeadUnreachable):  # a head that does not know this actor either has not told the truth
+            return _actor_row(actor_id) is None and _actor_row(self.actor_id) is not None
         return False
 
     def is_other_tenant(self, actor_id: str) -> bool:
@@ -106,6 +115,19 @@ class RayHost:
     def call_id(self, method: str) -> str | None:
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
         return self._context.get_task_id() if is_invoked else None  # `__ray_call__` may call several under one id
+
+    def is_retry(self) -> bool:
+        return ray_internals.attempt_number() > 0
+
+    def read_history(self) -> str | None:
+        with contextlib.suppress(HeadUnreachable, RayError), head_timeout():
+            writer, _, text = (ray_internals.read_from_head(self._history_key) or b"").decode().partition(" ")
+            return text if writer == self.actor_id else None
+        return None
+
+    def write_history(self, text: str) -> None:
+        with contextlib.suppress(HeadUnreachable, RayError), head_timeout():
+            ray_internals.write_to_head(self._history_key, f"{self.actor_id} {text}")
 
     def takes_one_call_at_a_time(self) -> bool:
         # Ray does not tell an actor its `max_concurrency`, but runs the calls of any other actor in further threads.

@@ -230,7 +230,9 @@ def replay(recorded: RecordedEnding, codec: StateCodec, name: str, arguments: st
             cause = failure
     forgotten = Interrupted(
         f"an earlier run of this call of {name} has taken effect, but its result is not stored, and it was not run "
-        "again: read the actor's state instead"
+        "again. Ray repeats a call after a crash, and for the reconstruction of a large result that was lost with its "
+        "node: read the actor's state instead. To store more results, raise keep_bytes in kv.durable; keep_calls and "
+        "keep_after_start_s limit their age"
     )
     forgotten.__cause__ = cause
     return BodyEnding(failure=forgotten)

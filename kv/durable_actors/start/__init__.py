@@ -2,6 +2,7 @@
 
 - starting.py: the steps of a start.
 - loading.py: takes ownership of the stored state, and reads that state.
+- cleanup.py: deletes the states of unnamed actors and objects that have ended.
 - versions.py: makes a stored state fit the class.
 - installing.py: gives the object that state, or lets it keep what `__init__` has made.
 - holders.py: checks that nothing still uses an object that the load has replaced.

@@ -144,6 +144,7 @@ class Loader:
             version=self.settings.version,
             fields_generation=new_generation(),
             records_generation=new_generation(),
+            cluster=self.host.cluster,
         )
         replaced = [
             each for each in (admission.predecessor, *manifest.replaced) if each not in (None, self.host.actor_id)

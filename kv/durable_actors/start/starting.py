@@ -17,12 +17,11 @@ import logging
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raft_actors.errors import RaftActorsError
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -31,11 +30,11 @@ from raft_actors.kv.durable_actors.commit.records import RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.inspection import delete_dead
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.start.installing import StateInstaller
 from raft_actors.kv.durable_actors.start.loading import Loader, StoredState
 from raft_actors.kv.durable_actors.start.versions import CreatedState, fit, has_to_migrate
@@ -89,14 +88,24 @@ class ObjectBuilder:
         self._store_lock = threading.Lock()
         """Needed because a load continues after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
+        self.has_left_resources = False
+        """Whether a build has failed after `__init__` had started threads, tasks or child actors."""
         self._has_reported = False
         register_types(*settings.types)
 
-    async def build(self, waiter: CallWaiter, on_close: Callable[[LiveObject], None], *, waits: bool) -> LiveObject:
-        """`waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the store's
-        errors."""
+    async def build(
+        self,
+        waiter: CallWaiter,
+        on_close: Callable[[LiveObject], None],
+        before_init: Callable[[CallWaiter], Awaitable[None]],
+        *,
+        waits: bool,
+    ) -> LiveObject:
+        """`before_init`: awaited before each run of `__init__`. `waits`: whether to wait through any outage. Raises
+        `ClassFailed`, `DurableActorError`, and the store's errors."""
         while True:
             await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
+            await before_init(waiter)
             assert self.current is not None
             live = LiveObject(
                 self._construction.cls, self._settings, self.current, is_async=self._construction.is_async
@@ -108,6 +117,7 @@ class ObjectBuilder:
                     return live
                 except BaseException as failure:
                     live.discard()
+                    self.has_left_resources = self._host.has_own_process and live.has_resources
                     if not isinstance(failure, HeadChanged):
                         raise
                 finally:
@@ -308,16 +318,11 @@ class ObjectBuilder:
             )
         if not self._host.will_restart():
             warn_once(
-                "Ray will not restart the durable actor %s after a crash: remove max_restarts=0 from its options",
+                "Ray will not restart the durable actor %s after a crash: remove max_restarts from its options",
                 self._class_name,
             )
-        if key.startswith(UNNAMED) and (not stored.exists):
-            threading.Thread(target=self._clean_up, name="kv-durable-clean-up", daemon=True).start()
-
-    def _clean_up(self) -> None:
-        assert self.current is not None
-        with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
-            delete_dead(self.current.store, self.current.key, self._host.is_dead)
+        if key == UNNAMED + self._host.actor_id and not stored.exists:
+            cleanup.in_background(partial(cleanup.delete_abandoned, self.current.store, self._host))
 
 
 @contextlib.contextmanager

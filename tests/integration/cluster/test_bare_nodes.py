@@ -1,4 +1,4 @@
-"""Tests that members can run on a node where only Ray is installed, because `kv.start` ships the packages (ADR 52)."""
+"""Tests that members and durable actors can run on a node where only Ray is installed (ADR 52 and 57)."""
 
 from __future__ import annotations
 
@@ -41,3 +41,63 @@ def test_members_run_on_a_worker_that_has_only_ray(tmp_path: Path) -> None:
         both = [["127.0.0.10", "running"], ["127.0.0.11", "running"]]
         assert cluster.run(AFTER_THE_JOB) == {"early": both, "x": both}
         assert list((tmp_path / "a").glob("*/*")) == [], "a driver without an environment has deleted the data there"
+
+
+START = 'store = kv.start(members=1, placement=[{"rack": "head"}], start_timeout_s=None)\n'
+TRACKER = """
+@ray.remote
+@kv.durable
+class Tracker:
+    def __init__(self):
+        self.done = []
+
+    def finish(self, task):
+        self.done.append(task)
+        return self.done
+
+    def fail(self):
+        raise KeyError(self.finish("failed"))
+
+    def ask_a_child(self):
+        child = Tracker.options(label_selector={"rack": "a"}).remote()
+        return ray.get(child.finish.remote("child"))
+
+    def pid(self):
+        return psutil.Process().pid
+"""
+BEFORE_THE_WORKER_JOINS = """
+Tracker.options(name="tracker", namespace="app", lifetime="detached", label_selector={"rack": "a"}).remote()
+"""
+FROM_THE_WORKER = """
+@ray.remote(label_selector={"rack": "a"})
+def use():
+    tracker = ray.get_actor("tracker", "app")
+    ray.wait([tracker.finish.remote("a"), tracker.fail.options(retry_exceptions=True).remote()], num_returns=2)
+    psutil.Process(ray.get(tracker.pid.remote())).kill()
+    return ray.get([tracker.finish.remote("b"), tracker.ask_a_child.remote()])
+
+report(answers=ray.get(use.remote()), states=len(kv.list_durable(kv.connect(timeout_s=None))))
+kv.shutdown()
+"""
+ON_THE_NEXT_CLUSTER = """
+import time
+tracker = Tracker.remote()
+ray.get(tracker.pid.remote())
+while len(states := kv.list_durable(kv.connect(timeout_s=None))) > 2:
+    time.sleep(0.1)
+report(keys=[state.key.replace(tracker._actor_id.hex(), "new") for state in states])
+"""
+
+
+@pytest.mark.usefixtures("a_real_disk")
+def test_a_durable_actor_runs_on_a_later_worker_and_the_next_cluster_cleans_up(tmp_path: Path) -> None:
+    bare = python_without_our_packages(tmp_path / "bare")
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", sys.executable)
+        cluster.run(START)
+        cluster.run(TRACKER + BEFORE_THE_WORKER_JOINS)
+        cluster.add("a", bare)
+        assert cluster.run(FROM_THE_WORKER) == {"answers": [["a", "failed", "b"], ["child"]], "states": 2}
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", sys.executable)
+        assert cluster.run(START + TRACKER + ON_THE_NEXT_CLUSTER) == {"keys": [".unnamed/new", "app/tracker"]}

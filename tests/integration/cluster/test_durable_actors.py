@@ -103,7 +103,7 @@ def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client
         get(counter.add.remote())
 
     def let_the_time_pass(_: object) -> None:
-        [timer] = [thread for thread in threading.enumerate() if isinstance(thread, threading.Timer)]
+        [timer] = [thread for thread in threading.enumerate() if getattr(thread, "function", None) is ray.kill]
         timer.function(*timer.args, **timer.kwargs)
 
     counter.__ray_call__.remote(let_the_time_pass)

@@ -5,8 +5,13 @@ The classes are local, so that Ray pickles them by value, like those of a user's
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import os
+import re
 import signal
+import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,14 +20,13 @@ import pytest
 import ray
 from ray.exceptions import RayActorError
 
-from raft_actors import kv
+from raft_actors import UnknownGroup, kv
 from raft_actors.kv.durable_actors.hosts import kept_arguments
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
 
 STORE = "restarts"
-QUOTA_BYTES = 2**21
 
 
 @pytest.fixture(scope="module")
@@ -78,13 +82,44 @@ def counter_class() -> Any:
     return ray.remote(Counter)
 
 
-def test_an_actor_without_options_survives_with_large_arguments(store: kv.Client) -> None:
+def threaded_class(**settings: Any) -> Any:
+    @kv.durable(STORE, **settings)
+    class Threaded:
+        def __init__(self) -> None:
+            self.items: list[str] = []
+            self.thread = threading.Thread(target=time.sleep, args=[3600], name="own", daemon=True)
+            self.thread.start()
+
+        def add(self, *items: str) -> tuple[list[str], int]:
+            self.items += items
+            return self.items, sum(thread.name == "own" for thread in threading.enumerate())
+
+    return ray.remote(Threaded)
+
+
+@contextlib.contextmanager
+def full(store: kv.Client) -> Iterator[None]:
+    store.set_quota(1)
+    try:
+        yield
+    finally:
+        store.set_quota(2**30)
+
+
+def test_an_actor_without_options_and_with_large_arguments_survives_a_deadly_call(
+    store: kv.Client, tmp_path: Path
+) -> None:
     created = counter_class().remote(bytes(200_000), ray.put(bytes(20)), nested=[ray.put(bytes(3))])
     [counter] = get(ray.put([created]))
     del created
     assert get(counter.add.remote()) == 1
-    kill(counter)
-    assert get([counter.add.remote(), counter.get_size.remote()]) == [2, 200_023]
+    time.sleep(kept_arguments.POLL_S)  # Ray frees an object only after a while, and no call shows when
+    deadly, behind = counter.die.remote(tmp_path / "runs"), [counter.add.remote() for _ in range(3)]
+    with pytest.raises(kv.DurableActorError, match=r"died 3 times.*remove the cause.*make a new call"):
+        get(deadly)
+    assert (sorted(get(behind)), (tmp_path / "runs").read_text()) == ([2, 3, 4], "xxx")
+    (tmp_path / "fixed").touch()
+    assert get([counter.die.remote(tmp_path / "runs"), counter.get_size.remote()]) == [104, 200_023]
 
     def count_runs(counter: Any) -> list[int]:
         counts = [ray.get(counter.add.remote(0))]
@@ -126,3 +161,90 @@ def test_a_detached_actor_that_loads_from_a_path_restarts_without_its_creator(st
     kill(counter)
     assert get([counter.add.remote(), counter.get_size.remote()]) == [2, 200_000]
     ray.kill(counter)
+
+
+def test_a_rejected_commit_restarts_an_actor_with_a_thread_after_the_error(store: kv.Client) -> None:
+    actor = threaded_class().remote()
+    assert get(actor.add.remote("a")) == (["a"], 1)
+    pid = pid_of(actor)
+    with full(store):
+        rejected, behind = actor.add.remote("b"), actor.add.remote()
+        with pytest.raises(kv.StoreFull):
+            get(rejected)
+        assert get(behind) == (["a"], 1)
+    assert pid_of(actor) != pid
+
+
+@pytest.mark.slow_cluster
+def test_an_actor_that_has_used_up_its_restarts_says_why_it_has_ended(store: kv.Client) -> None:
+    actor_class = threaded_class(key="ended")
+    actor = actor_class.options(max_restarts=1).remote()
+    kill(actor)
+    get(actor.add.remote("a"))
+    with full(store), pytest.raises(kv.StoreFull):
+        get(actor.add.remote("b"))
+    with pytest.raises(kv.DurableActorError, match="create it again without max_restarts"):
+        get(actor.add.remote("b"))
+    ray.kill(actor)
+    assert get(actor_class.remote().add.remote("b")) == (["a", "b"], 1)
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("place", ["constructor", "call"])
+def test_other_crash_loops_slow_down(store: kv.Client, tmp_path: Path, place: str) -> None:
+    def die_five_times(here: str) -> None:
+        if here == place and len(list(tmp_path.iterdir())) < 5:
+            (tmp_path / str(os.getpid())).touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    @kv.durable(STORE)
+    class Looping:
+        def __init__(self) -> None:
+            die_five_times("constructor")
+
+        async def read_log(self) -> str:
+            die_five_times("call")
+            context = ray.get_runtime_context()
+            logs = Path(context.get_temp_dir(), context.get_session_name(), "logs")
+            return "".join(file.read_text() for file in logs.glob(f"worker-{context.get_worker_id()}*"))
+
+    actor: Any = ray.remote(Looping).remote()
+    assert "Looping is in a crash loop, so this restart waits 1 s" in get(actor.read_log.remote())
+
+
+@pytest.mark.slow_cluster
+def test_an_actor_that_restarts_without_the_store_comes_up_with_it(group_name: str, data_dir: str) -> None:
+    @kv.durable(group_name, key="ticker")
+    class Ticker:
+        def __init__(self) -> None:
+            self.pid = 0
+            asyncio.get_running_loop().create_task(self.tick())
+
+        async def tick(self) -> None:
+            self.pid = os.getpid()
+
+    ticker: Any = ray.remote(Ticker).remote()
+    with pytest.raises(UnknownGroup, match=re.escape(f"kv.start({group_name!r})")):
+        get(ticker.tick.remote())
+    options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": kv.Config(raft=FAST)}
+    kv.start(group_name, **options)
+    get(ticker.tick.remote())
+    first_pid = pid_of(ticker)
+    kv.shutdown(group_name)
+    os.kill(first_pid, signal.SIGKILL)
+    pid = pid_of(ticker)
+    assert pid != first_pid
+    store = kv.start(group_name, **options)
+    eventually(lambda: kv.read_durable(store, "ticker") == {"pid": pid})
+
+
+def test_rays_subclass_is_an_ordinary_object_in_a_driver_and_in_another_actor(store: kv.Client) -> None:
+    cls = counter_class().__ray_metadata__.modified_class
+
+    def use(_: object) -> list[int]:
+        first, second = cls(), cls()
+        return [first.add(), second.add(), first.add()]
+
+    other = ray.remote(type("Other", (), {})).remote()
+    assert use(None) == get(other.__ray_call__.remote(use)) == [1, 1, 2]
+    eventually(lambda: not kv.list_durable(store, ".unnamed/object-"))

@@ -105,6 +105,8 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.CALL_OPTIONS: define_durable_actor,
     internals.CLASS_EXPORT: lambda: internals.export_class(None, id),
     internals.OBJECT_SIZES: lambda: internals.measure(1),
+    internals.ATTEMPTS: internals.attempt_number,
+    internals.OWN_ACTOR: lambda: internals.is_own_actor(object()),
     internals.LIBRARY_ACTORS: lambda: internals.library_role("an actor"),
     internals.TASK_CONSUMERS: lambda: internals.is_task_consumer(object()),
     internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),

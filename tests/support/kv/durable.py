@@ -20,6 +20,7 @@ from raft_actors.kv.calls import Calls
 from raft_actors.kv.config import Limits
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.hosts.host import LocalHost
 from raft_actors.kv.recipes.renewal import process_renewer
 from tests.support.kv.waiters import LONG_S, until
 from tests.support.kv.watched import WatchedServers
@@ -34,36 +35,20 @@ class Exited(BaseException):
     """The process of the instance has ended without an answer."""
 
 
-class PlayedHost:
+class PlayedHost(LocalHost):
     """A fake `Host`, with the answers that Ray would give to an actor whose key is "it"."""
 
-    former_key: str | None = None
-
     def __init__(self, actor: int, *, is_restarted: bool) -> None:
+        super().__init__("it")
         self.actor_id = f"{actor:032x}"
         self._is_restarted = is_restarted
         self.has_ended = False
 
-    def default_key(self) -> str:
-        return "it"
-
     def is_restarted(self) -> bool:
         return self._is_restarted
 
-    def will_restart(self) -> bool:
-        return True
-
-    def is_dead(self, actor_id: str) -> bool:
-        return False
-
-    def is_other_tenant(self, actor_id: str) -> bool:
-        return False
-
     def call_id(self, method: str) -> str | None:
         return _call_id.get()
-
-    def takes_one_call_at_a_time(self) -> bool:
-        return False
 
     def failed_item(self, name: str, failure: Exception) -> object:
         return failure
@@ -150,7 +135,7 @@ class DurableRig:
         self.senders.append(GroupClient(self.name, self.servers))
         return self.senders[-1]
 
-    def choose_host(self, _: type) -> PlayedHost:
+    def choose_host(self, _: object) -> PlayedHost:
         is_restarted = any(int(host.actor_id, 16) == self.actor for host in self.hosts)
         self.hosts.append(PlayedHost(self.actor, is_restarted=is_restarted))
         return self.hosts[-1]

@@ -19,7 +19,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.calls import instance
+from raft_actors.kv.durable_actors.calls import lifecycle
 from raft_actors.kv.durable_actors.commit import live as live_module
 from raft_actors.kv.durable_actors.scheduling import mutex
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread
@@ -580,7 +580,7 @@ async def test_only_a_burst_of_callers_waits_for_more_calls(rig: DurableRig) -> 
 @pytest.fixture
 def quick_timers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live_module, "AUTOSAVE_S", 0.01)
-    monkeypatch.setattr(instance, "REBUILD_S", 0.01)
+    monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
 
 
 @pytest.mark.usefixtures("quick_timers")

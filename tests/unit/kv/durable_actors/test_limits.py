@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import records, staging
-from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, passes
+from raft_actors.kv.durable_actors.commit import large_calls, records, staging
+from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, live, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
 
@@ -167,3 +167,32 @@ def test_results_are_bounded_by_bytes_and_a_call_whose_result_is_gone_does_not_r
             with pytest.raises(kv.Interrupted, match="its result is not stored"):
                 call(name, answer, 0)
     assert kv.read_durable(store, "it")["count"] == 5
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_calls_with_large_results_are_remembered_apart_from_the_others(
+    store: kv.Client, monkeypatch: pytest.MonkeyPatch, *, restarts: bool
+) -> None:
+    @kv.durable(key="it", keep_calls=1, keep_after_start_s=0, keep_large_calls=4)
+    class Forgetful(Depot):
+        pass
+
+    monkeypatch.setattr(large_calls, "PAGE_CALLS", 2)
+    depot = Forgetful()
+    for name in "abcd":
+        call(name, depot.answer, 52_000)
+    call("not measurable", depot.do, lambda self: (self.answer(1), (each for each in "")))
+    call("a read", depot.do, lambda _: bytes(MIB))
+    store.set_quota(1)
+    call("while full", depot.answer, 52_000)
+    store.set_quota(2**30)
+    depot = Forgetful() if restarts else depot
+    for name in ("small", "x", "y", "z"):
+        call(name, depot.answer, 50_000)
+    depot = Forgetful() if restarts else depot
+    assert large_calls.hash_of("while full") in live(depot).committer._remembered._large_calls._hashes
+    for name in ("c", "d", "not measurable", "while full"):
+        with pytest.raises(kv.Interrupted, match=r"reconstruction.*keep_bytes"):
+            call(name, depot.answer, 1)
+    assert [call(name, depot.answer, 1)[0] for name in ("a", "b", "a read", "small")] == [11, 12, 13, 14]
+    assert sum("/r/large/" in key for key, _ in store.scan_iter(".durable/")) == 2

@@ -1,0 +1,154 @@
+"""The *crash history*: what an actor's process tells its successor, so that crashes do not repeat without end.
+
+Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and retries the call, which kills the next
+process too. So a retried call is noted before its body begins, and the next process counts a death against it. At three
+deaths the call raises instead. Any other series of crashes only slows down (docs/internals/adr/0057, rules 4 and 5).
+
+The host keeps the history outside the store, and may lose it. No state depends on it.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+from typing import Final
+
+from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
+from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+DEATHS_MAX: Final = 3
+COUNTED_CALLS_MAX: Final = 256
+QUICK_RESTARTS: Final = 4
+"""So many restarts in a row have no pause."""
+PAUSE_S_MIN: Final = 1.0
+PAUSE_S_MAX: Final = 30.0
+STABLE_AFTER_S: Final = 60.0
+"""A process that runs for this many seconds after its start ends the series of restarts."""
+
+
+class CrashHistory:
+    """The history as one process knows it. Thread-safe."""
+
+    def __init__(self, host: Host, class_name: str) -> None:
+        self._host = host
+        self._class_name = class_name
+        self._lock = threading.Lock()
+        self.is_restarted: Final = host.has_own_process and host.is_restarted()
+        found = json.loads((self.is_restarted and host.read_history()) or "{}")
+        self._was_planned: bool = found.get("is_planned", False)
+        """Whether the previous process has exited on purpose."""
+        self._is_planned = False
+        self._restarts: int = found.get("restarts", 0) + self.is_restarted
+        """The length of the present series."""
+        suspects = {} if self._was_planned else found.get("suspects", {})
+        deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
+        self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
+        """By Ray's task id. A call stays here after its error, because that answer may be lost."""
+        self._unexplained = 0 if suspects or self._was_planned else 1
+        """First attempts are not noted. So a death without a suspect counts against each call that is retried."""
+        self._suspects: dict[ActorCall, tuple[str, int]] = {}
+        """The task id and the deaths so far of each call that a death now would count against. A call stays here until
+        the next one begins, because the process may still die of its commit or its result."""
+
+    # -- the process --------------------------------------------------------------------------------------------------
+
+    @property
+    def pause_s(self) -> float:
+        doublings = min(self._restarts - QUICK_RESTARTS - 1, 32)
+        return 0.0 if doublings < 0 else min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
+
+    async def before_start(self, waiter: CallWaiter) -> None:
+        """Counts this restart, and pauses if the series is long."""
+        if self.is_restarted:
+            self._save()
+        if self.pause_s:
+            LOG.warning(
+                "the durable actor %s is in a crash loop, so this restart waits %g s: see the log of its earlier "
+                "processes for the cause, and ray.kill the actor to end the loop",
+                self._class_name,
+                self.pause_s,
+            )
+            await waiter.wait(Latch(), self.pause_s)
+
+    def after_start(self) -> None:
+        if self.is_restarted:
+            timer = threading.Timer(STABLE_AFTER_S, self._end_series)
+            timer.daemon = True
+            timer.start()
+
+    def _end_series(self) -> None:
+        with self._lock:
+            self._restarts, self._unexplained = 0, 0
+            self._clear_ended_suspects()
+            self._save()
+
+    def exit_as_planned(self) -> None:
+        """Restarts the process, without counting a death against any call."""
+        with self._lock:
+            self._is_planned = True
+            self._save()
+        self._host.restart()
+
+    # -- calls --------------------------------------------------------------------------------------------------------
+
+    def before_body(self, call: ActorCall, method: str, *, has_progress: bool) -> DurableActorError | None:
+        """Notes that a body of a sync actor begins, or returns the error of a call that must not run again.
+        `has_progress`: whether a part of the call is committed."""
+        task_id = self._host.call_id(method) if self._host.is_retry() else None
+        if task_id is None and not self._suspects:
+            return None
+        with self._lock:
+            has_changed = self._clear_ended_suspects()
+            deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained)
+            if task_id is not None and deaths < DEATHS_MAX:
+                self._suspects[call], has_changed = (task_id, deaths), True
+            if has_changed:
+                self._save()
+        return None if deaths < DEATHS_MAX else _deadly(call.name, has_progress=has_progress)
+
+    def note_progress(self, call: ActorCall) -> None:
+        """A change of this open call was committed. A long loop may be preempted many times, so its count restarts."""
+        with self._lock:
+            task_id, deaths = self._suspects.get(call, ("", 0))
+            if deaths:
+                self._suspects[call] = task_id, 0
+                self._deaths.pop(task_id, None)
+                self._save()
+        self.note_answer(call)
+
+    def note_answer(self, call: ActorCall) -> None:
+        """An actor that does useful work between its crashes gets the shortest pause. After a failed commit only a
+        write is such a sign, because a full store still answers reads."""
+        if self._restarts > QUICK_RESTARTS and (call.is_committed or not self._was_planned):
+            with self._lock:
+                self._restarts = min(self._restarts, QUICK_RESTARTS)
+                self._save()
+
+    def _clear_ended_suspects(self) -> bool:
+        """Returns whether there were any."""
+        earlier, self._suspects = self._suspects, {call: x for call, x in self._suspects.items() if call.is_open}
+        return len(self._suspects) < len(earlier)
+
+    def _save(self) -> None:
+        history = {
+            "restarts": self._restarts,
+            "is_planned": self._is_planned,
+            "suspects": dict(self._suspects.values()),
+            "deaths": self._deaths,
+        }
+        self._host.write_history(json.dumps(history))
+
+
+def _deadly(name: str, *, has_progress: bool) -> DurableActorError:
+    message = (
+        f"the actor's process has died {DEATHS_MAX} times during this call of {name}, so the call was not run again, "
+        f"and {'only its earlier progress is' if has_progress else 'none of its changes are'} saved: remove the cause, "
+        "such as a lack of memory, and make a new call"
+    )
+    LOG.error("%s", message)
+    return Interrupted(message) if has_progress else DurableActorError(message, outcome="not_done")

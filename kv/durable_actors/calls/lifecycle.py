@@ -1,0 +1,207 @@
+"""When an instance builds the user's object: at its start, and again after a failed commit.
+
+A build that fails is tried again by the next call. If the store is missing, a timer tries too, so that background work
+needs no call. An object that has left threads or child actors behind is replaced in a new process
+(docs/internals/adr/0057, rules 6 and 7). start/starting.py has the steps of one build.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+import weakref
+from collections.abc import Callable
+from typing import Any, Final
+
+from raft_actors import cpython
+from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
+from raft_actors.kv.durable_actors.calls import watchdog
+from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import OUTAGES
+from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, own_copy
+from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+REBUILD_S: Final = 1.0
+"""Seconds between the timer's attempts to build an object, if no call does so."""
+EXIT_AFTER_S: Final = 1.0
+"""Seconds that the last answers get to leave before a planned exit. Ray does not say when an answer has left."""
+FAILED_START_S: Final = 5.0
+"""Seconds for which calls get the error of a failed start, if trying again takes a new process."""
+NO_STORE: Final = (*OUTAGES, UnknownGroup, Superseded)
+MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committed"
+
+
+class ObjectLifecycle:
+    """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe."""
+
+    def __init__(
+        self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]
+    ) -> None:
+        """`on_built`: called with each new object of the user's class."""
+        self.live: LiveObject | None = None
+        """The latest object, which may be discarded; None: none could be built yet."""
+        self._class_name = construction.cls.__name__
+        self._host = host
+        self._on_built = on_built
+        self._is_async = construction.is_async
+        self._crashes = CrashHistory(host, self._class_name)
+        self._builder = ObjectBuilder(construction, settings, host)
+        self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
+        self._outage: tuple[float, Exception] | None = None
+        """When a build last failed because the store was down, and how."""
+        self._start_failure: Exception | None = None
+        """Why the start has failed, if it has left resources behind."""
+        self._first_told_s: float | None = None
+        """When a call first got that failure."""
+
+    async def start(self, waiter: CallWaiter) -> None:
+        """Builds the first object. Ray would never restart an actor whose constructor has raised, so only the class's
+        own failure is raised here, as by the plain class. Any other is left for the calls to meet."""
+        await self._crashes.before_start(waiter)
+        try:
+            await self._build(waiter, waits=True)
+        except ClassFailed as failed:
+            failure = self._start_failure = failed.failure
+            is_ours = isinstance(failure, RaftActorsError)
+            if not (isinstance(failure, NO_STORE) or (is_ours and self._host.is_restarted())):
+                raise failure from failure.__cause__
+        except Exception as error:
+            self._start_failure = error
+            LOG.warning(
+                "%s could not load its durable state, and will try again at each call: %s", self._class_name, error
+            )
+        self._crashes.after_start()
+        if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
+            _build_later(weakref.ref(self), cpython.running_loop() if self._is_async else None)
+        if not self._builder.has_left_resources:
+            self._start_failure = None
+
+    async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+        """Returns an object that is not discarded, and builds one for this call if necessary."""
+        if self.live is not None and not self.live.is_discarded:
+            return self.live
+        arrived_s = time.monotonic()
+        await self._build_mutex.acquire(waiter, f"{self._class_name}.__init__")
+        try:
+            if (old := self.live) is not None and not old.is_discarded:
+                return old
+            if old is not None:
+                await old.committer.drain(waiter)
+            may_have_run = self._may_have_run(call)
+            if not may_have_run and self._outage is not None and self._outage[0] > arrived_s:
+                raise own_copy(self._outage[1])  # the call has waited for that build, and does not wait again
+            return await self._build_for_a_call(waiter, may_have_run=may_have_run)
+        finally:
+            self._build_mutex.release()
+
+    def _may_have_run(self, call: ActorCall) -> bool:
+        """Whether a commit may hold this call, which must then not fail as not done."""
+        if self.live is None:
+            return self._host.is_restarted()
+        return call.may_have_committed_part or (call.id is not None and self.live.committer.find(call.id)[1])
+
+    async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
+        try:
+            try:
+                return await self._build(waiter, waits=may_have_run)
+            except ClassFailed as failed:
+                self._restart_if_stuck(failed.failure)
+                raise failed.failure from failed.failure.__cause__
+        except RaftActorsError as failure:
+            if may_have_run:
+                if MAY_BE_COMMITTED not in getattr(failure, "__notes__", ()):
+                    failure.add_note(MAY_BE_COMMITTED)
+                failure.outcome = "unknown"
+            elif isinstance(failure, OUTAGES):
+                self._outage = time.monotonic(), failure
+            raise
+
+    def _restart_if_stuck(self, failure: BaseException) -> None:
+        """An `__init__` that has worked once may fail the second time because the discarded object still has its port,
+        or its memory. Only a new process helps then."""
+        if self.live is not None and not isinstance(failure, RaftActorsError) and self._host.will_restart():
+            LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
+            self._crashes.exit_as_planned()
+
+    async def _before_init(self, waiter: CallWaiter) -> None:
+        """Restarts the process if `__init__` would run beside the threads or children of an earlier object. The store
+        has just answered, so that the next process does not keep the calls waiting through an outage."""
+        if not self._host.has_own_process:
+            return
+        if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
+            return
+        will_restart = self._host.will_restart()
+        if self._start_failure is not None:
+            # The next start may fail in the same way, and then no call would ever be answered.
+            self._first_told_s = self._first_told_s or time.monotonic()
+            if not will_restart or time.monotonic() < self._first_told_s + FAILED_START_S:
+                raise own_copy(self._start_failure).with_traceback(None)
+        if not will_restart:
+            raise DurableActorError(
+                f"{self._class_name} has ended, because a change could not be committed or its state was replaced. Its "
+                "threads, tasks or child actors need a new process to load the state again, and max_restarts allows "
+                "none: ray.kill the actor, and create it again without max_restarts",
+                outcome="not_done",
+            )
+        LOG.warning(
+            "%s has to load its state again, and restarts its process to end its threads, tasks or child actors",
+            self._class_name,
+        )
+        await waiter.wait(Latch(), max(EXIT_AFTER_S, self._crashes.pause_s))
+        self._crashes.exit_as_planned()
+
+    async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
+        old, instance = self.live, weakref.ref(self)
+        self.live = await self._builder.build(
+            waiter, lambda live: _discard(live, instance), self._before_init, waits=waits
+        )
+        if old is None and (current := self.live.current).key.startswith(UNNAMED_OBJECTS):
+            cleanup.delete_with(self, current.store, current.key)
+        self._on_built(self.live.actor)
+        watchdog.watch(self.live)
+        has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
+        if old is not None and (old.committer.has_head_changed or has_gone_back):
+            LOG.warning(
+                "the state %r was restored or deleted under the running %s, which has run __init__ again and continues "
+                "from what the store holds now",
+                self.live.current.key,
+                self._class_name,
+            )
+        return self.live
+
+
+def _discard(live: LiveObject, instance: weakref.ref[ObjectLifecycle]) -> None:
+    """Discards the object. Its background work would stay cancelled until the next call, so a timer builds the next."""
+    has_background_work = live.has_background_work
+    live.discard()
+    if has_background_work:
+        _build_later(instance, live.scheduler.loop)
+
+
+def _build_later(instance: weakref.ref[ObjectLifecycle], loop: asyncio.AbstractEventLoop | None) -> None:
+    """Builds the object by a timer, which tries again for as long as the store is missing."""
+
+    async def build(waiter: CallWaiter) -> None:
+        if (alive := instance()) is None:
+            return
+        try:
+            await alive.ready(waiter, ActorCall("the timer that restarts background work"))
+        except Exception as failure:
+            # Outside an actor, the next store of this name may belong to another test.
+            if isinstance(failure, NO_STORE if alive._host.has_own_process else OUTAGES):
+                _build_later(instance, loop)
+            else:
+                LOG.error("the background work of %s has stopped: %s", alive._class_name, failure)
+
+    run_later(loop, REBUILD_S, build)

@@ -1,0 +1,70 @@
+"""Remembers the calls whose results may be in Ray's object store, long after their records are gone.
+
+When a node dies, Ray rebuilds each result that was stored there by running its call again, even days after the call was
+answered. Such a call must not change the state twice (docs/internals/adr/0057, rule 8). The hashes of the ids are
+stored in numbered *pages*, so a commit writes only the last page.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.layout import LARGE_CALLS, Changes, damaged
+from raft_actors.kv.protocol.conditions import MISSING
+
+HASH_BYTES: Final = 8
+PAGE_CALLS: Final = 128
+REMOVED_AT_ONCE: Final = 64
+"""The most pages that one commit removes, after the user has lowered the limit."""
+
+
+def hash_of(call_id: str) -> bytes:
+    return hashlib.sha256(call_id.encode(errors="surrogatepass")).digest()[:HASH_BYTES]
+
+
+def hashes_in(data: bytes) -> list[bytes]:
+    """Leaves out the zeros that pad a value."""
+    return [each for start in range(0, len(data), HASH_BYTES) if any(each := data[start : start + HASH_BYTES])]
+
+
+class LargeCalls:
+    """Holds at least the last `keep` hashes, and less than one page more. Not thread-safe."""
+
+    def __init__(self, stored: Mapping[str, Any], keep: int) -> None:
+        """`stored`: the records' generation, by path. Raises `ValueUnreadable`."""
+        self._keep = keep
+        self._pages: dict[int, bytes] = {}
+        """By number, oldest first. All but the last are full."""
+        self._hashes: set[bytes] = set()
+        try:
+            self.apply({path: stored[path] for path in sorted(stored) if path.startswith(LARGE_CALLS)})
+        except (TypeError, ValueError):
+            raise damaged("records") from None
+
+    def __contains__(self, call_id: str) -> bool:
+        return bool(self._hashes) and hash_of(call_id) in self._hashes
+
+    def prepare(self, hashes: Iterable[bytes]) -> Changes:
+        """Returns the changes that add these hashes, and remove the oldest pages."""
+        if not (new := [each for each in dict.fromkeys(hashes) if each not in self._hashes]):
+            return {}
+        first, last = next(iter(self._pages), 0), next(reversed(self._pages), 0)
+        tail, page_bytes = self._pages.get(last, b"") + b"".join(new), PAGE_CALLS * HASH_BYTES
+        pages: dict[int, Any] = {
+            last + start // page_bytes: tail[start : start + page_bytes] for start in range(0, len(tail), page_bytes)
+        }
+        surplus = (len(self._hashes) + len(new) - self._keep) // PAGE_CALLS
+        pages |= dict.fromkeys(range(first, first + min(surplus, REMOVED_AT_ONCE)), MISSING)
+        return {f"{LARGE_CALLS}{number:016x}": page for number, page in pages.items()}
+
+    def apply(self, changes: Changes) -> None:
+        """Call this when the result of `prepare` is committed."""
+        for path, page in changes.items():
+            number = int(path.removeprefix(LARGE_CALLS), 16)
+            if page is MISSING:
+                self._hashes.difference_update(hashes_in(self._pages.pop(number, b"")))
+            else:
+                self._pages[number] = page
+                self._hashes.update(hashes_in(page))

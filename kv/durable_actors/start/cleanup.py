@@ -1,0 +1,70 @@
+"""Deletes the states that nothing can load again: those without a name or key whose actor or object has ended.
+
+See docs/internals/adr/0057, rules 9 and 10.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import re
+import threading
+import weakref
+from collections.abc import Callable
+from itertools import chain, islice
+from typing import Final
+
+from raft_actors.errors import RaftActorsError
+from raft_actors.kv.client import Client
+from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAMED, ActorKeys, ActorManifest
+from raft_actors.kv.protocol.conditions import MISSING
+
+ASKED_MAX: Final = 32
+
+
+def in_background(job: Callable[[], None]) -> None:
+    threading.Thread(target=job, name="kv-durable-clean-up", daemon=True).start()
+
+
+def delete_abandoned(store: Client, host: Host) -> None:
+    """Deletes the states of unnamed actors that are dead, or were on an earlier Ray cluster.
+
+    It asks Ray about a few actors at a time, those after its own random id, and stops when none of them has ended. So
+    many actors that start together do not all ask about each other."""
+    prefix, has_deleted = MANIFESTS + UNNAMED, True
+    with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
+        while has_deleted:
+            has_deleted = False
+            after = store.scan_iter(prefix, start_after=prefix + host.actor_id, limit=ASKED_MAX)
+            every = chain(after, store.scan_iter(prefix, limit=ASKED_MAX))
+            of_actors = (each for each in every if re.fullmatch("[0-9a-f]{32}", each[0].removeprefix(prefix)))
+            for name, value in dict(islice(of_actors, ASKED_MAX)).items():
+                actor_id, is_foreign = name.removeprefix(prefix), ActorManifest.decode(value).cluster != host.cluster
+                if host.is_dead(actor_id) or (is_foreign and host.is_unknown(actor_id)):
+                    _delete(store, ActorKeys(UNNAMED + actor_id))
+                    has_deleted = True
+
+
+def delete_with(owner: object, store: Client, key: str) -> None:
+    """Deletes the state when `owner` is garbage, or when the program ends."""
+
+    def delete() -> None:
+        with contextlib.suppress(RaftActorsError):  # a test's store may end before its objects
+            if store.get_versioned(keys.manifest) is not None:
+                _delete(store, keys)
+        atexit.unregister(delete)
+
+    keys = ActorKeys(key)
+    atexit.register(delete)  # it runs before Ray's own handler, which is older
+    # The garbage collector may run in the thread that would have to deliver the store's answer.
+    weakref.finalize(owner, in_background, delete).atexit = False
+
+
+def _delete(store: Client, keys: ActorKeys) -> None:
+    """Unlike `kv.delete_durable`, removes the manifest last, so that an interrupted deletion is found again. Nothing
+    can load the half that is left."""
+    store.commit(then={keys.head: MISSING})  # no late commit applies after this
+    while page := [each for each, _ in islice(store.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
+        store.commit(then=dict.fromkeys(page, MISSING))
+    store.commit(then={keys.manifest: MISSING})

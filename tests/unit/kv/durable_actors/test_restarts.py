@@ -1,0 +1,198 @@
+"""Crash loops, planned restarts, and the deletion of states that nothing can load again (ADR 57), without Ray.
+
+A second object of a class plays a restart, and `Exited` plays the death of the process (tests/support/kv/durable.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import threading
+from typing import Any
+from unittest import mock
+
+import pytest
+import ray
+
+from raft_actors import kv
+from raft_actors.errors import HeadUnreachable, UnknownGroup
+from raft_actors.kv import discovery
+from raft_actors.kv.durable_actors.calls import crashes, lifecycle
+from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.kv.testing import memory_store
+from tests.support.kv.durable import DurableRig, Exited, PlayedHost, call, die, down
+from tests.support.kv.waiters import until
+
+
+@pytest.fixture
+def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each object has its own process and a crash history, and every call after a restart is a retry."""
+    history: list[str | None] = [None]
+    monkeypatch.setattr(PlayedHost, "has_own_process", True)
+    monkeypatch.setattr(PlayedHost, "is_retry", PlayedHost.is_restarted)
+    monkeypatch.setattr(PlayedHost, "read_history", lambda _: history[-1])
+    monkeypatch.setattr(PlayedHost, "write_history", history.append)
+    monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
+    monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
+    monkeypatch.setattr(crashes.CrashHistory, "after_start", lambda _: None)  # its timer would outlast the test
+    monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)
+
+
+@kv.durable
+class Worker:
+    def __init__(self, *, dies: bool = False, has_resource: bool = False) -> None:
+        self.jobs: list[str] = []
+        self.resource = threading.local() if has_resource else None
+        if dies:
+            raise Exited
+
+    def add(self, job: str = "job") -> int:
+        self.jobs.append(job)
+        if job == "deadly":
+            raise Exited
+        return len(self.jobs)
+
+    def count(self) -> int:
+        return len(self.jobs)
+
+
+def pauses_ms(caplog: pytest.LogCaptureFixture) -> list[float]:
+    records: list[Any] = caplog.records
+    return [1000 * record.args[1] for record in records if "crash loop" in record.msg]
+
+
+@pytest.mark.usefixtures("as_on_ray")
+class TestCrashes:
+    def test_each_deadly_call_runs_three_times_and_keeps_its_error(self, rig: DurableRig) -> None:
+        for _ in range(3):
+            with pytest.raises(Exited):
+                call("in the body", Worker().add, "deadly")
+        for _ in range(3):
+            worker = Worker()
+            with pytest.raises(kv.DurableActorError, match=r"died 3 times during this call of Worker\.add") as raised:
+                call("in the body", worker.add, "deadly")
+            assert (raised.value.outcome, call("innocent", worker.count)) == ("not_done", 0)
+            rig.writes.append(die)
+            with pytest.raises(Exited):
+                call("in the commit", worker.add)
+        worker = Worker()
+        with pytest.raises(kv.DurableActorError, match="died 3 times"):
+            call("in the commit", worker.add)
+        assert (call("innocent", worker.count), call("new", worker.add)) == (0, 1)
+
+    def test_pauses_grow_until_the_actor_answers(self, caplog: pytest.LogCaptureFixture) -> None:
+        for _ in range(8):
+            with pytest.raises(Exited):
+                Worker(dies=True)
+        Worker().count()
+        Worker()
+        assert pauses_ms(caplog) == [1, 2, 4, 5, 1]
+
+    def test_a_stable_process_ends_the_series(self, caplog: pytest.LogCaptureFixture) -> None:
+        for _ in range(4):
+            Worker()
+        with mock.patch.object(crashes.CrashHistory, "after_start", crashes.CrashHistory._end_series):
+            Worker()
+        Worker()
+        assert pauses_ms(caplog) == []
+
+    def test_a_full_store_slows_restarts_down_and_makes_no_call_deadly(
+        self, store: kv.Client, caplog: pytest.LogCaptureFixture
+    ) -> None:
+        Worker(has_resource=True)
+        store.set_quota(1)
+        for _ in range(7):
+            worker = Worker(has_resource=True)
+            assert worker.count() == 0
+            with pytest.raises(kv.StoreFull):
+                call("its error is lost each time", worker.add)
+            with pytest.raises(Exited):
+                worker.count()
+        assert pauses_ms(caplog) == [1, 2, 4]
+
+    def test_a_process_exits_only_if_the_store_answers_and_ray_will_restart_it(self, rig: DurableRig) -> None:
+        worker = Worker(has_resource=True)
+        rig.writes.append(down)
+        rig.reads.append(down)
+        for _ in range(2):
+            with pytest.raises(kv.NoQuorum):
+                worker.add()
+        with (
+            mock.patch.object(PlayedHost, "will_restart", return_value=False),
+            pytest.raises(kv.DurableActorError, match="max_restarts allows none"),
+        ):
+            worker.add()
+
+    def test_a_failed_start_with_resources_answers_and_then_tries_a_new_process(self, store: kv.Client) -> None:
+        store.set_quota(1)
+        worker = Worker(has_resource=True)
+        store.set_quota(2**30)
+        with pytest.raises(kv.StoreFull):
+            worker.add()
+        with mock.patch.object(lifecycle, "FAILED_START_S", 0), pytest.raises(Exited):
+            worker.add()
+
+    def test_a_restarted_actor_comes_up_with_the_store(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
+        Worker().add()
+        with mock.patch.object(discovery, "connect", side_effect=UnknownGroup.of("default")) as connect:
+            worker = Worker()
+            until(lambda: connect.call_count > 2)
+        until(lambda: vars(worker).get("jobs") == ["job"])
+
+
+@pytest.mark.parametrize(
+    ("cluster", "answer", "is_deleted"),
+    [
+        ("this", "DEAD", True),
+        ("earlier", "unknown", True),
+        (None, "unknown", True),
+        (None, "RESTARTING", False),
+        ("this", "unknown", False),
+        ("earlier", "no answer", False),
+        ("earlier", "knows nobody", False),
+    ],
+)
+def test_an_unnamed_state_is_deleted_only_on_evidence(
+    store: kv.Client, cluster: str | None, answer: str, *, is_deleted: bool
+) -> None:
+    def actor_row(actor_id: str) -> Any:
+        if answer == "no answer":
+            raise HeadUnreachable(answer)
+        is_unknown = answer == "knows nobody" or (answer == "unknown" and actor_id != "f" * 32)
+        return None if is_unknown else mock.Mock(state=answer)
+
+    manifest = ActorManifest(class_name="A", version=1, fields_generation="f", records_generation="r", cluster=cluster)
+    names = ["named", ".unnamed/object-1", *(f".unnamed/{number:032x}" for number in range(3))]
+    for keys in map(ActorKeys, names):
+        store.commit(then={keys.manifest: manifest.encode(), keys.head: "", keys.prefix("f") + "a/x": b""})
+    context = mock.Mock(get_actor_id=lambda: "f" * 32, get_session_name=lambda: "this")
+    with (
+        mock.patch.multiple(ray_host, runtime_context=lambda: context, _actor_row=actor_row),
+        mock.patch.object(cleanup, "ASKED_MAX", 2),
+    ):
+        cleanup.delete_abandoned(store, ray_host.RayHost())
+    assert len(list(store.scan_iter(".durable/"))) == 3 * (2 if is_deleted else 5)
+
+
+@pytest.mark.parametrize("key", [None, "shared"])
+def test_rays_subclass_can_be_created_directly(key: str | None) -> None:
+    @kv.durable(key=key)
+    class Mixed(Worker):
+        async def add_later(self) -> int:
+            return self.add()
+
+    actor_class: Any = ray.remote(Mixed)
+    cls = actor_class.__ray_metadata__.modified_class
+    with memory_store():
+        first, store = cls(), kv.connect()
+        assert (first.add("a"), asyncio.run(first.add_later()), first.jobs) == (1, 2, ["a", "job"])
+        second = cls()
+        assert isinstance(second, cls)
+        assert second.count() == (2 if key else 0)
+        del first
+        gc.collect()
+        until(lambda: len(kv.list_durable(store)) == 1)
+        assert second.add() == (3 if key else 1)
