@@ -105,13 +105,16 @@ class CrashHistory:
         with self._lock:
             has_changed = self._clear_ended_suspects()
             deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained)
-            if task_id is not None and deaths < DEATHS_MAX:
+            # Ray would drop a stream's error if the caller has items already, and the stream would seem complete.
+            may_run = deaths < DEATHS_MAX or call.items is not None
+            if task_id is not None and may_run:
+                call.on_progress = self._note_progress
                 self._suspects[call], has_changed = (task_id, deaths), True
             if has_changed:
                 self._save()
-        return None if deaths < DEATHS_MAX else _deadly(call.name, has_progress=has_progress)
+        return None if may_run else _deadly(call.name, has_progress=has_progress)
 
-    def note_progress(self, call: ActorCall) -> None:
+    def _note_progress(self, call: ActorCall) -> None:
         """A change of this open call was committed. A long loop may be preempted many times, so its count restarts."""
         with self._lock:
             task_id, deaths = self._suspects.get(call, ("", 0))

@@ -26,7 +26,8 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     checkpoint = live.checkpoint(block, is_stale=True)
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
-        await live.committer.wait(waiter, checkpoint)
+        if await live.committer.wait(waiter, checkpoint) and call.on_progress and call in checkpoint.authors:
+            call.on_progress(call)
     if live.is_discarded or live.committer.is_closed:
         raise ObjectDiscarded
 

@@ -85,6 +85,8 @@ class ActorCall:
     """Whether the call has entered a `kv.atomic` block."""
     checkpoints: int = 0
     """How many checkpoints have held a part of the call while it was open."""
+    on_progress: Callable[[ActorCall], None] | None = None
+    """Called when a block of a sync resumable call has committed a change."""
     is_background: bool = False
     """Whether this stands for all work that belongs to no open call."""
     is_open: bool = True

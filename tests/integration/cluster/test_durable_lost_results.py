@@ -28,6 +28,10 @@ def create(**settings):
             self.count += 1
             return self.count, bytes(size_bytes)
 
+        def stream(self):
+            yield 0, b""
+            yield self.take(2**20)
+
         def raylet(self):
             assert ray.get_runtime_context().get_node_id() == node
             return next(each.pid for each in psutil.Process().parents() if each.name() == "raylet")
@@ -43,6 +47,8 @@ def outcome(result):
 
 sources = {"default": create(), "advised": create(keep_bytes=32 * 2**20), "forgetful": create(keep_calls=1)}
 results = {name: [source.take.remote(2**20) for _ in range(24)] for name, source in sources.items()}
+for name, source in sources.items():
+    results[name] += source.stream.remote()
 ray.get([source.take.remote(0) for source in sources.values() for _ in range(3)])
 [raylet] = map(psutil.Process, set(ray.get([source.raylet.remote() for source in sources.values()])))
 for process in [*raylet.children(recursive=True), raylet]:
@@ -58,7 +64,7 @@ def test_a_rebuilt_result_is_the_stored_one_or_an_error_that_says_why(tmp_path: 
         cluster.add("head", sys.executable)
         cluster.add("a", sys.executable)
         assert cluster.run(LOSE_THE_NODE) == {
-            "default": [*[None] * 9, *range(10, 25), 28],
-            "advised": [*range(1, 25), 28],
-            "forgetful": [*[None] * 24, 28],
+            "default": [*[None] * 9, *range(10, 25), 0, None, 29],
+            "advised": [*range(1, 25), 0, None, 29],
+            "forgetful": [*[None] * 24, 0, None, 29],
         }

@@ -175,12 +175,16 @@ def test_calls_with_large_results_are_remembered_apart_from_the_others(
 ) -> None:
     @kv.durable(key="it", keep_calls=1, keep_after_start_s=0, keep_large_calls=4)
     class Forgetful(Depot):
-        pass
+        def stream(self) -> Any:
+            yield self.answer(1)
+            raise Exited
 
     monkeypatch.setattr(large_calls, "PAGE_CALLS", 2)
     depot = Forgetful()
-    for name in "abcd":
+    for name in "abc":
         call(name, depot.answer, 52_000)
+    with pytest.raises(Exited):
+        call("half a stream", lambda: list(depot.stream()))
     call("not measurable", depot.do, lambda self: (self.answer(1), (each for each in "")))
     call("a read", depot.do, lambda _: bytes(MIB))
     store.set_quota(1)
@@ -191,7 +195,7 @@ def test_calls_with_large_results_are_remembered_apart_from_the_others(
         call(name, depot.answer, 50_000)
     depot = Forgetful() if restarts else depot
     assert large_calls.hash_of("while full") in live(depot).committer._remembered._large_calls._hashes
-    for name in ("c", "d", "not measurable", "while full"):
+    for name in ("c", "half a stream", "not measurable", "while full"):
         with pytest.raises(kv.Interrupted, match=r"reconstruction.*keep_bytes"):
             call(name, depot.answer, 1)
     assert [call(name, depot.answer, 1)[0] for name in ("a", "b", "a read", "small")] == [11, 12, 13, 14]

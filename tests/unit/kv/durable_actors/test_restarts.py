@@ -54,6 +54,13 @@ class Worker:
             raise Exited
         return len(self.jobs)
 
+    @kv.resumable
+    def step_and_die(self, steps: int) -> None:
+        with kv.atomic(self):
+            if len(self.jobs) < steps:
+                self.add()
+        raise Exited
+
     def count(self) -> int:
         return len(self.jobs)
 
@@ -81,6 +88,13 @@ class TestCrashes:
         with pytest.raises(kv.DurableActorError, match="died 3 times"):
             call("in the commit", worker.add)
         assert (call("innocent", worker.count), call("new", worker.add)) == (0, 1)
+
+    def test_only_committed_progress_lets_a_resumable_call_die_more_often(self) -> None:
+        for _ in range(5 + 2):
+            with pytest.raises(Exited):
+                call("loop", Worker().step_and_die, 5)
+        with pytest.raises(kv.Interrupted, match="died 3 times"):
+            call("loop", Worker().step_and_die, 5)
 
     def test_pauses_grow_until_the_actor_answers(self, caplog: pytest.LogCaptureFixture) -> None:
         for _ in range(8):
