@@ -22,17 +22,15 @@ K = TypeVar("K", bound=Hashable)
 
 LONG_S: Final = 10.0
 """Seconds after which a call or its background work is worth a warning."""
-LOOKS: Final = 20
-"""How often the thread looks within that time."""
+LOOK_EVERY_S: Final = 0.5
 
 
 class _Stopwatches(Generic[K]):
     def __init__(self) -> None:
         self._since_s: dict[K, float] = {}
 
-    def overdue(self, present: Iterable[K]) -> list[K]:
+    def overdue(self, present: Iterable[K], now_s: float) -> list[K]:
         """Returns the keys that have been present at every look for `LONG_S`, and starts their time again."""
-        now_s = time.monotonic()
         self._since_s = {key: self._since_s.get(key, now_s) for key in present}
         overdue = [key for key, since_s in self._since_s.items() if now_s - since_s >= LONG_S]
         self._since_s.update(dict.fromkeys(overdue, now_s))
@@ -46,10 +44,10 @@ class _Watch:
         self._calls = _Stopwatches[tuple[ActorCall, int]]()
         self._starters = _Stopwatches[ActorCall]()
 
-    def look(self, live: LiveObject) -> None:
+    def look(self, live: LiveObject, now_s: float) -> None:
         running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
-        for call, _ in self._calls.overdue(running):
+        for call, _ in self._calls.overdue(running, now_s):
             if call.method is not None and call.method.may_suspend:
                 suspended.append(call)
             else:
@@ -58,7 +56,7 @@ class _Watch:
             run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
         if not hasattr(type(live.actor), "__setstate__"):
             ended = [call for call in live.starters() if call.method is not None and not call.is_open]
-            for call in self._starters.overdue(ended):
+            for call in self._starters.overdue(ended, now_s):
                 warn_once(
                     "%s has started a task or thread that still runs %g s after the call, and that nothing would "
                     "restart after a crash: note in an attribute that the work is running, and start it again in "
@@ -110,7 +108,7 @@ def watch(live: LiveObject) -> None:
 
 def _run() -> None:
     while True:
-        time.sleep(LONG_S / LOOKS)
+        time.sleep(LOOK_EVERY_S)
         if not _look_at_all():
             return
 
@@ -122,5 +120,5 @@ def _look_at_all() -> bool:
             if (live := reference()) is None or live.is_discarded:
                 del _WATCHES[reference]
             else:
-                each.look(live)
+                each.look(live, time.monotonic())
         return bool(_WATCHES)

@@ -296,7 +296,7 @@ class ObjectSnapshots:
             size_bytes, name = max((sum(map(len, pieces)), name) for name, pieces in self._pickles.items())
             warn_once(
                 "each call of %s spends %.0f ms on pickling its attributes, of which %s is the largest (%s bytes): "
-                "keep a large collection in a kv.Table, and list what need not be saved in transient=",
+                "keep a large collection in a kv.Table, and list in transient= only what no call changes",
                 self._class_name,
                 1000 * seconds,
                 name,
