@@ -208,9 +208,9 @@ class DurableInstance(ObjectLifecycle):
                 )
         except ObjectDiscarded:
             return BodyEnding(failure=call.error())
-        except ENDINGS as failure:
-            return BodyEnding(failure=failure).copy()
-        except BaseException:  # the body was abandoned half-way, as by a crash
+        except BaseException as failure:
+            if not _is_a_crash(failure):
+                return BodyEnding(failure=failure).copy()
             live.committer.close()
             raise
         return BodyEnding(result).copy()
@@ -218,6 +218,12 @@ class DurableInstance(ObjectLifecycle):
 
 _STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)
 """A call that ends with one of these never runs again."""
+
+
+def _is_a_crash(failure: BaseException) -> bool:
+    """Whether the body was abandoned half-way. At a SIGTERM, Ray raises `SystemExit(1)` wherever the body is; the code
+    of `exit_actor` is 0."""
+    return bool(failure.code) if isinstance(failure, SystemExit) else not isinstance(failure, ENDINGS)
 
 
 def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:

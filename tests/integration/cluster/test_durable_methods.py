@@ -1,4 +1,4 @@
-"""Loops, streams and early warnings of durable actors on real Ray. Each crash is a SIGKILL."""
+"""Loops, streams and early warnings of durable actors on real Ray."""
 
 from __future__ import annotations
 
@@ -97,6 +97,33 @@ def test_a_threaded_actor_resumes_its_loop_and_interrupts_its_stream(tmp_path: P
     endless = actor.train.remote(gate, 10**9)
     eventually(lambda: len(get(actor.get.remote("epochs"))) > 6)
     assert list(range(get(actor.stop.remote()))) == get(endless)
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGTERM])
+def test_an_actor_without_options_resumes_its_loop_and_interrupts_its_stream(tmp_path: Path, number: int) -> None:
+    class Streaming(advised.CuredTrainer):
+        def pop(self, gate: Path) -> Iterator[int]:
+            yield self.epochs.pop()
+            yield self.epochs.pop()
+            block_until(gate)
+            yield self.epochs.pop()
+
+    def crash_at(gate: Path) -> None:
+        eventually(lambda: is_reached(gate))
+        os.kill(pid, number)
+        eventually(lambda: not Path(f"/proc/{pid}/cwd").exists())
+        gate.touch()
+
+    (actor, pid), gates = create(Streaming), (tmp_path / "loop", tmp_path / "stream")
+    training = actor.train.remote(gates[0])
+    crash_at(gates[0])
+    assert get(training) == advised.Trainer().train(gates[0])
+    pid, stream = get(actor.pid.remote()), actor.pop.remote(gates[1])
+    assert take(stream, 2) == [3, 2]
+    crash_at(gates[1])
+    assert_interrupted(stream)
+    assert get(actor.get.remote("epochs")) == [0, 1]
 
 
 def test_an_async_actor_resumes_its_calls_and_its_task_and_interrupts_its_streams(tmp_path: Path) -> None:

@@ -100,6 +100,19 @@ def test_no_block_commits_inside_what_is_all_or_nothing(rig: DurableRig, outer: 
     assert rig.write_count == before + 1
 
 
+@pytest.mark.parametrize(("method", "saved"), [("resume", [1]), ("run", [])])
+def test_a_sigterm_is_a_crash_and_does_not_finish_the_call(method: str, saved: list[int]) -> None:
+    def terminated(self: Any) -> None:
+        self.step()
+        with kv.atomic(self):
+            self.steps.append("half")
+            raise SystemExit(1)  # as Ray's signal handler does
+
+    with pytest.raises(SystemExit):
+        call("a", getattr(Trainer(), method), terminated)
+    assert call("a", getattr(Trainer(), method), lambda self: self.steps) == saved
+
+
 def test_a_call_stops_the_loop_and_a_repeat_waits_for_its_end(pool: ThreadPoolExecutor) -> None:
     trainer = Trainer()
     first = pool.submit(call, "a", trainer.train, 10_000)
