@@ -70,21 +70,21 @@ def checked_names(transient: Any) -> frozenset[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Method:
-    """A method of a durable class, with its marks."""
+    """A method of a durable class, with its marks. Add fields last: a stored class holds them by position."""
 
     name: str
     function: Callable[..., Any]
     is_async: bool
     may_suspend: bool = False
     """False for a sync method, and for an async method without an `await`."""
-    is_generator: bool = False
-    names_atomic: bool = False
-    """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
-    is_resumable: bool = False
     is_stale: bool = False
     is_exclusive: bool = False
     once_by: str | None = None
     """The argument that is the call's id; None: Ray's task id is."""
+    is_resumable: bool = False
+    is_generator: bool = False
+    names_atomic: bool = False
+    """Whether the method's own code uses the name `atomic`. Only warnings depend on this."""
 
     @property
     def runs_alone(self) -> bool:

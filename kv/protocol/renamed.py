@@ -16,6 +16,8 @@ _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_handle"): "load_handle",
     (_DURABLE + "primitives", "_blank"): "new_primitive",
 }
+_MOVED: Final = {(_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods"}
+"""The names that are no longer in the same module as the rest of their old one."""
 _MODULES: Final = {
     _DURABLE + "instance": _DURABLE + "calls.instance",
     _DURABLE + "nested": _DURABLE + "calls.nested",
@@ -33,4 +35,4 @@ def current_name(module: str, name: str) -> tuple[str, str]:
     """Returns the module and the name under which this release has the function or class."""
     if (module, name) in _STORED_NAMES:
         return _DURABLE + "stored_names", _STORED_NAMES[module, name]
-    return current_module(module), name
+    return _MOVED.get((module, name)) or current_module(module), name

@@ -21,6 +21,7 @@ from ray import ObjectRef
 
 from raft_actors import IncompatibleVersion, kv
 from raft_actors.kv.durable_actors import inspection
+from raft_actors.kv.durable_actors.calls.methods import WRAPPED
 from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.errors import MigrationFailed
 from raft_actors.kv.durable_actors.hosts import ray_host, ray_objects
@@ -181,6 +182,9 @@ def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, mo
     monkeypatch.setattr(ray_host, "find_actor", lambda name, _: f"handle of {name}")
     assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
     assert Released().describe() == (True, True, "reference to 5", "handle of other", "Helper")
+    members = vars(vars(Released())["durable_class"]).values()
+    methods = [method for each in members if (method := getattr(each, WRAPPED, None))]
+    assert {(each.once_by, each.is_resumable, each.is_generator) for each in methods} == {(None, False, False)}
     details = [UUID(int=1), date(2026, 1, 1), Decimal(1), {"a": {1.5, b"b"}}, list(range(1001)), len, ObjectRef.nil()]
     assert Released().fill("first", details) == "filled"
     with pytest.raises(kv.InvalidArgument, match="other arguments"):
