@@ -18,7 +18,9 @@ ActorConsistency: TypeAlias = Literal["linearizable", "lease"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DurableSettings:
-    """The settings of a durable class. `kv.durable` describes them. Raises `ConfigError`."""
+    """The settings of a durable class. `kv.durable` describes them. Raises `ConfigError`.
+
+    Add fields last, with a default: a stored class holds them by position."""
 
     store: str
     key: str | Callable[..., str] | None
@@ -29,10 +31,10 @@ class DurableSettings:
     allow_pickle: bool
     consistency: ActorConsistency
     keep_calls: int
-    keep_large_calls: int
     keep_bytes: int
     keep_after_start_s: float
     types: tuple[TypeRule, ...] = ()
+    keep_large_calls: int = 100_000
 
     def __post_init__(self) -> None:
         if not isinstance(self.store, str):
