@@ -28,7 +28,7 @@ Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by pu
 - Distribute work and follow changes: `Queue`, `Claim`, `Watch`.
 - Back up and recover: `save_snapshot`, `restore_snapshot`, `plan_recovery`, `recover`, `recover_from_archive`.
 - Examine or delete a store's archive, without Ray: `inspect_archive`, `verify_archive`, `delete_archive`.
-- Test your own code: the pytest fixtures kv_store and kv_ray_store; see help("raft_actors.kv.testing").
+- Test your own code: the pytest fixtures kv_store and kv_ray_store, and the crash test in `testing`.
 - Handle failures: `RaftActorsError` is the base class of every error. An error's `outcome` is "not_done", or "unknown"
   if the call may have taken effect. Its `retryable` says whether the same call may succeed later.
 """
@@ -81,6 +81,7 @@ if TYPE_CHECKING:
     from raft_actors.errors import Timeout as Timeout
     from raft_actors.errors import UnknownGroup as UnknownGroup
     from raft_actors.errors import UnsupportedEnvironment as UnsupportedEnvironment
+    from raft_actors.kv import testing as testing
     from raft_actors.kv.admin import Status as Status
     from raft_actors.kv.admin import membership as membership
     from raft_actors.kv.admin import shutdown as shutdown

@@ -170,9 +170,9 @@ def start(
         store.put("job-17", "queued")
     """
     check_group(name)
-    if stand_ins.find(name) is not None:
+    if stand_ins.is_replaced(name):
         if restore_from is not None or restore_point is not None:
-            LOG.warning("group=%s is a test's in-memory store, so restore_from and restore_point have no effect", name)
+            LOG.warning("group=%s is a test's store, so restore_from and restore_point have no effect", name)
         client = connect(name, allow_pickle=allow_pickle)
         client.began = "running"
         return client
@@ -289,7 +289,7 @@ def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) ->
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    members, keeper_phase = status_and_phase(name, finite_s(limit_s(timeout_s)))
+    members, keeper_phase = status_and_phase(stand_ins.resolve(name), finite_s(limit_s(timeout_s)))
     return Status(name=name, members=members, keeper_phase=keeper_phase)
 
 
@@ -303,7 +303,7 @@ def membership(name: str = "default") -> Members:
         ConfigError: The name is not valid.
         UnsupportedEnvironment: `ray.init` has not been called.
     """
-    return Members(name)
+    return Members(stand_ins.resolve(name))
 
 
 def shutdown(
@@ -334,5 +334,5 @@ def shutdown(
         ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
         UnknownGroup: Nothing of this name runs on the Ray cluster.
     """
-    if stand_ins.find(name) is None:  # an in-memory test store keeps running, so that the test can inspect it
+    if not stand_ins.is_replaced(name):  # a test's store keeps running, so that the test can inspect it
         stop_group(name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s))

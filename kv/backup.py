@@ -41,6 +41,7 @@ from raft_actors.errors import (
     RecoveryRejected,
     UnknownGroup,
 )
+from raft_actors.kv import stand_ins
 from raft_actors.kv.admin import A_STORE, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
@@ -104,6 +105,7 @@ def save_snapshot(
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
+    stand_ins.reject_in_crash_test("kv.save_snapshot")
     timeout_s = limit_s(timeout_s)
     with uploaded(path, storage_options, replace=force, timeout_s=timeout_s) as file, head_timeout(timeout_s):
         saved = save_group(name, file, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
@@ -175,6 +177,7 @@ def restore_snapshot(
         RecoveryRejected: No node can hold the first member, or the state could not be written there.
         HeadUnreachable: Ray's head does not answer in time.
     """
+    stand_ins.reject_in_crash_test("kv.restore_snapshot")
     check_group(name)
     archive_is_in_a_bucket = storage_path is not None and local_path(os.fspath(storage_path)) is None
     archive = archive_options(
@@ -256,6 +259,7 @@ def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> Rec
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
+    stand_ins.reject_in_crash_test("kv.plan_recovery")
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
 
@@ -306,6 +310,7 @@ def recover(
             without `storage_path` recovers it without an archive.
         ArchiveRejected: Another cluster has acquired the store's archive in the meantime.
     """
+    stand_ins.reject_in_crash_test("kv.recover")
     if not force_new_cluster:
         raise ConfigError(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
@@ -353,6 +358,7 @@ def recover_from_archive(
         OperationError: The store has no archive.
         UnknownGroup: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
+    stand_ins.reject_in_crash_test("kv.recover_from_archive")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
             raise UnknownGroup.of(name)

@@ -115,7 +115,7 @@ class Client:
             ConfigError: `group` is not a valid store name.
             InvalidArgument: `label` is not a valid name, or `consistency` is unknown.
         """
-        self.group = check_group(group)
+        self.group = group = stand_ins.resolve(check_group(group))
         stand_in = stand_ins.find(group) if make_client is None else None
         if stand_in is not None:
             self.group, limits = stand_in.name, stand_in.limits
@@ -878,6 +878,8 @@ class Client:
 
 def _rebuild(group: str, options: dict[str, Any], records: bool) -> Client:
     """Unpickles a client. The copy records if the original did: a run that lacks its rows would be misjudged."""
+    if stand_ins.resolve(group) != group:  # these options describe the real store
+        options, records = {**options, "faults": False, "likely_leader": None}, False
     with head_timeout(options["connect_timeout_s"]):
         return Client(group, **options, record=find_recorder(group) if records else None)
 

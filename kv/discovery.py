@@ -49,7 +49,7 @@ def connect(
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    check_group(name)
+    name = stand_ins.resolve(check_group(name))
     if stand_ins.find(name) is not None:
         return Client(name, timeout_s=timeout_s, allow_pickle=allow_pickle, consistency=consistency, label=label)
     connect_timeout_s = limit_s(connect_timeout_s)

@@ -2,6 +2,9 @@
 
 `testing.memory_store` registers an in-memory store here. `kv.connect` and `kv.start` check the registry first, so the
 code under test gets that store without being changed.
+
+In a run of `testing.assert_survives_crashes`, a store on Ray stands in for all others. Such a run has many processes,
+so the name of that store is not in the registry, but in the namespace of the run's Ray job.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ from raft_actors.client.shared_client import SharedClient
 from raft_actors.errors import ConfigError, UnknownGroup
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
+from raft_actors.network.actors import connection, runtime_context
 
 
 class StandIn(Protocol):
@@ -74,3 +78,31 @@ def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
     finally:
         for name in names:
             _stand_ins.pop(name, None)
+
+
+# -- the store of a crash test ----------------------------------------------------------------------------------------
+
+CRASH_TEST_PREFIX: Final = "kv-crash-test-"
+"""How the name of such a store begins. A run's namespace is the store's name, a colon and a number."""
+
+
+def crash_test_store() -> str | None:
+    """Returns the store that every name means in this process; None outside the runs of a crash test."""
+    namespace: str = "" if connection() is None else runtime_context().namespace
+    return namespace.partition(":")[0] if namespace.startswith(CRASH_TEST_PREFIX) else None
+
+
+def resolve(name: str) -> str:
+    """Returns the name of the store on Ray that `name` means in this process."""
+    return crash_test_store() or name
+
+
+def is_replaced(name: str) -> bool:
+    """Whether the name means a test's store, which the code under test neither starts nor stops."""
+    return find(name) is not None or crash_test_store() is not None
+
+
+def reject_in_crash_test(what: str) -> None:
+    """Raises `ConfigError` in a run of a crash test, where `what` would change real data."""
+    if crash_test_store() is not None:
+        raise ConfigError(f"{what} is not possible inside assert_survives_crashes: test it with kv_ray_store")

@@ -17,6 +17,7 @@ import pickle
 import queue
 import sys
 import threading
+import traceback
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import AsyncGeneratorType, CoroutineType, FrameType, FunctionType, GeneratorType, MethodType
@@ -114,6 +115,11 @@ def caller_name() -> str:
 def globals_of_callers() -> Iterator[dict[str, Any]]:
     """Yields the global variables of each function that this thread is in, innermost first."""
     return (frame.f_globals for frame in _outwards(sys._getframe(1)))
+
+
+def stack_of(thread: threading.Thread) -> traceback.StackSummary:
+    """Returns the lines that a living thread is in, outermost first."""
+    return traceback.extract_stack(sys._current_frames()[thread.ident or 0])
 
 
 def variables_of_thread(thread: threading.Thread) -> list[Any]:

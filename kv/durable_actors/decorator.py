@@ -15,6 +15,7 @@ from raft_actors import cpython
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls import nested
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import is_generator, target_of
@@ -312,6 +313,8 @@ async def _live_object(actor: object, waiter: CallWaiter) -> LiveObject:
     if isinstance(target, DurableInstance):
         return await target.ready(waiter, ActorCall("kv.atomic"))
     if target is None:
+        if probing.probe is not None:
+            probing.probe.note_needs_decorator()
         raise DurableActorError(
             f"this {type(actor).__name__} is not a durable object, or its state has been loaded into a new one: "
             "decorate the class with @kv.durable, and pass `self` from one of its methods"

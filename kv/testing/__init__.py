@@ -3,6 +3,7 @@
 - `memory_store`: the real client and the real state machine, in this process. A `ManualClock` controls its time.
 - `ray_store`: a real store on Ray, which is started before a `with` block and removed after it.
 - `crash`: simulates the death of a process that holds a lease, lock or claim, on either kind of store.
+- `assert_survives_crashes`: kills a durable actor around each of its commits, and compares what its callers see.
 
 Example:
     from raft_actors.kv import testing
@@ -30,5 +31,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.testing.crashes import crash as crash
     from raft_actors.kv.testing.memory import memory_store as memory_store
     from raft_actors.kv.testing.on_ray import ray_store as ray_store
+    from raft_actors.kv.testing.survival.assertion import assert_survives_crashes as assert_survives_crashes
+    from raft_actors.kv.testing.survival.failure import CrashTestFailed as CrashTestFailed
 else:
     __getattr__, __dir__, __all__ = lazy_exports(globals())

@@ -45,9 +45,7 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
     config = replace(config or Config(), allow_unsafe_data_dir=True)  # temporary folders are often in memory
     with contextlib.ExitStack() as stack:
         data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-actors-"))
-        if not ray.is_initialized():
-            stack.callback(ray.shutdown)
-            _start_ray()
+        stack.enter_context(connected_ray())
         try:
             client = start(name, config=config, data_dir=data_dir, **options)
         except (
@@ -59,6 +57,16 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
         stack.callback(_remove, name, data_dir)
         with client:
             yield client
+
+
+@contextlib.contextmanager
+def connected_ray() -> Iterator[None]:
+    """Starts a local Ray for the block, unless this process is connected already."""
+    with contextlib.ExitStack() as stack:
+        if not ray.is_initialized():
+            stack.callback(ray.shutdown)
+            _start_ray()
+        yield
 
 
 def _start_ray() -> None:

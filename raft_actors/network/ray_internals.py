@@ -579,6 +579,41 @@ def is_task_consumer(instance: object) -> bool:
     return hasattr(instance, "initialize_callable")
 
 
+# -- crash tests -------------------------------------------------------------------------------------------------------
+
+CRASH_TESTS: Final = Ability(
+    "ray._private.state:actors",
+    "ray/job_config.py:_py_driver_sys_path",
+    *(f"ray/actor.py:{word}" for word in ("_default_options", "__ray_metadata__", "modified_class")),
+    loss="kv.testing.assert_survives_crashes cannot be used",
+)
+
+
+def class_and_options(factory: Any) -> tuple[type, dict[str, Any]]:
+    """For a result of `ray.remote`, returns Ray's subclass of the user's class, and the options that were given."""
+    CRASH_TESTS.require()
+    return factory.__ray_metadata__.modified_class, dict(factory._default_options)
+
+
+def job_with_import_path(folders: Sequence[str]) -> Any:
+    """Returns a `JobConfig` whose workers also import from these folders, without a runtime environment."""
+    CRASH_TESTS.require()
+    return ray.job_config.JobConfig(_py_driver_sys_path=list(reversed(folders)))  # a worker puts each one first
+
+
+def call_function(handle: Any, function: Callable[[Any], Any]) -> Any:
+    """Returns the reference to the result of `function(actor)`, which runs in the actor."""
+    FUNCTION_CALLS.require()
+    return handle.__ray_call__.remote(function)
+
+
+def actors_of_job(job_id: str) -> dict[str, bool]:
+    """Returns the ids of all actors that the job has created, living or dead, each with whether it is detached."""
+    actors, *_ = CRASH_TESTS.require()
+    rows = ask_head(lambda: actors(job_id=ray.JobID.from_hex(job_id)))
+    return {actor_id: row["IsDetached"] for actor_id, row in rows.items()}
+
+
 # -- the command line --------------------------------------------------------------------------------------------------
 
 LOCAL_ADDRESS: Final = Ability(

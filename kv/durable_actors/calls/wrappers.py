@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 from raft_actors import cpython
 from raft_actors.errors import ConfigError
 from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import INSTANCES, WRAPPED, is_async_function, is_generator, wrap
 from raft_actors.kv.durable_actors.commit.live import live_object_of
@@ -266,7 +267,7 @@ def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., A
 def _is_facade(new: object) -> bool:
     """An inner object is none, and neither is what a method creates with `type(self)(...)`: like a copy, that is an
     ordinary object, or it would take the state from its creator. Only a key from the arguments can be another one."""
-    if live_object_of(new) is not None:
+    if live_object_of(new) is not None or (probing.probe is not None and probing.probe.is_plain):
         return False
     creator = live_object_of(running_object())
     is_sibling = creator is not None and type(creator.actor) is type(new) and not creator.constructor.is_open

@@ -21,6 +21,7 @@ from itertools import islice
 from typing import Any, Final
 
 from raft_actors.errors import OperationError, RaftActorsError
+from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.commit.owner import (
     OUTAGES,
     CurrentInstance,
@@ -109,6 +110,14 @@ def write_atomically(
     current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem] = ()
 ) -> None:
     """Like `CurrentInstance.write`, for changes of any size."""
+    if probing.probe is not None:
+        probing.probe.before_commit()
+    _write(current, area, changes, items)
+    if probing.probe is not None:
+        probing.probe.after_commit()
+
+
+def _write(current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem]) -> None:
     if len(changes) + len(items) <= COMMIT_KEYS_MAX:
         try:
             current.write(changes, items)

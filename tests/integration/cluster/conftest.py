@@ -81,3 +81,14 @@ def group_name(ray_cluster: None) -> Iterator[str]:
     """A unique group name. The group is shut down after the test."""
     with shutting_down(f"g{secrets.token_hex(4)}") as name:
         yield name
+
+
+@pytest.fixture
+def forked_drivers(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Takes the driver of each run of `assert_survives_crashes` from a fork server, which saves a second of imports."""
+    address = os.environ["RAFT_ACTORS_TEST_FORKSERVERS"].split(os.pathsep)[0]
+    monkeypatch.setattr(
+        "raft_actors.kv.testing.survival.runs.PROGRAM",
+        f"import sys; sys.path[0], sys.argv[0] = {str(FOR_WORKERS)!r}, {str(FOR_WORKERS / 'crash_driver.py')!r}; "
+        f"import forkserver; forkserver.run_in_fork({address!r})",
+    )

@@ -109,6 +109,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.OWN_ACTOR: lambda: internals.is_own_actor(object()),
     internals.LIBRARY_ACTORS: lambda: internals.library_role("an actor"),
     internals.TASK_CONSUMERS: lambda: internals.is_task_consumer(object()),
+    internals.CRASH_TESTS: lambda: internals.job_with_import_path([]),
     internals.LOCAL_ADDRESS: lambda: connect_command_line("auto"),
     internals.HEAD_PROBE: lambda: connect_command_line(ray.get_runtime_context().gcs_address),
     internals.TOKEN_MODE: lambda: ray_connection.sends_token({}),
@@ -116,7 +117,13 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.REPORT_FILTER: lambda: enter(demo_kills.own_kills_unreported()),
 }
 """For each ability, a call that needs the ability."""
-RAISING = (internals.UPLOADS, internals.HEAD_STORAGE, internals.METHOD_OPTIONS, internals.ACTOR_CLASSES)
+RAISING = (
+    internals.CRASH_TESTS,
+    internals.UPLOADS,
+    internals.HEAD_STORAGE,
+    internals.METHOD_OPTIONS,
+    internals.ACTOR_CLASSES,
+)
 """The abilities without which that call must fail."""
 
 

@@ -1,0 +1,25 @@
+"""The hook through which `kv.testing.assert_survives_crashes` watches a durable actor's process."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class CrashProbe(Protocol):
+    """What durable actors tell a crash test. kv/testing/survival/probe.py implements it."""
+
+    is_plain: bool
+    """Whether durable classes create ordinary objects in this process, as without the decorator."""
+
+    def before_commit(self) -> None:
+        """May kill the process."""
+
+    def after_commit(self) -> None:
+        """May kill the process. No caller has yet learned of the commit."""
+
+    def note_needs_decorator(self) -> None:
+        """An ordinary object has used `kv.atomic` or `kv.enqueue`."""
+
+
+probe: CrashProbe | None = None
+"""None outside the actor of a crash test."""

@@ -1,0 +1,150 @@
+"""`assert_survives_crashes`: checks its arguments, and joins the runs (runs.py) with their verdict (verdict.py)."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from ray import cloudpickle
+
+from raft_actors.client.timeouts import limit_s
+from raft_actors.errors import ConfigError
+from raft_actors.kv.config import Config
+from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, WRAPPED
+from raft_actors.kv.durable_actors.hosts.ray_host import is_actor_factory
+from raft_actors.kv.stand_ins import crash_test_store
+from raft_actors.kv.testing.survival.driver import CrashTestCase, dumps
+from raft_actors.kv.testing.survival.failure import CrashTestFailed
+from raft_actors.kv.testing.survival.runs import scenario_runner
+from raft_actors.kv.testing.survival.verdict import CrashTest, sample_points
+from raft_actors.network import ray_internals
+
+
+def assert_survives_crashes(
+    actor_class: Any,
+    scenario: Callable[[Any], Any],
+    *,
+    args: Sequence[Any] | Callable[[], Sequence[Any]] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    options: Mapping[str, Any] | None = None,
+    allow_interrupted: bool = False,
+    compare_with_plain: bool = True,
+    max_crashes: int | None = 20,
+    seed: int = 0,
+    timeout_s: float | None = 60.0,
+    start_timeout_s: float | None = 240.0,
+    config: Config | None = None,
+    on_progress: Callable[[str], object] | None = None,
+) -> list[str]:
+    """Checks that a scenario gets the same result from a durable actor, wherever the actor's process is killed.
+
+    The scenario runs on the plain class, then on the durable class, and then once for each crash point: before and
+    after each commit, and at the end of each call that commits nothing. Ray restarts the actor in a new process.
+
+    Each run is a Ray job with its own process and namespace, in which every store name means an empty test store. The
+    function uses the Ray cluster that this process is connected to, or else starts a local one. It removes the store
+    and all actors of the runs.
+
+    Args:
+        actor_class: A class with `@kv.durable`, with or without `@ray.remote`.
+        scenario: A sync or async function that takes the actor's handle, and returns what it has seen. The result must
+            be the same in each run, and must not depend on the order of overlapping calls.
+        args: The constructor's arguments. Or a function that returns them in each run, and may create other actors.
+        kwargs: The constructor's keyword arguments.
+        options: Ray's options for the actor, such as `max_concurrency`. `namespace` and `lifetime` are ignored.
+        allow_interrupted: Whether a call may raise `Interrupted`. If the scenario catches the error, its result is
+            compared as usual. If not, that run is skipped.
+        compare_with_plain: If False, the reference is the durable run without a crash. That also holds for a class that
+            uses `kv.atomic`, `kv.enqueue` or `kv.once`, or that has `__setstate__` and fails as a plain class.
+        max_crashes: If there are more crash points, a sample of this size is tested. None: all are tested.
+        seed: Chooses that sample.
+        timeout_s: Seconds after which a run counts as hung, not counting the actor's starts. None: no limit.
+        start_timeout_s: Seconds for the actor's start and restart in one run together. None: no limit.
+        config: The settings of the test's store. Defaults to `Config()`.
+        on_progress: Called with a line of text before each run. By default, the lines are printed to stderr.
+
+    Returns:
+        The crash points that the actor has survived, such as "after commit 3, in finish('b')".
+
+    Raises:
+        CrashTestFailed: A run has failed. This is an `AssertionError` that names the crash point and the difference.
+        ConfigError: The class is not durable, an argument is invalid or cannot be pickled, or the test also uses the
+            fixture `kv_store`.
+        StartTimeout: The test's store did not start in time.
+
+    Example:
+        def scenario(tracker):
+            ray.get([tracker.finish.remote(task) for task in "abc"])
+            return ray.get(tracker.report.remote())
+
+        def test_tracker_survives():
+            kv.testing.assert_survives_crashes(Tracker, scenario, args=(5,))
+    """
+    __tracebackhide__ = True  # pytest then shows the user's line, and not this docstring
+    cls, own_options = _unwrap(actor_class)
+    limits_s = limit_s(timeout_s), limit_s(start_timeout_s)
+    if not (all(each > 0 for each in limits_s) and (max_crashes is None or max_crashes > 0)):
+        raise ConfigError("max_crashes, timeout_s and start_timeout_s must each be above 0, or None for no limit")
+    if not callable(scenario) or not (callable(args) or isinstance(args, tuple | list)):
+        raise ConfigError("pass a function as the scenario, and the constructor's arguments as in args=(5,)")
+    if crash_test_store() is not None:
+        raise ConfigError(
+            "assert_survives_crashes was called inside one of its own runs, which import your module: call it from a "
+            'test function, or under `if __name__ == "__main__":`'
+        )
+    given = {**own_options, **(options or {})}
+    options = {name: value for name, value in given.items() if name not in ("namespace", "lifetime")}
+    case = _pickled(CrashTestCase(cls=cls, scenario=scenario, args=args, kwargs=kwargs or {}, options=options))
+    on_progress = on_progress or partial(print, file=sys.stderr, flush=True)
+    on_progress(f"{cls.__name__}: starting a store for the test")
+    with scenario_runner(config) as runner:
+        test = CrashTest(cls, partial(runner.run, case, *limits_s), on_progress, allow_interrupted=allow_interrupted)
+        try:
+            if compare_with_plain and not _has_once(cls):
+                test.run_plain()
+            return test.run_crashes(sample_points(test.run_durable(), max_crashes, seed))
+        except CrashTestFailed as failure:
+            raise failure.with_traceback(None) from None
+
+
+def _unwrap(actor_class: Any) -> tuple[type, Mapping[str, Any]]:
+    """Returns the class that the user wrote, and the options of its `@ray.remote`."""
+    is_remote = is_actor_factory(type(actor_class))
+    cls, options = ray_internals.class_and_options(actor_class) if is_remote else (actor_class, {})
+    if not (isinstance(cls, type) and hasattr(cls, SETTINGS)):
+        raise ConfigError(
+            f"{actor_class!r:.80} is not a durable class: pass a class with @kv.durable, and give Ray's options as in "
+            'options={"name": "tracker"}'
+        )
+    return ray_internals.users_class(cls), options
+
+
+def _has_once(cls: type) -> bool:
+    methods = (getattr(function, WRAPPED, None) for _, function in inspect.getmembers(cls, inspect.isfunction))
+    return any(method is not None and method.once_by is not None for method in methods)
+
+
+def _pickled(case: CrashTestCase) -> bytes:
+    with contextlib.ExitStack() as stack:
+        for name in {case.cls.__module__, getattr(case.scenario, "func", case.scenario).__module__}:
+            if _is_only_in_memory(name) and name not in cloudpickle.cloudpickle.list_registry_pickle_by_value():
+                cloudpickle.register_pickle_by_value(sys.modules[name])
+                stack.callback(cloudpickle.unregister_pickle_by_value, sys.modules[name])
+        try:
+            return dumps(case)
+        except Exception as failure:  # the user's objects may raise anything
+            raise ConfigError(
+                f"each run has its own process, but the class, the scenario or an argument cannot be pickled "
+                f"({failure}): create that object inside the scenario, or pass a function as args="
+            ) from failure
+
+
+def _is_only_in_memory(module: str) -> bool:
+    """Whether another process could not import the module, as under `pytest --import-mode=importlib`."""
+    if module == "__main__" or module not in sys.modules:
+        return False
+    return not any(finder.find_spec(module.partition(".")[0], None) for finder in sys.meta_path)

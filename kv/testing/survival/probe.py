@@ -1,0 +1,142 @@
+"""Runs inside the actor under test: reports its calls, commits and warnings, and kills the process when told to.
+
+`attach_probe` wraps the methods of the subclass that Ray has made for one run. The user's class stays as it is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import itertools
+import logging
+import os
+import reprlib
+import signal
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
+from contextvars import ContextVar
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors import probing
+from raft_actors.kv.durable_actors.calls.wrappers import WRAPPED
+from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.stand_ins import crash_test_store
+from raft_actors.kv.testing.survival.monitor import CONSTRUCTOR
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import find_actor, result_of, runtime_context
+
+MONITOR_TIMEOUT_S: Final = 120.0
+_IS_IN_CALL: Final = ContextVar("in a reported call", default=False)
+
+
+def monitor_name(store: str) -> str:
+    return f"{store}:monitor"
+
+
+@functools.cache
+def monitor_of_job() -> Any:
+    return find_actor(monitor_name(str(crash_test_store())))
+
+
+def tell_monitor(event: str, *details: object) -> Any:
+    """Sends an event of `CrashMonitor`, and returns the reference to its answer. Ray keeps the events in order."""
+    return monitor_of_job().hear.remote(runtime_context().namespace, event, *details)
+
+
+def ask_monitor(event: str, *details: object) -> None:
+    """Sends an event, and returns only if this process may live on."""
+    if result_of(tell_monitor(event, *details), MONITOR_TIMEOUT_S):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+class _Probe(logging.Handler):
+    """The `CrashProbe` of this process."""
+
+    def __init__(self, *, is_plain: bool) -> None:
+        super().__init__(logging.WARNING)
+        self.is_plain = is_plain
+        self.call_numbers = itertools.count()
+
+    def before_commit(self) -> None:
+        ask_monitor("before_commit")
+
+    def after_commit(self) -> None:
+        ask_monitor("after_commit")
+
+    def note_needs_decorator(self) -> None:
+        ask_monitor("needs_decorator")
+
+    def emit(self, record: logging.LogRecord) -> None:
+        tell_monitor("warning", record.getMessage())
+
+
+@functools.cache
+def _installed_probe(is_plain: bool) -> _Probe:
+    probing.probe = probe = _Probe(is_plain=is_plain)
+    logging.getLogger("raft_actors.kv").addHandler(probe)
+    return probe
+
+
+@contextlib.contextmanager
+def _reporting(is_plain: bool, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
+    if is_plain and _IS_IN_CALL.get():  # a plain object's own methods come here too, perhaps millions of times
+        yield
+        return
+    _IS_IN_CALL.set(True)
+    number, is_interrupted = next(_installed_probe(is_plain).call_numbers), False
+    tell_monitor("call", number, _call_text(name, args, kwargs))
+    try:
+        yield
+    except Interrupted:
+        is_interrupted = True
+        raise
+    finally:
+        _IS_IN_CALL.set(False)
+        ask_monitor("answer", number, is_interrupted)
+
+
+def _call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    if name == "__init__":  # its arguments may be secrets
+        return CONSTRUCTOR
+    arguments = [*map(reprlib.repr, args), *(f"{key}={reprlib.repr(value)}" for key, value in kwargs.items())]
+    return f"{name}({', '.join(arguments)})"
+
+
+def attach_probe(rays_class: type, *, is_plain: bool) -> None:
+    """Makes the actors of Ray's subclass report to the monitor. `is_plain`: they also ignore `kv.durable`."""
+    for name, own in inspect.getmembers(ray_internals.users_class(rays_class), inspect.isfunction):
+        if hasattr(own, WRAPPED) and name != "__del__":
+            method = getattr(rays_class, name)
+            # Ray's subclass of a durable async class has async forms of the sync methods. A plain object calls these
+            # methods on itself, so it needs the sync forms.
+            setattr(rays_class, name, _reported(own if is_plain else method, name, is_plain=is_plain))
+
+
+def _reported(method: Callable[..., Any], name: str, *, is_plain: bool) -> Callable[..., Any]:
+    """Ray decides from the kind of a function how to call it, so the wrapper is of the method's kind."""
+    reporting = functools.partial(_reporting, is_plain, name)
+
+    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with reporting(args, kwargs):
+            return method(self, *args, **kwargs)
+
+    async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        with reporting(args, kwargs):
+            return await method(self, *args, **kwargs)
+
+    def stream(self: Any, /, *args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
+        with reporting(args, kwargs):
+            return (yield from method(self, *args, **kwargs))
+
+    async def stream_async(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        with reporting(args, kwargs):
+            async with contextlib.aclosing(method(self, *args, **kwargs)) as items:
+                async for item in items:
+                    yield item
+
+    wraps = functools.wraps(method)
+    if inspect.isasyncgenfunction(method):
+        return wraps(stream_async)
+    if inspect.isgeneratorfunction(method):
+        return wraps(stream)
+    return wraps(call_async) if inspect.iscoroutinefunction(method) else wraps(call)

@@ -1,0 +1,155 @@
+"""Makes the runs of a crash test. Each run is a Ray job with its own namespace, and begins with an empty store."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from raft_actors.kv.client import Client
+from raft_actors.kv.config import Config
+from raft_actors.kv.stand_ins import CRASH_TEST_PREFIX
+from raft_actors.kv.testing.on_ray import connected_ray, ray_store
+from raft_actors.kv.testing.survival.driver import RunOrder, ScenarioEnding
+from raft_actors.kv.testing.survival.leftovers import CLEAN_UP_S, clear_job, remove_abandoned_stores
+from raft_actors.kv.testing.survival.monitor import CrashMonitor, CrashPoint, RunNotes
+from raft_actors.kv.testing.survival.probe import MONITOR_TIMEOUT_S, monitor_name
+from raft_actors.kv.testing.survival.verdict import ScenarioRun
+from raft_actors.network import ray_internals
+from raft_actors.network.actors import (
+    inherited_environment,
+    require_ray,
+    result_of,
+    runtime_context,
+    this_node_id,
+)
+from raft_actors.network.names import NAMESPACE
+
+POLL_S: Final = 0.2
+EXIT_S: Final = 10.0
+"""Seconds for a driver to say where its scenario hangs."""
+PROGRAM: Final = f"import sys; sys.path[:] = sys.argv[2:]; import {RunOrder.__module__} as d; d.main(sys.argv[1])"
+
+
+@contextlib.contextmanager
+def scenario_runner(config: Config | None) -> Iterator[ScenarioRunner]:
+    """Starts a store, a monitor, and Ray if necessary. Removes them after the block."""
+    name = CRASH_TEST_PREFIX + os.urandom(6).hex()
+    with connected_ray():
+        require_ray()
+        remove_abandoned_stores()
+        here = NodeAffinitySchedulingStrategy(this_node_id(), soft=False)  # other nodes may lack this package
+        factory: Any = ray.remote(CrashMonitor)
+        monitor = factory.options(
+            name=monitor_name(name), namespace=NAMESPACE, num_cpus=0, scheduling_strategy=here
+        ).remote()
+        try:
+            with contextlib.ExitStack() as store_stack:
+                yield ScenarioRunner(name, config, store_stack, monitor)
+        finally:
+            ray.kill(monitor)
+
+
+class ScenarioRunner:
+    """Makes one run at a time."""
+
+    def __init__(self, name: str, config: Config | None, store_stack: contextlib.ExitStack, monitor: Any) -> None:
+        self._name, self._config, self._store_stack, self._monitor = name, config, store_stack, monitor
+        self._numbers = itertools.count(1)
+        self._start_store()
+
+    def run(
+        self, case: bytes, timeout_s: float, start_timeout_s: float, *, is_plain: bool, crash_at: CrashPoint | None
+    ) -> ScenarioRun:
+        """`case`: the pickled `CrashTestCase`."""
+        self._empty_store()
+        order = RunOrder(
+            address=runtime_context().gcs_address,
+            namespace=f"{self._name}:{next(self._numbers)}",
+            runtime_env=dict(inherited_environment()),
+            case=case,
+            is_plain=is_plain,
+        )
+        result_of(self._monitor.begin_run.remote(order.namespace, crash_at), MONITOR_TIMEOUT_S)
+        with tempfile.TemporaryDirectory(prefix="raft-actors-") as folder:
+            Path(folder, "order").write_bytes(pickle.dumps(order))
+            with self._job(folder) as driver:
+                has_ended = self._wait(driver, timeout_s, start_timeout_s, is_plain=is_plain)
+                notes = self._notes(with_points=True)
+            if (file := Path(folder, "ending")).exists():
+                return ScenarioRun(pickle.loads(file.read_bytes()), notes)
+        trace = f"the scenario's process has exited with code {driver.returncode}"
+        return ScenarioRun(ScenarioEnding("raised", trace=trace) if has_ended else ScenarioEnding("hung"), notes)
+
+    def _notes(self, *, with_points: bool = False) -> RunNotes:
+        notes: RunNotes = result_of(self._monitor.notes.remote(with_points=with_points), MONITOR_TIMEOUT_S)
+        return notes
+
+    # -- the job ------------------------------------------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def _job(self, folder: str) -> Iterator[subprocess.Popen[bytes]]:
+        driver = subprocess.Popen(
+            [sys.executable, "-c", PROGRAM, folder, *sys.path],
+            stdin=subprocess.PIPE,
+            env=ray_internals.without_runtime_env(os.environ),
+            start_new_session=True,
+        )
+        try:
+            yield driver
+        finally:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                driver.communicate(timeout=EXIT_S)  # closes stdin
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(driver.pid, signal.SIGKILL)  # also the scenario's own subprocesses
+            driver.wait()
+            if (job_id := self._notes().job_id) is not None:
+                clear_job(job_id)
+
+    def _wait(
+        self, driver: subprocess.Popen[bytes], timeout_s: float, start_timeout_s: float, *, is_plain: bool
+    ) -> bool:
+        """Returns whether the driver has exited in time."""
+        while timeout_s > 0 and start_timeout_s > 0:
+            began_s = time.monotonic()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                driver.wait(POLL_S)
+                return True
+            notes = self._notes()
+            if is_plain and notes.needs_decorator:  # a thread has died of that, and the scenario may wait for it
+                break
+            if notes.is_starting or notes.has_ended:
+                start_timeout_s -= time.monotonic() - began_s
+            else:
+                timeout_s -= time.monotonic() - began_s
+        return False
+
+    # -- the store ----------------------------------------------------------------------------------------------------
+
+    def _start_store(self) -> None:
+        self._store_stack.close()
+        self._store_stack.enter_context(ray_store(self._name, config=self._config, members=1))
+        self._store = self._store_stack.enter_context(Client(self._name, timeout_s=CLEAN_UP_S, allow_pickle=False))
+        self._when_empty = self._store.quota()
+
+    def _empty_store(self) -> None:
+        """Deleting keys and queues is quick. What else a run may leave, such as a held lock, goes with the store."""
+        for initial in {key[0] for key, _ in self._store.scan_iter("")}:
+            self._store.delete_prefix(initial)
+        for named in self._store.names():
+            if named.kind == "queue":
+                self._store.queue(named.name).delete()
+        if self._store.names() or self._store.quota() != self._when_empty:
+            self._start_store()

@@ -1,0 +1,123 @@
+"""`kv.testing.assert_survives_crashes` on real Ray: it finds lost state, passes sound classes, and leaves nothing."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import pytest
+import ray
+
+from raft_actors import kv
+from raft_actors.kv.stand_ins import CRASH_TEST_PREFIX
+from raft_actors.network.actors import actor_names
+from tests.support.cluster.world import FAST, PATIENCE_S, eventually
+from tests.support.kv import crash_subjects as subjects
+from tests.support.kv.crash_subjects import three_steps
+
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
+
+CONFIG = kv.Config(raft=FAST)
+survives = partial(kv.testing.assert_survives_crashes, config=CONFIG, timeout_s=PATIENCE_S)
+
+
+def failure_of(cls: Any, scenario: Callable[[Any], Any], **options: Any) -> kv.testing.CrashTestFailed:
+    with pytest.raises(kv.testing.CrashTestFailed) as raised:
+        survives(cls, scenario, **options)
+    print(raised.value)
+    return raised.value
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_left(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory, monkeypatch: Any) -> Iterator[None]:
+    folder = tmp_path_factory.mktemp("left")
+    monkeypatch.setattr(tempfile, "tempdir", str(folder))
+    yield
+    eventually(lambda: CRASH_TEST_PREFIX not in str(ray.util.list_named_actors(all_namespaces=True)))
+    assert list(folder.iterdir()) == []
+
+
+def test_a_global_random_seed_is_found_with_its_crash_point_and_attribute() -> None:
+    failure = failure_of(subjects.GlobalSeed, three_steps, max_crashes=1, seed=1)
+    assert (failure.kind, failure.crash_point) == ("difference", "after commit 2, in step()")
+    assert "result[1] is 0.26" in str(failure)
+    assert "After the scenario, self.total is" in str(failure)
+
+
+def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -> None:
+    def scenario(parent: Any) -> None:
+        assert three_steps(parent) == [[1], [1, 2], [1, 2, 3]]
+        store = kv.start(subjects.REAL_STORE, storage_path="/no/such/folder")
+        assert store.queue("steps").qsize() == 3
+        assert ray.get(ray.remote(lambda: real.counter("runs").add(1)).remote()) == 1
+        kv.shutdown(subjects.REAL_STORE, delete_data=True)
+        with pytest.raises(kv.ConfigError, match="inside assert_survives_crashes"):
+            kv.recover_from_archive(subjects.REAL_STORE)
+        ray.get(ray.util.placement_group([{"CPU": 0.01}], name="kept", lifetime="detached").ready())
+
+    lines: list[str] = []
+    with kv.testing.ray_store(subjects.REAL_STORE, members=1, config=CONFIG) as real:
+        assert len(survives(subjects.Parent, scenario, max_crashes=1, on_progress=lines.append)) == 1
+        assert (real.count(""), real.names()) == (0, [])
+    assert "Parent: the class uses kv.atomic or kv.enqueue, so the durable class is the reference" in lines
+    assert {row["state"] for row in ray.util.placement_group_table().values() if row["name"] == "kept"} == {"REMOVED"}
+
+
+@pytest.mark.slow_cluster
+class TestOutsideCI:
+    def test_a_count_in_a_global_is_found_although_no_call_commits(self) -> None:
+        failure = failure_of(subjects.GlobalCount, three_steps)
+        assert failure.crash_point == "at the end of read-only call 2, in step()"
+        assert "result[1] is 1, and should be 2" in str(failure)
+
+    def test_a_seed_in_an_attribute_survives(self) -> None:
+        assert survives(subjects.OwnSeed, three_steps, max_crashes=1, seed=1) == ["after commit 2, in step()"]
+
+    def test_an_interrupted_call_fails_even_if_the_scenario_catches_the_error(self) -> None:
+        failure = failure_of(subjects.Slots, subjects.use_a_slot)
+        assert failure.kind == "interrupted"
+        assert "work() raised kv.Interrupted" in str(failure)
+
+    def test_a_slot_that_is_given_back_in_finally_is_found(self) -> None:
+        failure = failure_of(subjects.Slots, subjects.use_a_slot, allow_interrupted=True)
+        assert failure.kind == "difference"
+        assert "self.free is 0, and should be 1" in str(failure)
+
+    def test_a_hang_lists_the_open_calls(self) -> None:
+        def scenario(slots: Any) -> None:
+            subjects.use_a_slot(slots)
+            ray.get(slots.work.remote())
+
+        failure = failure_of(subjects.Slots, scenario, allow_interrupted=True, timeout_s=20)
+        assert (failure.kind, failure.crash_point is not None) == ("hang", True)
+        assert "Open calls: work()." in str(failure)
+        assert str(failure).count("ray.get(slots.work.remote())") == 1
+
+    def test_plain_runs_that_disagree_are_reported_as_that(self) -> None:
+        failure = failure_of(subjects.Tracker, lambda _: os.getpid(), args=lambda: (ray.put(5),))
+        assert failure.kind == "nondeterministic"
+
+    def test_a_result_with_a_reference_is_rejected(self) -> None:
+        failure = failure_of(subjects.Tracker, lambda tracker: [tracker.report.remote()], kwargs={"total": 5})
+        assert "return values, as from ray.get" in str(failure)
+
+    def test_the_users_own_options_are_kept(self) -> None:
+        failure = failure_of(ray.remote(max_restarts=0)(subjects.OwnSeed), three_steps, max_crashes=1)
+        assert "neither max_restarts nor max_task_retries is 0" in str(failure)
+
+    def test_a_held_lock_does_not_reach_the_next_run(self) -> None:
+        async def scenario(actor: Any) -> Any:
+            lock = kv.connect().aio.lock("held", ttl_s=600)
+            assert not await lock.locked()
+            await lock.acquire()
+            return await actor.step.remote()
+
+        assert survives(subjects.OwnSeed, scenario, max_crashes=1, compare_with_plain=False)
+
+    def test_the_store_of_a_killed_test_is_removed_by_the_next(self, data_dir: str) -> None:
+        kv.start(CRASH_TEST_PREFIX + "abandoned", members=1, data_dir=data_dir, config=CONFIG).close()
+        assert "exited with code 3" in str(failure_of(subjects.OwnSeed, lambda _: os._exit(3)))
+        assert "abandoned" not in str(actor_names())
