@@ -208,6 +208,8 @@ bench.coordination = $(RUN) tests.benchmarks coordination
 bench.archive = $(RUN) tests.benchmarks archive
 ## Compare calls to a durable actor with calls to a plain Ray actor.
 bench.durable-actors = $(RUN) tests.benchmarks durable-actors
+## Compare a crash test of five calls with the starts of plain Ray actors.
+bench.crash-test = $(RUN) tests.benchmarks crash-test
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.

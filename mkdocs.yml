@@ -66,6 +66,7 @@ nav:
       - guide/serve-tasks.md
       - guide/optuna.md
       - guide/testing.md
+      - guide/crash-tests.md
       - guide/state-machine.md
       - guide/fault-injection.md
       - guide/analysing-a-run.md

@@ -26,6 +26,7 @@ from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.archiving import local_s3, run_archive
 from tests.benchmarks.coordination import run_coordination
+from tests.benchmarks.crash_test import run_crash_test
 from tests.benchmarks.durable_actors import run_durable_actors
 from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, machine, markdown_row, table
@@ -96,6 +97,14 @@ def lone_round(record: Path | None) -> None:
     """Measure the CPU time and thread wake-ups per put in the peers and servers. Takes about 20 seconds."""
     with _store() as store:
         _report("lone round", run_lone_round(store), record)
+
+
+@main.command("crash-test", cls=Question)
+@_record_option
+def crash_test(record: Path | None) -> None:
+    """assert_survives_crashes beside the starts of plain actors; about 2 minutes."""
+    with _ray():
+        _report("crash test", run_crash_test(_say), record)
 
 
 @main.command("durable-actors", cls=Question)

@@ -102,7 +102,8 @@ BANS = (
             f"{module}.{name}" for module in ("pickle", "cloudpickle") for name in ("load", "loads", "Unpickler")
         ),
         instead="the writer of these bytes would run code here; use msgpack, or leave it to kv/protocol/values.py",
-        allowed_in=("kv/protocol/pickles.py",),
+        # A crash test exchanges the user's scenario with its own subprocess, in a folder that only this user can write.
+        allowed_in=("kv/protocol/pickles.py", "kv/testing/survival/driver.py", "kv/testing/survival/runs.py"),
     ),
     Ban(
         names=("time.*", "datetime.*.now", "datetime.*.utcnow", "datetime.*.today"),
@@ -133,7 +134,7 @@ BANS = (
     Ban(
         names=("print",),
         instead="use logging, or return it; only the command line prints",
-        allowed_in=("kv/cli/*", "analysis/__main__.py"),
+        allowed_in=("kv/cli/*", "analysis/__main__.py", "kv/testing/survival/assertion.py"),  # a test's progress
     ),
     Ban(
         names=("importlib.import_module", "__import__"),

@@ -32,7 +32,8 @@ from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.testing.survival.probe import ask_monitor, attach_probe, monitor_of_job
 from raft_actors.kv.testing.survival.values import outline
 from raft_actors.network import ray_internals
-from raft_actors.network.actors import runtime_context
+from raft_actors.network.actors import head_timeout, runtime_context
+from raft_actors.network.head import ask_head
 
 OUTLINE_S: Final = 20.0
 OUTLINE_OF_BUSY_ACTOR_S: Final = 1.0
@@ -103,7 +104,8 @@ def _run(order: RunOrder) -> ScenarioEnding:
     factory: Any = ray.remote(**case.options)(case.cls) if case.options else ray.remote(case.cls)
     attach_probe(ray_internals.class_and_options(factory)[0], is_plain=order.is_plain)
     args = case.args() if callable(case.args) else case.args
-    actor = factory.remote(*args, **case.kwargs)
+    with head_timeout():
+        actor = ask_head(lambda: factory.remote(*args, **case.kwargs), once=True)
     ending = _play(case.scenario, actor)
     ask_monitor("scenario_end")
     _inspect(actor, ending)

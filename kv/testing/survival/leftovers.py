@@ -15,6 +15,7 @@ from raft_actors.kv.stand_ins import CRASH_TEST_PREFIX
 from raft_actors.kv.testing.survival.probe import monitor_name
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import actor_names, head_timeout
+from raft_actors.network.head import ask_head
 from raft_actors.network.names import keeper_name
 
 CLEAN_UP_S: Final = 60.0
@@ -28,9 +29,13 @@ def clear_job(job_id: str) -> None:
             if time.monotonic() > deadline_s:
                 raise Timeout(f"Ray has not ended the actors {living} of the crash test: see `ray status`")
             time.sleep(0.02)
-    for group_id, row in ray.util.placement_group_table().items():
-        if group_id.endswith(job_id) and row["state"] != "REMOVED":  # the id ends with the id of the creator's job
-            ray.util.remove_placement_group(PlacementGroup(ray.PlacementGroupID(bytes.fromhex(group_id))))
+        for group_id, row in ask_head(ray.util.placement_group_table).items():
+            if group_id.endswith(job_id) and row["state"] != "REMOVED":  # the id ends with the id of the creator's job
+                _remove_placement_group(ray.PlacementGroupID(bytes.fromhex(group_id)))
+
+
+def _remove_placement_group(group_id: ray.PlacementGroupID) -> None:
+    ask_head(lambda: ray.util.remove_placement_group(PlacementGroup(group_id)))
 
 
 def _end(actor_id: str, is_detached: bool) -> bool:
@@ -44,7 +49,7 @@ def _end(actor_id: str, is_detached: bool) -> bool:
         )
     if is_detached:
         with contextlib.suppress(ValueError):  # it has just ended
-            ray.kill(ray.get_actor(row.name, row.namespace))
+            ray.kill(ask_head(lambda: ray.get_actor(row.name, row.namespace)))
     return True
 
 

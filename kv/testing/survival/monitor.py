@@ -48,6 +48,8 @@ class RunNotes:
     interrupted: list[str] = field(default_factory=list)
     """The calls that have raised `Interrupted`."""
     warnings: list[str] = field(default_factory=list)
+    losses: list[str] = field(default_factory=list)
+    """What the pickles of the attributes left out at the crash."""
     needs_decorator: bool = False
 
 
@@ -107,6 +109,9 @@ class CrashMonitor:
     def _on_warning(self, text: str) -> None:
         if text not in self._notes.warnings and len(self._notes.warnings) < LISTED_MAX:
             self._notes.warnings.append(text)
+
+    def _on_losses(self, losses: list[str]) -> None:
+        self._notes.losses = losses
 
     def _on_needs_decorator(self) -> None:
         self._notes.needs_decorator = True

@@ -18,10 +18,12 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls.wrappers import WRAPPED
+from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, WRAPPED, instance_of
 from raft_actors.kv.durable_actors.errors import Interrupted
+from raft_actors.kv.durable_actors.state.attributes import saved_attributes
+from raft_actors.kv.durable_actors.state.losses import find_losses
 from raft_actors.kv.stand_ins import crash_test_store
-from raft_actors.kv.testing.survival.monitor import CONSTRUCTOR
+from raft_actors.kv.testing.survival.monitor import CONSTRUCTOR, LISTED_MAX
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import find_actor, result_of, runtime_context
 
@@ -38,15 +40,14 @@ def monitor_of_job() -> Any:
     return find_actor(monitor_name(str(crash_test_store())))
 
 
-def tell_monitor(event: str, *details: object) -> Any:
+def _send_event(event: str, *details: object) -> Any:
     """Sends an event of `CrashMonitor`, and returns the reference to its answer. Ray keeps the events in order."""
     return monitor_of_job().hear.remote(runtime_context().namespace, event, *details)
 
 
-def ask_monitor(event: str, *details: object) -> None:
-    """Sends an event, and returns only if this process may live on."""
-    if result_of(tell_monitor(event, *details), MONITOR_TIMEOUT_S):
-        os.kill(os.getpid(), signal.SIGKILL)
+def ask_monitor(event: str, *details: object) -> bool:
+    """Sends an event, and returns whether this process has to crash."""
+    return bool(result_of(_send_event(event, *details), MONITOR_TIMEOUT_S))
 
 
 class _Probe(logging.Handler):
@@ -56,18 +57,35 @@ class _Probe(logging.Handler):
         super().__init__(logging.WARNING)
         self.is_plain = is_plain
         self.call_numbers = itertools.count()
+        self.facade: object = None
+
+    def pass_point(self, event: str, *details: object) -> None:
+        """Returns only if this is not the run's crash point."""
+        if ask_monitor(event, *details):
+            try:
+                self._report_losses()
+            finally:
+                os.kill(os.getpid(), signal.SIGKILL)
+
+    def _report_losses(self) -> None:
+        """This is the last moment at which the live attributes can be compared with their pickles."""
+        if (instance := instance_of(self.facade)) is not None and instance.live is not None:
+            actor = instance.live.actor
+            saved = saved_attributes(actor, getattr(actor, SETTINGS).transient)
+            losses = find_losses([(f"self.{name}", value) for name, value in saved.items()], actor)
+            ask_monitor("losses", [str(loss) for loss in itertools.islice(losses, LISTED_MAX) if loss.cause])
 
     def before_commit(self) -> None:
-        ask_monitor("before_commit")
+        self.pass_point("before_commit")
 
     def after_commit(self) -> None:
-        ask_monitor("after_commit")
+        self.pass_point("after_commit")
 
     def note_needs_decorator(self) -> None:
         ask_monitor("needs_decorator")
 
     def emit(self, record: logging.LogRecord) -> None:
-        tell_monitor("warning", record.getMessage())
+        _send_event("warning", record.getMessage())
 
 
 @functools.cache
@@ -78,13 +96,17 @@ def _installed_probe(is_plain: bool) -> _Probe:
 
 
 @contextlib.contextmanager
-def _reporting(is_plain: bool, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Iterator[None]:
+def _reporting(
+    is_plain: bool, name: str, facade: object, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> Iterator[None]:
     if is_plain and _IS_IN_CALL.get():  # a plain object's own methods come here too, perhaps millions of times
         yield
         return
     _IS_IN_CALL.set(True)
-    number, is_interrupted = next(_installed_probe(is_plain).call_numbers), False
-    tell_monitor("call", number, _call_text(name, args, kwargs))
+    probe = _installed_probe(is_plain)
+    probe.facade = facade
+    number, is_interrupted = next(probe.call_numbers), False
+    _send_event("call", number, _call_text(name, args, kwargs))
     try:
         yield
     except Interrupted:
@@ -92,7 +114,7 @@ def _reporting(is_plain: bool, name: str, args: tuple[Any, ...], kwargs: dict[st
         raise
     finally:
         _IS_IN_CALL.set(False)
-        ask_monitor("answer", number, is_interrupted)
+        probe.pass_point("answer", number, is_interrupted)
 
 
 def _call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -117,19 +139,19 @@ def _reported(method: Callable[..., Any], name: str, *, is_plain: bool) -> Calla
     reporting = functools.partial(_reporting, is_plain, name)
 
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with reporting(args, kwargs):
+        with reporting(self, args, kwargs):
             return method(self, *args, **kwargs)
 
     async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        with reporting(args, kwargs):
+        with reporting(self, args, kwargs):
             return await method(self, *args, **kwargs)
 
     def stream(self: Any, /, *args: Any, **kwargs: Any) -> Generator[Any, Any, Any]:
-        with reporting(args, kwargs):
+        with reporting(self, args, kwargs):
             return (yield from method(self, *args, **kwargs))
 
     async def stream_async(self: Any, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        with reporting(args, kwargs):
+        with reporting(self, args, kwargs):
             async with contextlib.aclosing(method(self, *args, **kwargs)) as items:
                 async for item in items:
                     yield item

@@ -29,12 +29,14 @@ from raft_actors.kv.testing.survival.probe import MONITOR_TIMEOUT_S, monitor_nam
 from raft_actors.kv.testing.survival.verdict import ScenarioRun
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
+    head_timeout,
     inherited_environment,
     require_ray,
     result_of,
     runtime_context,
     this_node_id,
 )
+from raft_actors.network.head import ask_head
 from raft_actors.network.names import NAMESPACE
 
 POLL_S: Final = 0.2
@@ -52,9 +54,9 @@ def scenario_runner(config: Config | None) -> Iterator[ScenarioRunner]:
         remove_abandoned_stores()
         here = NodeAffinitySchedulingStrategy(this_node_id(), soft=False)  # other nodes may lack this package
         factory: Any = ray.remote(CrashMonitor)
-        monitor = factory.options(
-            name=monitor_name(name), namespace=NAMESPACE, num_cpus=0, scheduling_strategy=here
-        ).remote()
+        options = {"name": monitor_name(name), "namespace": NAMESPACE, "num_cpus": 0, "scheduling_strategy": here}
+        with head_timeout():
+            monitor = ask_head(lambda: factory.options(**options).remote(), once=True)
         try:
             with contextlib.ExitStack() as store_stack:
                 yield ScenarioRunner(name, config, store_stack, monitor)

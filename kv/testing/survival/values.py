@@ -12,7 +12,7 @@ from collections import OrderedDict, deque
 from collections.abc import Iterator, Mapping, Set
 from enum import Enum
 from itertools import islice
-from types import FunctionType, ModuleType
+from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, Final
 
 from ray import cloudpickle
@@ -67,7 +67,7 @@ def _parts_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | Non
     """For two values of one type, returns the pairs of parts that have to be the same. None: the values differ."""
     if isinstance(left, _LEAVES):
         return [] if left == right or (isinstance(left, float | complex) and repr(left) == repr(right)) else None
-    if isinstance(left, (Mapping, *_SEQUENCES)):
+    if isinstance(left, (Mapping, set, frozenset, *_SEQUENCES)):
         return _items_to_compare(left, right)
     if hasattr(left, "equals"):  # pandas and Arrow
         return [] if left.equals(right) else None
@@ -83,21 +83,42 @@ def _parts_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | Non
 def _items_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | None:
     if len(left) != len(right):
         return None
-    own = _attributes_to_compare(left, right) if isinstance(left, (dict, *_SEQUENCES)) else []
-    if not isinstance(left, Mapping):
+    # Any other mapping keeps its items in its attributes.
+    own = [] if isinstance(left, Mapping) and not isinstance(left, dict) else _attributes_to_compare(left, right)
+    if isinstance(left, _SEQUENCES):
         return [*((f"[{at}]", *pair) for at, pair in enumerate(zip(left, right, strict=True))), *own]
-    if set(left) != set(right) or (isinstance(left, OrderedDict) and list(left) != list(right)):
+    if (keys := _paired_keys(left, right)) is None:
         return None
-    return [*((f"[{_SHORT.repr(key)}]", left[key], right[key]) for key in left), *own]
+    parts = [(".<key>", one, other) for one, other in keys]
+    if isinstance(left, Mapping):
+        parts += [(f"[{_SHORT.repr(one)}]", left[one], right[other]) for one, other in keys]
+    return [*parts, *own]
+
+
+def _paired_keys(left: Any, right: Any) -> list[tuple[Any, Any]] | None:
+    """Pairs the keys of two mappings or sets. A key without `__eq__` equals no copy, and is paired by its content."""
+    if isinstance(left, OrderedDict):
+        equal, one, other = [], list(left), list(right)
+    else:
+        equal = [(key, key) for key in left if key in right]
+        one, other = (sorted((x for x in a if x not in b), key=_content) for a, b in ((left, right), (right, left)))
+    rest = list(zip(one, other, strict=True))
+    return None if any(isinstance(a, str | int) and a != b for a, b in rest) else equal + rest
+
+
+def _content(key: Any) -> list[str]:
+    return list(outline(SimpleNamespace(key=key), paths_max=100).values())
 
 
 def _state_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | None:
     """Attributes come first, for they give the better path. Only `__reduce_ex__` shows what compiled code holds."""
+    if isinstance(left, FunctionType):  # a lambda, which each run has sent by value
+        return [] if left.__code__ == right.__code__ else None
     if not (attributes := _attributes_to_compare(left, right)) and type(left).__eq__ is not object.__eq__:
         return None
     try:
         return [*attributes, (".__reduce__()", left.__reduce_ex__(4), right.__reduce_ex__(4))]
-    except TypeError:  # a function, or another object that only cloudpickle can save
+    except TypeError:  # an object that only cloudpickle can save
         return None
 
 
@@ -122,13 +143,13 @@ def _is_array(value: Any) -> bool:
 # -- attributes -------------------------------------------------------------------------------------------------------
 
 
-def outline(actor: object) -> dict[str, str]:
+def outline(actor: object, paths_max: int = OUTLINE_PATHS_MAX) -> dict[str, str]:
     """Returns a short text for each path, such as {"self.done": "a list of 1", "self.done[0]": "'a'"}. Short paths
     come first."""
     texts: dict[str, str] = {}
     pending = deque((f"self.{name}", value) for name, value in all_attributes(actor).items())
     seen: dict[int, object] = {id(actor): actor}
-    while pending and len(texts) < OUTLINE_PATHS_MAX:
+    while pending and len(texts) < paths_max:
         path, value = pending.popleft()
         with contextlib.suppress(Exception):  # the user's code may raise anything, and a thread may change the value
             texts[path] = _text(value)

@@ -131,9 +131,9 @@ class CrashTest:
         if ending.kind == "interrupted" or (notes.interrupted and not self._allow_interrupted):
             return "interrupted", (
                 f"{listed(notes.interrupted) or 'A call'} raised kv.Interrupted: the call has taken effect at least in "
-                "part, and was not run again. If the method may start again, mark it with @kv.resumable, and repair "
-                "its counts and flags in __setstate__. If callers handle this error, catch it in the scenario and pass "
-                f"allow_interrupted=True.\n{ending.trace}"
+                "part, and was not run again. If the method is no generator and may start again, mark it with "
+                "@kv.resumable, and repair its counts and flags in __setstate__. If callers handle this error, catch "
+                f"it in the scenario and pass allow_interrupted=True.\n{ending.trace}"
             )
         if ending.kind == "raised":
             return "error", ending.trace
@@ -155,6 +155,7 @@ class CrashTest:
             self._references.append(run)
 
     def _explanations(self, run: ScenarioRun, kind: CrashFailureKind) -> Iterator[str]:
+        yield from (f"At the crash, {loss}" for loss in run.notes.losses)
         outlines = [each.ending.attributes for each in self._references if each.ending.attributes is not None]
         # Only a second outline shows which attributes differ in every run. A scenario that has raised has made fewer
         # calls, so most differences mean nothing.

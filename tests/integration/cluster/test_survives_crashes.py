@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+import subprocess
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +20,7 @@ from raft_actors.network.actors import actor_names
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually
 from tests.support.kv import crash_subjects as subjects
 from tests.support.kv.crash_subjects import three_steps
+from tests.support.repository.blocks import DOCS, blocks
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -40,6 +44,7 @@ def nothing_is_left(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory,
     assert list(folder.iterdir()) == []
 
 
+@pytest.mark.usefixtures("forked_drivers")
 def test_a_global_random_seed_is_found_with_its_crash_point_and_attribute() -> None:
     failure = failure_of(subjects.GlobalSeed, three_steps, max_crashes=1, seed=1)
     assert (failure.kind, failure.crash_point) == ("difference", "after commit 2, in step()")
@@ -67,6 +72,7 @@ def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -
 
 
 @pytest.mark.slow_cluster
+@pytest.mark.usefixtures("forked_drivers")
 class TestOutsideCI:
     def test_a_count_in_a_global_is_found_although_no_call_commits(self) -> None:
         failure = failure_of(subjects.GlobalCount, three_steps)
@@ -85,6 +91,17 @@ class TestOutsideCI:
         failure = failure_of(subjects.Slots, subjects.use_a_slot, allow_interrupted=True)
         assert failure.kind == "difference"
         assert "self.free is 0, and should be 1" in str(failure)
+
+    def test_a_resumable_method_with_a_repair_survives(self) -> None:
+        assert "work()" in str(survives(subjects.RepairedSlots, subjects.use_a_slot, max_crashes=4, seed=1))
+
+    def test_a_loop_with_a_child_survives(self) -> None:
+        assert "step()" in str(survives(subjects.Training, three_steps, max_crashes=3, seed=1))
+
+    @pytest.mark.parametrize("cls", [subjects.Stream, subjects.AsyncStream])
+    def test_only_a_stream_that_has_changed_something_is_interrupted(self, cls: type) -> None:
+        failure = failure_of(cls, subjects.read_and_drain, max_crashes=2, seed=1)
+        assert (failure.kind, failure.crash_point) == ("interrupted", "after commit 2, in drain()")
 
     def test_a_hang_lists_the_open_calls(self) -> None:
         def scenario(slots: Any) -> None:
@@ -119,5 +136,20 @@ class TestOutsideCI:
 
     def test_the_store_of_a_killed_test_is_removed_by_the_next(self, data_dir: str) -> None:
         kv.start(CRASH_TEST_PREFIX + "abandoned", members=1, data_dir=data_dir, config=CONFIG).close()
-        assert "exited with code 3" in str(failure_of(subjects.OwnSeed, lambda _: os._exit(3)))
+        assert "process has exited" in str(failure_of(subjects.OwnSeed, lambda _: os._exit(3)))
         assert "abandoned" not in str(actor_names())
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.parametrize(("test", "import_mode"), [("tracker", "prepend"), ("sampler", "importlib")])
+def test_the_guide_prints_what_it_says(test: str, import_mode: str, tmp_path: Path) -> None:
+    """This pytest starts a Ray of its own, whose workers do not have the test's folder on their path."""
+    page = DOCS / "guide" / "crash-tests.md"
+    (tmp_path / "checks").mkdir()
+    (tmp_path / "checks" / "test_crashes.py").write_text(blocks(page, "python"))
+    command = [sys.executable, "-m", "pytest", "-s", "-k", f"test_{test}", f"--import-mode={import_mode}", "checks"]
+    ended = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    output = ended.stdout + ended.stderr
+    assert ended.returncode == (test == "sampler"), output
+    expected = [line for line in blocks(page, "text").splitlines() if line.startswith("Tracker") == (test == "tracker")]
+    assert [line for line in expected if line not in output] == [], output

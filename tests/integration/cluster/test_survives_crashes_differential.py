@@ -5,20 +5,29 @@ CRASHES sets the number of crash points for each class.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
+from collections.abc import Iterator
 from functools import partial
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
 from ray.exceptions import RayTaskError
 
 from raft_actors import kv
+from raft_actors.kv.testing.survival import assertion, runs
 from tests.support.cluster.world import FAST, PATIENCE_S
 from tests.support.kv.differential.subjects import SUBJECTS
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.slow_cluster, pytest.mark.usefixtures("forked_drivers")]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.long,
+    pytest.mark.slow_cluster,
+    pytest.mark.usefixtures("forked_drivers"),
+]
 
 Script = list[tuple[Any, ...]]
 
@@ -33,6 +42,15 @@ SCRIPTS: dict[str, Script] = {
     "Pipeline": [("submit", 1), ("submit", 2), ("drain",), ("progress",)],
 }
 """For the classes in which a random call could wait for ever."""
+
+
+@pytest.fixture(scope="module", autouse=True)
+def one_store_for_all_classes(ray_cluster: None) -> Iterator[None]:
+    with (
+        runs.scenario_runner(kv.Config(raft=FAST)) as runner,
+        mock.patch.object(assertion, "scenario_runner", lambda _: contextlib.nullcontext(runner)),
+    ):
+        yield
 
 
 def random_script(name: str) -> Script:
@@ -62,5 +80,4 @@ def test_no_false_alarm(name: str) -> None:
         allow_interrupted=name == "Rendezvous",
         max_crashes=int(os.environ.get("CRASHES", "3")),
         timeout_s=PATIENCE_S,
-        config=kv.Config(raft=FAST),
     )

@@ -54,5 +54,5 @@ def test_each_step_prints_what_the_page_says(tmp_path: Path) -> None:
             outputs.append("".join(printed_by(command, tmp_path) for command in text.splitlines()))
         else:
             assert without_varying_figures(outputs[-1]) == without_varying_figures(text)
-    assert len(outputs) == 5
+    assert len(outputs) == 6
     assert (tmp_path / "run.png").stat().st_size > 0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import ray
@@ -98,6 +99,17 @@ class Slots:
         return self.free
 
 
+class RepairedSlots(Slots):
+    """`Slots` after the error's advice."""
+
+    @kv.resumable
+    async def work(self) -> None:
+        await super().work()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state, free=1)
+
+
 def use_a_slot(slots: Any) -> Any:
     work = slots.work.remote()
     ray.get(slots.wait_for_work.remote())
@@ -130,3 +142,42 @@ class Parent:
         self.steps += 1
         kv.enqueue(self, "steps", self.steps)
         return ray.get(self.child.add.remote(self.steps))
+
+
+@kv.durable
+class Training:
+    """Has a loop that commits as it runs, and a child that each start makes again."""
+
+    def __init__(self) -> None:
+        self.child, self.epoch = Child.remote(), 0
+
+    @kv.resumable
+    def step(self) -> Any:
+        while self.epoch < 3:
+            ray.get(self.child.add.remote(self.epoch))
+            with kv.atomic(self):
+                self.epoch += 1
+        return ray.get(self.child.add.remote(self.epoch))
+
+
+@kv.durable
+class Stream:
+    def __init__(self) -> None:
+        self.items = [1, 2, 3]
+
+    def read(self) -> Iterator[int]:
+        yield from self.items
+
+    def drain(self) -> Iterator[int]:
+        while self.items:
+            yield self.items.pop()
+
+
+class AsyncStream(Stream):
+    async def drain(self) -> AsyncIterator[int]:  # type: ignore[override]
+        while self.items:
+            yield self.items.pop()
+
+
+def read_and_drain(stream: Any) -> list[list[int]]:
+    return [[ray.get(item) for item in method.remote()] for method in (stream.read, stream.drain)]

@@ -87,7 +87,11 @@ def test_a_run_crashes_once_and_only_at_its_point() -> None:
     monitor.begin_run("first", None)
     assert not any(monitor.hear("first", *event) for event in [*events, ("scenario_end",), *commit])
     points = monitor.notes().points
-    assert [*map(str, points[2:])] == ["at the end of read-only call 1, in read()", "before commit 2, in step()", str(POINT)]
+    assert [*map(str, points[2:])] == [
+        "at the end of read-only call 1, in read()",
+        "before commit 2, in step()",
+        str(POINT),
+    ]
     for point, position in zip(points, (1, 2, 5, 7, 8), strict=True):
         monitor.begin_run("next", point)
         assert not any(monitor.hear("first", *event) for event in events)
