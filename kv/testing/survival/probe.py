@@ -18,7 +18,8 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, WRAPPED, instance_of
+from raft_actors.kv.durable_actors.calls.methods import WRAPPED, is_generator
+from raft_actors.kv.durable_actors.calls.wrappers import SETTINGS, instance_of
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.state.attributes import saved_attributes
 from raft_actors.kv.durable_actors.state.losses import find_losses
@@ -127,11 +128,14 @@ def _call_text(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
 def attach_probe(rays_class: type, *, is_plain: bool) -> None:
     """Makes the actors of Ray's subclass report to the monitor. `is_plain`: they also ignore `kv.durable`."""
     for name, own in inspect.getmembers(ray_internals.users_class(rays_class), inspect.isfunction):
-        if hasattr(own, WRAPPED) and name != "__del__":
-            method = getattr(rays_class, name)
-            # Ray's subclass of a durable async class has async forms of the sync methods. A plain object calls these
-            # methods on itself, so it needs the sync forms.
-            setattr(rays_class, name, _reported(own if is_plain else method, name, is_plain=is_plain))
+        if not hasattr(own, WRAPPED) or name == "__del__":
+            continue
+        if is_plain:
+            # A plain object calls these methods on itself. So it needs a sync method as such, where Ray's subclass of
+            # a durable class may have an async form, and a generator that takes `asend`.
+            setattr(rays_class, name, own if is_generator(own) else _reported(own, name, is_plain=True))
+        else:
+            setattr(rays_class, name, _reported(getattr(rays_class, name), name, is_plain=False))
 
 
 def _reported(method: Callable[..., Any], name: str, *, is_plain: bool) -> Callable[..., Any]:

@@ -48,7 +48,7 @@ SCRIPTS: dict[str, Script] = {
 def one_store_for_all_classes(ray_cluster: None) -> Iterator[None]:
     with (
         runs.scenario_runner(kv.Config(raft=FAST)) as runner,
-        mock.patch.object(assertion, "scenario_runner", lambda _: contextlib.nullcontext(runner)),
+        mock.patch.object(assertion, "scenario_runner", return_value=contextlib.nullcontext(runner)),
     ):
         yield
 
