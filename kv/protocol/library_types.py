@@ -54,8 +54,8 @@ def reject_mapped_array(array: Any) -> Any:
             break
         if isinstance(owner, mmap.mmap):
             raise Rejected(
-                "it holds a writable array in a mapped file or in shared memory, and a restart would write to a copy; "
-                'open the file with mode="r", or keep numpy.array(...) of the array'
+                "it holds a writable array in a mapped file or in shared memory, and a restart would write to a copy",
+                'open the file with mode="r", or keep numpy.array(...) of the array',
             )
         owner = owner.obj if type(owner) is memoryview else getattr(owner, "base", None)
     return NotImplemented
@@ -137,6 +137,6 @@ def index_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
 
 def _reject_index(_index: Any) -> Any:
     raise Rejected(
-        "it holds an rtree Index, whose pickle has none of its items; keep the items in a list, and build the index "
-        "from that list"
+        "it holds an rtree Index, whose pickle has none of its items",
+        "keep the items in a list, and build the index from that list",
     )

@@ -193,9 +193,11 @@ def _is_full_name(name: object) -> bool:
 def _reduce_by_user_rule(base: type, rule: TypeRule, obj: Any) -> Any:
     name = type(obj).__name__
     if rule.save is None:
-        raise Rejected(f"it holds a {name}; {rule.reject}")
+        raise Rejected(f"it holds a {name}", rule.reject)
     if type(obj) is not base:
-        raise Rejected(f"it holds a {name}, which would be loaded as a {base.__name__}; add a kv.TypeRule for {name}")
+        raise Rejected(
+            f"it holds a {name}, which would be loaded as a {base.__name__}", f"add a kv.TypeRule for {name}"
+        )
     return rule.load, (rule.save(obj),)
 
 

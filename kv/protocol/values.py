@@ -192,7 +192,7 @@ def _pickled(value: Any, foreign: str, allow_handles: bool, value_bytes_max: int
             "that created it exits: store the value itself"
         ) from None
     except Rejected as rejected:
-        raise TypeMismatch(f"the value cannot be stored: {rejected}") from None
+        raise TypeMismatch(f"the value cannot be stored ({rejected}): {rejected.advice}") from None
     except _Handle:
         raise TypeMismatch(
             "the value holds an actor's handle, which is of no use in a later Ray cluster: store the actor's name"

@@ -38,6 +38,7 @@ from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
 from raft_actors.kv.protocol.library_types import Rejected
+from raft_actors.kv.protocol.type_rules import reducers_of
 
 _OPAQUE: Final = bytes([ValueKind.OPAQUE])
 _OF_THE_PROCESS: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.OS_OBJECT, TypeKind.REFERENCE, TypeKind.HANDLE)
@@ -143,6 +144,8 @@ class StateCodec:
             if obj is load_table:
                 return NotImplemented
             raise Rejected(f"it holds a {cls.__name__}, and allow_pickle=False permits only built-in data")
+        if (reducers := reducers_of(cls)) is not None and reducers.is_users:
+            kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
             case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
                 return self._reduce_primitive(obj, writing)

@@ -13,6 +13,7 @@ import sys
 import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -346,6 +347,12 @@ def test_the_example_of_the_manual_runs(store: kv.Client) -> None:
     assert store.get("sketch").counts == [1, 2]
 
 
+def test_a_rule_takes_precedence_over_the_rejection_of_a_resource(save: Save) -> None:
+    kv.register_types(kv.TypeRule(ThreadPoolExecutor, save=lambda _: 2, load=ThreadPoolExecutor))
+    with save(ThreadPoolExecutor(2))() as pool:
+        assert pool.submit(abs, -1).result() == 1
+
+
 def test_a_subclass_needs_a_rule_of_its_own() -> None:
     class Wide(Sketch):
         pass
@@ -359,7 +366,7 @@ def test_a_subclass_needs_a_rule_of_its_own() -> None:
 
 def test_a_rule_rejects_with_its_own_text(save: Save) -> None:
     kv.register_types(kv.TypeRule(Sketch, reject="keep its counts"))
-    with pytest.raises(kv.TypeMismatch, match="it holds a Sketch; keep its counts"):
+    with pytest.raises(kv.TypeMismatch, match=r"it holds a Sketch\): keep its counts"):
         save({"a": Sketch([1])})
 
 
