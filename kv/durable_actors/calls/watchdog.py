@@ -1,6 +1,6 @@
 """Warns of work that a crash would lose: a long call without a commit, and a task or thread that nothing restarts.
 
-One thread for each process looks at the durable objects from time to time, so that a call need not start a timer.
+One thread for each process checks the durable objects from time to time, so that a call need not start a timer.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ K = TypeVar("K", bound=Hashable)
 
 LONG_S: Final = 10.0
 """Seconds after which a call or its background work is worth a warning."""
-LOOK_EVERY_S: Final = 0.5
+CHECK_EVERY_S: Final = 0.5
 
 
 class _Stopwatches(Generic[K]):
@@ -30,7 +30,7 @@ class _Stopwatches(Generic[K]):
         self._since_s: dict[K, float] = {}
 
     def overdue(self, present: Iterable[K], now_s: float) -> list[K]:
-        """Returns the keys that have been present at every look for `LONG_S`, and starts their time again."""
+        """Returns the keys that have been present at every check for `LONG_S`, and starts their time again."""
         self._since_s = {key: self._since_s.get(key, now_s) for key in present}
         overdue = [key for key, since_s in self._since_s.items() if now_s - since_s >= LONG_S]
         self._since_s.update(dict.fromkeys(overdue, now_s))
@@ -44,7 +44,7 @@ class _Watch:
         self._calls = _Stopwatches[tuple[ActorCall, int]]()
         self._starters = _Stopwatches[ActorCall]()
 
-    def look(self, live: LiveObject, now_s: float) -> None:
+    def check(self, live: LiveObject, now_s: float) -> None:
         running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
         suspended = []
         for call, _ in self._calls.overdue(running, now_s):
@@ -108,17 +108,17 @@ def watch(live: LiveObject) -> None:
 
 def _run() -> None:
     while True:
-        time.sleep(LOOK_EVERY_S)
-        if not _look_at_all():
+        time.sleep(CHECK_EVERY_S)
+        if not _check_all():
             return
 
 
-def _look_at_all() -> bool:
+def _check_all() -> bool:
     """Returns whether any object is left."""
     with _LOCK:
         for reference, each in list(_WATCHES.items()):
             if (live := reference()) is None or live.is_discarded:
                 del _WATCHES[reference]
             else:
-                each.look(live, time.monotonic())
+                each.check(live, time.monotonic())
         return bool(_WATCHES)

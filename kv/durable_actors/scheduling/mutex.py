@@ -16,7 +16,7 @@ from raft_actors.kv.errors import UseAio
 SLOW_S: Final = 10.0
 """Seconds for which a body may keep others waiting before it is logged."""
 SLOW_SYNC_S: Final = 1.0
-"""The same for a sync method of a threaded actor, which would keep no call waiting in the plain class."""
+"""The shorter limit for a sync method of a threaded actor, which would keep no call waiting in the plain class."""
 
 
 @dataclass(slots=True, eq=False)

@@ -40,7 +40,7 @@ def pool(gate: Path) -> Iterator[ThreadPoolExecutor]:
 def let_time_pass(actor: object, seconds: float = 10) -> None:
     watch = watchdog._Watch()
     for now_s in 0, seconds:
-        watch.look(live(actor), now_s)
+        watch.check(live(actor), now_s)
 
 
 @pytest.mark.parametrize("cls", [advised.Crawler, advised.CuredCrawler])
@@ -133,8 +133,8 @@ async def test_only_lasting_work_that_nothing_restarts_is_logged(
                 started.append(asyncio.wrap_future(pool.submit(work, gate)))
             else:
                 target = work if way == "thread" else lambda gate: (work, block_until(gate))
-                (thread := threading.Thread(target=target, args=(gate,))).start()
-                threads.append(thread)
+                threads.append(threading.Thread(target=target, args=(gate,)))
+                threads[-1].start()
 
         def work(self, gate: Path) -> None:
             block_until(gate)
