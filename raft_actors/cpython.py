@@ -250,5 +250,5 @@ def added_attributes(thread: threading.Thread) -> dict[str, Any]:
 
 
 def result_and_exception(task: Any) -> tuple[Any, BaseException | None]:
-    """The public methods would keep asyncio from logging an exception that nobody retrieves."""
+    """The public methods would keep asyncio from logging an exception that is never retrieved."""
     return task._result, task._exception

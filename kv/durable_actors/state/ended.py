@@ -1,6 +1,6 @@
 """Pickles threads, tasks and the futures of executors as ended, because nothing runs them after a restart.
 
-So `if not job.thread.is_alive(): start_again()` works, and nobody waits for ever. stored_names.py builds the objects.
+So `if not job.thread.is_alive(): start_again()` works, and `join` returns. stored_names.py builds the objects.
 """
 
 from __future__ import annotations

@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.stored_names import load_outcome
 FIRST_TRANSFER_S: Final = 5.0
 """The most seconds that a snapshot waits for the ready value of a new reference to arrive from another node."""
 LATE_TRANSFER_S: Final = 0.2
-"""The same for a reference that was pending, for which no answer has to wait."""
+"""The most seconds that a snapshot waits for the value of a reference that was pending."""
 
 
 @dataclass(eq=False)
