@@ -17,7 +17,6 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-import pickle
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -109,20 +108,15 @@ def from_fragments(actor_class: type[Any]) -> type[Any]:
 
     def __init__(self: Any, *fragments: bytes, install: Callable[[], None] = lambda: None) -> None:
         install()
-        loaded = pickle.loads(code)
+        loaded = cloudpickle.loads(code)
         self.__class__ = type(loaded.__name__, (loaded, type(self)), {})
-        loaded.__init__(self, *pickle.loads(b"".join(fragments)))
+        loaded.__init__(self, *cloudpickle.loads(b"".join(fragments)))
 
     methods = inspect.getmembers(actor_class, inspect.isfunction)
     public = {name: _forwarding(name, method) for name, method in methods if not name.startswith("_")}
     # Ray prefixes an actor's log lines with its repr only if the proxy defines one. The loaded class overrides it.
     own = {"__init__": __init__, "__repr__": lambda self: type(self).__name__}
     return type(actor_class.__name__, (), public | own)
-
-
-def create_proxy(actor_class: Any, release_key: str, arguments: bytes) -> Any:
-    """Creates an actor of a `from_fragments` class. Each of its processes runs this release, whatever its node has."""
-    return actor_class.remote(*in_fragments(arguments), install=release.installer(release_key, owns_process=True))
 
 
 def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -467,5 +461,10 @@ def _end_all(actors: dict[Any, ActorState]) -> None:
 def _created(actor_class: Any, options: dict[str, Any], release_key: str, *arguments: Any) -> Any:
     """Creates the actor, or finds it if a previous keeper has just created it."""
     made = actor_class.options(**options)
-    actor, _ = create_or_find(options["name"], lambda: create_proxy(made, release_key, packed(*arguments)))
+    actor, _ = create_or_find(
+        options["name"],
+        lambda: made.remote(
+            *in_fragments(packed(*arguments)), install=release.installer(release_key, owns_process=True)
+        ),
+    )
     return actor

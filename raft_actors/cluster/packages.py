@@ -266,7 +266,7 @@ _own_folders: Final[dict[str | None, Callable[[], Path]]] = {}
 
 def supply_from(folder: Callable[[], Path]) -> None:
     """Makes `supply` send raft-actors from this folder on this connection to Ray. A keeper cannot send its node's
-    installation, which somebody may have upgraded since the keeper began."""
+    installation, which may have been upgraded since the keeper began."""
     _own_folders[connection()] = folder
 
 

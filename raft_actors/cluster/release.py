@@ -104,7 +104,8 @@ def installer(key: str, *, owns_process: bool = False) -> Callable[[], None]:
         return True
 
     def is_too_old(name: str) -> bool:
-        metadata = importlib.import_module("importlib.metadata")
+        from importlib import metadata  # noqa: PLC0415 - a slow import, which a node with the right release is spared
+
         with suppress(metadata.PackageNotFoundError):
             return tuple(map(int, re.findall(r"\d+", metadata.version(name)))) < DEPENDENCIES[name]
         return False

@@ -28,7 +28,6 @@ import ray
 from raft_actors.client.timeouts import USE_DEFAULT
 from raft_actors.cluster import release
 from raft_actors.cluster.actors import (
-    create_proxy,
     from_fragments,
     packed,
 )
@@ -48,6 +47,7 @@ from raft_actors.network.actors import (
     create_or_find,
     find_actor,
     get,
+    in_fragments,
     inherited_environment,
 )
 from raft_actors.network.head import note_change
@@ -162,7 +162,10 @@ def _created(
     actor_options = keeper_actor_options(group) | preferably_on_the_head()  # anywhere else it keeps a node from idling
     actor_options |= {"runtime_env": runtime_env} if runtime_env else {}
     keeper, was_made = create_or_find(
-        keeper_name(group), lambda: create_proxy(RAY_KEEPER.options(**actor_options), release_key, options)
+        keeper_name(group),
+        lambda: RAY_KEEPER.options(**actor_options).remote(
+            *in_fragments(options), install=release.installer(release_key, owns_process=True)
+        ),
     )
     return keeper, was_made, sent if was_made else []
 

@@ -15,9 +15,10 @@ from typing import Any, Final, NamedTuple
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from raft_actors.cluster.actors import create_proxy, from_fragments, packed
+from raft_actors.cluster import release
+from raft_actors.cluster.actors import from_fragments, packed
 from raft_actors.cluster.packages import with_packages
-from raft_actors.network.actors import begin, normal_priority, with_variables
+from raft_actors.network.actors import begin, in_fragments, normal_priority, with_variables
 from raft_actors.network.head import ask_head
 from raft_actors.process import niceness
 from raft_actors.relay.actor import Relay
@@ -55,7 +56,11 @@ class Relays:
                 there = NodeAffinitySchedulingStrategy(node_id=node_id, soft=False)
                 made = RELAY.options(scheduling_strategy=there, **with_packages(with_variables(self._priority)))
                 actor = ask_head(
-                    lambda: create_proxy(made, self._release_key, packed(self._group, self._idle_s)), once=True
+                    lambda: made.remote(
+                        *in_fragments(packed(self._group, self._idle_s)),
+                        install=release.installer(self._release_key, owns_process=True),
+                    ),
+                    once=True,
                 )
                 self._by_node[node_id] = _Running(actor, actor.run.remote())
             begin(self._by_node[node_id].actor, "serve", server)

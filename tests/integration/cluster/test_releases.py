@@ -13,7 +13,8 @@ import ray
 
 from raft_actors import __version__
 from raft_actors.cluster import release
-from raft_actors.cluster.actors import create_proxy, from_fragments, packed
+from raft_actors.cluster.actors import from_fragments, packed
+from raft_actors.network.actors import in_fragments
 from tests.support.cluster.bare_nodes import PREAMBLE, bare_cluster, reported
 from tests.support.cluster.world import PATIENCE_S
 
@@ -38,7 +39,9 @@ def test_an_actor_replaces_another_release_that_its_process_has_imported(ray_clu
             __import__("raft_actors")
             super().__init__(*fragments, **installer)
 
-    actor = create_proxy(ray.remote(num_cpus=0)(OnAnotherImage), release.upload(), packed())
+    actor = ray.remote(num_cpus=0)(OnAnotherImage).remote(
+        *in_fragments(packed()), install=release.installer(release.upload(), owns_process=True)
+    )
     version, file = ray.get(actor.loaded.remote(), timeout=PATIENCE_S)
     assert (version, release.upload() in file) == (__version__, True)
 
