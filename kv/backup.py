@@ -42,7 +42,7 @@ from raft_actors.errors import (
     UnknownGroup,
 )
 from raft_actors.kv import stand_ins
-from raft_actors.kv.admin import A_STORE, store_options, warn_of_other_quota
+from raft_actors.kv.admin import A_STORE, LOG, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
 from raft_actors.kv.discovery import connect
@@ -320,6 +320,9 @@ def recover(
         running = _running(plan.group)
         if running:
             options = with_spread(options_of_running(running, group=plan.group, **A_STORE))
+            given = {"storage_path": storage_path, "storage_options": storage_options, "upload_every_s": upload_every_s}
+            if unused := [name for name, value in {**given, "config": config}.items() if value is not None]:
+                LOG.warning("group=%s keeps its running options, so %s had no effect", plan.group, " and ".join(unused))
         else:
             archive = archive_options(storage_path, storage_options, upload_every_s)
             options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=archive)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -86,3 +87,14 @@ class TestValidation:
     def test_an_invalid_store_name_is_rejected(self, tmp_path: Path) -> None:
         with error_cases.INVALID_NAME.raises():
             kv.restore_snapshot(saved(tmp_path, settings_of(encode_settings(LIMITS))), "a/b")
+
+
+def test_a_recovery_names_the_arguments_that_the_running_options_override(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(backup, "_running", lambda name: backup.store_options(name, kv.Config()).public())
+    monkeypatch.setattr(backup, "with_spread", lambda options: options)
+    monkeypatch.setattr(backup, "carry_out", Mock(side_effect=KeyboardInterrupt))
+    with pytest.raises(KeyboardInterrupt):
+        kv.recover(Mock(group="jobs"), force_new_cluster=True, storage_path="/archive")
+    assert "storage_path had no effect" in caplog.text
