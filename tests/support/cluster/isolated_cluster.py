@@ -320,10 +320,12 @@ def _instance_variables(address: str, node_type: str) -> dict[str, str]:
 
 def _start_forkserver(machines: Machines, address: str, environment: Mapping[str, str]) -> None:
     """A node's agents and workers are forks of this process, which saves most of the CPU time of their starts."""
-    server = shlex.join([sys.executable, str(FOR_WORKERS / "forkserver.py"), FORKSERVER])
+    server = shlex.join([sys.executable, str(FOR_WORKERS / "forkserver.py"), FORKSERVER, "--preload"])
     command = machines.on(address, "sh", "-c", f"sleep infinity | {server} &")  # the server ends with its input
     with (machines.disk(address) / "forkserver.log").open("w") as log:
         subprocess.run(command, stdout=log, stderr=log, env=environment, check=True)
+    # A raylet gives its agent only 15 s, which on a busy computer is too short for the server's imports.
+    eventually((machines.disk(address) / Path(FORKSERVER).name).exists)
 
 
 def _start_ray(

@@ -98,6 +98,8 @@ def load(environment: dict[str, str]) -> None:
 
 
 if __name__ == "__main__":
+    if "--preload" in sys.argv:
+        load({})
     sys.argv = serve(sys.argv[1])
     sys.path[0] = os.path.dirname(sys.argv[0])
     runpy.run_path(sys.argv[0], run_name="__main__")
