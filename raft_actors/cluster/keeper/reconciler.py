@@ -256,6 +256,9 @@ class Reconciler:
             if description is not None and member.directory_id and description["directory_id"] == member.directory_id:
                 known[member.member_id] = description["goes_with"] is None  # no container or pod takes the data with it
         known = {target: known[source] for source, target in view.moves if source in known} | known
+        for member_id, each in descriptions.items():
+            if each is not None and each["state"] in (PeerState.RUNNING.value, PeerState.RECOVERING.value):
+                known.setdefault(member_id, each["goes_with"] is None)  # an earlier keeper may have emptied its slot
         self._is_persistent = {
             member.member_id: known[member.member_id] for member in view.members if member.member_id in known
         }

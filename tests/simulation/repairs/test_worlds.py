@@ -33,6 +33,10 @@ def test_a_group_with_an_archive_is_moved_or_recovered_after_a_drain() -> None:
     assert {"move", "shrink", "whole again after a recovery"} <= counts.keys()
 
 
+def test_a_restarted_keeper_learns_the_kind_of_disk_from_a_member_that_was_just_removed() -> None:
+    assert {"shrink", "stall at end"} <= World(335).run().counts.keys()
+
+
 def test_a_seed_is_a_world() -> None:
     first, again, other = (World(seed).run().lines for seed in (5, 5, 6))
     assert first == again != other
