@@ -67,7 +67,7 @@ def change_nodes(nodes: Nodes, saw: dict[str, Any]) -> None:
     # One machine is free, and the head has a voter. So one member moves, and the other one has nowhere to go.
     kv.membership(NAME).move_leader(next(row.id for row in kv.status(NAME).members if row.node == ADDRESSES["b"]))
     for name in "bc":
-        nodes.drain(name, notice_s=PATIENCE_S)
+        nodes.drain(name, notice_s=None)  # with a distant deadline, a member would wait for a new machine
     await_stopped(*"bc")
     saw["running after two drains"] = sorted(
         MACHINES[row.node or ""] for row in kv.status(NAME).members if row.state == "running"
@@ -85,7 +85,7 @@ def change_nodes(nodes: Nodes, saw: dict[str, Any]) -> None:
     # No machine is free, and the drains would take the majority: a second member joins the head, and leaves it later.
     kv.start(NAME, replace_after_s=6).close()
     for name in "ad":
-        nodes.drain(name, notice_s=PATIENCE_S)
+        nodes.drain(name, notice_s=None)
     await_stopped(*"ad")
     saw["running without workers"] = [
         MACHINES[row.node or ""] for row in kv.status(NAME).members if row.state == "running"

@@ -122,10 +122,10 @@ class Nodes:
         (server,) = self._cluster.head_node.all_processes[PROCESS_TYPE_GCS_SERVER]
         return psutil.Process(server.process.pid)
 
-    def drain(self, rack: str, notice_s: float = 30.0) -> None:
+    def drain(self, rack: str, notice_s: float | None = 30.0) -> None:
         """Drains the node, as SIGTERM does in Ray 2.60. The node accepts no new work, and exits once it is idle."""
         node = self._nodes.pop(rack)
-        deadline_ms = int((time.time() + notice_s) * 1000)
+        deadline_ms = 0 if notice_s is None else int((time.time() + notice_s) * 1000)
         reason = DrainNodeReason.DRAIN_NODE_REASON_PREEMPTION
         accepted, why = ray._private.worker.global_worker.gcs_client.drain_node(
             node.node_id, reason, "test", deadline_ms
