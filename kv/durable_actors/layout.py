@@ -25,7 +25,7 @@ MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
 UNNAMED_OBJECTS: Final = UNNAMED + "object-"
-"""The same for an object of Ray's subclass that a test has created directly."""
+"""The prefix of the key of an object of Ray's subclass that a test has created directly."""
 KEYS_AT_ONCE: Final = 2000
 """Keys of one page, and of one step of a staged change or a clean-up."""
 REPLACED_MAX: Final = 32

@@ -62,7 +62,7 @@ class ObjectLifecycle:
         """When a build last failed because the store was down, and how."""
         self._start_failure: Exception | None = None
         """Why the start has failed, if it has left resources behind."""
-        self._first_told_s: float | None = None
+        self._first_raised_s: float | None = None
         """When a call first got that failure."""
 
     async def start(self, waiter: CallWaiter) -> None:
@@ -144,8 +144,8 @@ class ObjectLifecycle:
         will_restart = self._host.will_restart()
         if self._start_failure is not None:
             # The next start may fail in the same way, and then no call would ever be answered.
-            self._first_told_s = self._first_told_s or time.monotonic()
-            if not will_restart or time.monotonic() < self._first_told_s + FAILED_START_S:
+            self._first_raised_s = self._first_raised_s or time.monotonic()
+            if not will_restart or time.monotonic() < self._first_raised_s + FAILED_START_S:
                 raise own_copy(self._start_failure).with_traceback(None)
         if not will_restart:
             raise DurableActorError(

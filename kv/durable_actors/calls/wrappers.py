@@ -277,7 +277,7 @@ def _is_facade(new: object) -> bool:
 async def _start(
     facade: Any, waiter: CallWaiter, init: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> None:
-    cls = type(facade)
+    cls: type = type(facade)
     settings = getattr(cls, SETTINGS)
     construction = Construction(
         cls=ray_internals.users_class(cls),

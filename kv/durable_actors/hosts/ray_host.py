@@ -103,7 +103,7 @@ class RayHost:
         return False
 
     def is_unknown(self, actor_id: str) -> bool:
-        with contextlib.suppress(HeadUnreachable):  # a head that does not know this actor either has not told the truth
+        with contextlib.suppress(HeadUnreachable):  # a head that does not know this actor either cannot be trusted
             return _actor_row(actor_id) is None and _actor_row(self.actor_id) is not None
         return False
 

@@ -44,6 +44,9 @@ def outcome(result):
     except kv.Interrupted as error:
         assert "reconstruction" in str(error) and "raise keep_bytes" in str(error)
         return None
+    except ray.exceptions.RayError as error:  # the repeat of a stream has another number of items
+        assert type(error).__name__ == "StreamingGeneratorReplayInconsistentError", error
+        return None
 
 sources = {"default": create(), "advised": create(keep_bytes=32 * 2**20), "forgetful": create(keep_calls=1)}
 results = {name: [source.take.remote(2**20) for _ in range(24)] for name, source in sources.items()}
