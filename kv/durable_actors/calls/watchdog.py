@@ -60,7 +60,8 @@ class _Watch:
                 warn_once(
                     "%s has started a task or thread that still runs %g s after the call, and that nothing would "
                     "restart after a crash: note in an attribute that the work is running, and start it again in "
-                    "__setstate__(self, state), after self.__dict__.update(state)",
+                    "__setstate__(self, state), after self.__dict__.update(state). A crash loses the work's local "
+                    "variables, so also keep its position, and any item that it has taken, in attributes",
                     call.name,
                     LONG_S,
                 )

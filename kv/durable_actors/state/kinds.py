@@ -66,6 +66,8 @@ class TypeKind(Enum):
     """Any other resource, such as a metric."""
     OS_OBJECT = auto()
     """A file, a socket or a subprocess. It has state that can be neither saved nor made again."""
+    GENERATOR = auto()
+    """A sync or async generator. Its position is state that cannot be saved."""
     PROCESS = auto()
     """Belongs to the process and refers to much of it, such as a logger."""
     MUTABLE = auto()
@@ -125,6 +127,7 @@ _ROWS: Final = (
     (TypeKind.OS_OBJECT, "io", "TextIOWrapper BufferedReader BufferedWriter BufferedRandom FileIO"),
     (TypeKind.OS_OBJECT, "socket", "socket+"),
     (TypeKind.OS_OBJECT, "subprocess", "Popen+"),
+    (TypeKind.GENERATOR, "types", "GeneratorType AsyncGeneratorType"),
     (TypeKind.PROCESS, "types", "FrameType"),
     (TypeKind.PROCESS, "contextvars", "Context"),
     (TypeKind.PROCESS, "logging", "Logger+"),

@@ -41,7 +41,14 @@ from raft_actors.kv.protocol.library_types import Rejected
 from raft_actors.kv.protocol.type_rules import reducers_of
 
 _OPAQUE: Final = bytes([ValueKind.OPAQUE])
-_OF_THE_PROCESS: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.OS_OBJECT, TypeKind.REFERENCE, TypeKind.HANDLE)
+_OF_THE_PROCESS: Final = (
+    *RESOURCES,
+    TypeKind.FUTURE,
+    TypeKind.OS_OBJECT,
+    TypeKind.GENERATOR,
+    TypeKind.REFERENCE,
+    TypeKind.HANDLE,
+)
 
 
 class _Pieces(list[bytes]):

@@ -28,6 +28,11 @@ _SAVE_AN_INDEX: Final = (
     "let __init__ create the children in an attribute that holds only children, such as a list, and save a child's "
     "index instead of its handle (for an object that wraps children, such as an ActorPool, use transient=)"
 )
+_SAVE_A_POSITION: Final = (
+    "keep the generator in an attribute of its own, listed in transient=, keep its position in a saved attribute, and "
+    "in __setstate__ create the generator again at that position"
+)
+"""With `transient=` alone, a restart would repeat the generator's items without any error."""
 
 
 def holds_only_resources(value: Any) -> bool:
@@ -95,6 +100,8 @@ def rejection(value: Any) -> Rejected:
     """Returns the error for an object that cannot outlive its process."""
     if isinstance(value, io.IOBase):
         return Rejected("it holds a closed file" if value.closed else "it holds an open file")
+    if kind_of(value) is TypeKind.GENERATOR:
+        return Rejected("it holds a generator", _SAVE_A_POSITION)
     if kind_of(value) is TypeKind.EVENT_LOOP:
         return Rejected("it holds an event loop")
     name = f"{type(value).__module__}.{type(value).__name__}".replace("_thread._local", "threading.local")

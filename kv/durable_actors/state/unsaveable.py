@@ -11,7 +11,7 @@ from raft_actors.kv.protocol.library_types import Rejected
 _SEPARATE: Final = "keep what cannot be saved in an attribute of its own, and list only that one in transient="
 _TRANSIENT_LOSES: Final = (
     ". A restart loses the contents of a transient attribute, so also list the attributes that derive from it, such as "
-    "a port"
+    "a port, and let __setstate__ rebuild whatever a method has put there and later calls need"
 )
 
 

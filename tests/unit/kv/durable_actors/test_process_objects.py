@@ -317,10 +317,31 @@ def test_one_short_error_names_all_attributes_and_its_advice_works() -> None:
 
 def test_transient_is_not_advised_for_the_data_of_a_call() -> None:
     pool = ThreadPoolExecutor()
-    with pytest.raises(kv.TypeMismatch, match=r'attribute of its own.*transient=\("lazy",\)'):
+    with pytest.raises(kv.TypeMismatch, match=r'attribute of its own.*transient=\("lazy",\).*let __setstate__ rebuild'):
         start(lambda _: {}).set(job={"done": 3, "pool": pool}, lazy=pool)
     start(lambda _: {}, transient=("pool", "lazy")).set(job={"done": 3}, pool=pool, lazy=pool)
     assert start(lambda _: {}, transient=("pool", "lazy")).job == {"done": 3}
+
+
+def test_the_advice_for_a_generator_keeps_its_position() -> None:
+    def letters(position: int) -> Any:
+        yield from "abc"[position:]
+
+    async def pages() -> Any:
+        yield
+
+    def take(self: Any) -> Any:
+        self.position += 1
+        return next(self.letters)
+
+    def create_again(self: Any) -> None:
+        self.letters = letters(self.position)
+
+    for generator in letters(0), pages(), enumerate(letters(0)):
+        with pytest.raises(kv.TypeMismatch, match=r"holds a generator.*transient=.*position.*__setstate__"):
+            start(lambda _: {"position": 0}).do(lambda self, held=generator: self.set(letters=held))
+    restarts = (start(lambda _: {"position": 0}, create_again, transient=("letters",)) for _ in range(3))
+    assert [actor.do(take) for actor in restarts] == ["a", "b", "c"]
 
 
 def test_a_state_that_is_no_dict_leaves_the_object_out_in_getstate() -> None:
