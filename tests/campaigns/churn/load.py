@@ -33,6 +33,8 @@ WAIT_S: Final = 5.0
 """The timeout for the lock, and for a queue to accept an item."""
 FINISH_S: Final = 90.0
 """The timeout of each step of `finish`. It covers the restart of the durable actor, and the expiry of a claim."""
+BACKLOG_MAX: Final = 50
+"""On a busy computer the consumer is slower than the producer, and `finish` could not empty an unbounded queue."""
 SHARED_KEYS: Final = ("shared/a", "shared/b", "shared/c")
 GUARDED_KEY: Final = "guarded"
 ONCE_PREFIX: Final = "once/"
@@ -151,6 +153,8 @@ class Load:
                     self.record.holds.append(Hold(fence=permit.fence, began=began, ended=ended))
 
     def _produce(self, store: kv.Client) -> None:
+        if len(self.record.enqueued) - len(self.record.deliveries) > BACKLOG_MAX:
+            return
         item = next(self._numbers)
         store.queue("jobs").put(item, timeout=WAIT_S)
         self.record.enqueued.append(item)

@@ -89,6 +89,7 @@ USES: dict[internals.Ability, Callable[[], object]] = {
     internals.DRAINS: nodes.live_nodes,
     internals.LOG_FILES: internals.stderr_path,
     internals.HEAD_NODE: nodes.live_nodes,
+    internals.IMPLICIT_RESOURCES: lambda: nodes.group_resource(STORE),
     internals.UPLOADS: lambda: packages._upload(packages.packages_of(for_buckets=False)),
     internals.JOB_VARIABLES: lambda: internals.without_runtime_env({}),
     internals.HEAD_STORAGE: lambda: kv.start(STORE),
