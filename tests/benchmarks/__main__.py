@@ -100,11 +100,12 @@ def lone_round(record: Path | None) -> None:
 
 
 @main.command("crash-test", cls=Question)
+@click.option("--crashes", type=click.IntRange(1), help="A sample of the 11 crash points.")
 @_record_option
-def crash_test(record: Path | None) -> None:
+def crash_test(crashes: int | None, record: Path | None) -> None:
     """assert_survives_crashes beside the starts of plain actors; about 2 minutes."""
     with _ray():
-        _report("crash test", run_crash_test(_say), record)
+        _report("crash test", run_crash_test(crashes, _say), record)
 
 
 @main.command("durable-actors", cls=Question)

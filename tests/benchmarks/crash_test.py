@@ -37,7 +37,7 @@ def _start(cls: type) -> tuple[float, float]:
     return took_s, cpu_s
 
 
-def run_crash_test(say: Callable[[str], None]) -> list[Figure]:
+def run_crash_test(max_crashes: int | None, say: Callable[[str], None]) -> list[Figure]:
     """A plain actor starts after each run, so that both sides meet the same load of the machine."""
     plain: list[tuple[float, float]] = []
     steps_s: list[float] = []
@@ -51,7 +51,11 @@ def run_crash_test(say: Callable[[str], None]) -> list[Figure]:
         say(line)
         began_s = time.monotonic()
 
-    crashes = len(kv.testing.assert_survives_crashes(Tracker, five_calls, args=(5,), on_progress=after_step))
+    crashes = len(
+        kv.testing.assert_survives_crashes(
+            Tracker, five_calls, args=(5,), max_crashes=max_crashes, on_progress=after_step
+        )
+    )
     runs_s = steps_s[1:]  # the first step starts the store
     actors, plain_s = len(runs_s) + crashes, mean(took_s for took_s, _ in plain)
     with kv.testing.ray_store("starts", members=1):

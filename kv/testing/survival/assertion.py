@@ -90,8 +90,8 @@ def assert_survives_crashes(
     limits_s = limit_s(timeout_s), limit_s(start_timeout_s)
     if not (all(each > 0 for each in limits_s) and (max_crashes is None or max_crashes > 0)):
         raise ConfigError("max_crashes, timeout_s and start_timeout_s must each be above 0, or None for no limit")
-    if not callable(scenario) or not (callable(args) or isinstance(args, tuple | list)):
-        raise ConfigError("pass a function as the scenario, and the constructor's arguments as in args=(5,)")
+    if not (callable(args) or isinstance(args, tuple | list)):
+        raise ConfigError("args is no tuple, list or function: pass the constructor's arguments as in args=(5,)")
     if crash_test_store() is not None:
         raise ConfigError(
             "assert_survives_crashes was called inside one of its own runs, which import your module: call it from a "

@@ -159,7 +159,7 @@ def _outline_of_actor(facade: object) -> dict[str, str] | None:
     return None if instance.live is None else outline(instance.live.actor)
 
 
-class _ValuePickler(cloudpickle.CloudPickler):
+class _ValuePickler(cloudpickle.CloudPickler):  # type: ignore[misc]
     def persistent_id(self, value: object) -> None:
         if isinstance(value, ray.ObjectRef | ray.ObjectRefGenerator | ActorHandle):
             raise TypeError(f"an {type(value).__name__} cannot enter or leave a run")

@@ -114,7 +114,8 @@ def _state_to_compare(left: Any, right: Any) -> list[tuple[str, Any, Any]] | Non
     """Attributes come first, for they give the better path. Only `__reduce_ex__` shows what compiled code holds."""
     if isinstance(left, FunctionType):  # a lambda, which each run has sent by value
         return [] if left.__code__ == right.__code__ else None
-    if not (attributes := _attributes_to_compare(left, right)) and type(left).__eq__ is not object.__eq__:
+    has_own_equality = any("__eq__" in vars(cls) for cls in type(left).__mro__[:-1])
+    if not (attributes := _attributes_to_compare(left, right)) and has_own_equality:
         return None
     try:
         return [*attributes, (".__reduce__()", left.__reduce_ex__(4), right.__reduce_ex__(4))]

@@ -153,3 +153,28 @@ def test_the_guide_prints_what_it_says(test: str, import_mode: str, tmp_path: Pa
     assert ended.returncode == (test == "sampler"), output
     expected = [line for line in blocks(page, "text").splitlines() if line.startswith("Tracker") == (test == "tracker")]
     assert [line for line in expected if line not in output] == [], output
+
+
+WITH_RUNTIME_ENV = """
+import os, pathlib, ray
+from raft_actors import kv
+
+@kv.durable
+class Reader:
+    def read(self):
+        return os.environ["COLOUR"], pathlib.Path("note.txt").read_text()
+
+def scenario(reader):
+    assert ray.get(reader.read.remote()) == ("red", "sent")
+
+ray.init(runtime_env={"env_vars": {"COLOUR": "red"}, "working_dir": "app"})
+kv.testing.assert_survives_crashes(Reader, scenario, max_crashes=1, compare_with_plain=False)
+"""
+
+
+@pytest.mark.slow_cluster
+def test_the_runs_get_the_runtime_environment_of_the_tests_job(tmp_path: Path) -> None:
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app" / "note.txt").write_text("sent")
+    variables = {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
+    subprocess.run([sys.executable, "-c", WITH_RUNTIME_ENV], cwd=tmp_path, env=variables, check=True)
