@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import importlib.util
+import os
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -28,6 +29,7 @@ class Holder:
     """Makes its object at the first step, and uses it at each step."""
 
     def __init__(self, library: str, file: Path, *, has_rules: bool) -> None:
+        os.chdir(file.parent)  # MuJoCo writes a log file
         if not has_rules:
             type_rules.ROWS.clear()
             type_rules._REDUCERS.clear()
@@ -82,7 +84,7 @@ class Holder:
 @pytest.mark.parametrize(
     ("library", "text", "is_rejected"),
     [
-        ("collections", "At the crash, self.held.documents", False),
+        ("collections", "self.held.documents is 2, and should be 3", False),
         ("torch", "At the crash, self.held.grad", False),
         ("gymnasium", "self.held", False),
         ("numpy", "result[1] is b'\\x01', and should be b'\\x02'", True),

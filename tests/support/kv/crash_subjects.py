@@ -166,7 +166,8 @@ class Stream:
         self.items = [1, 2, 3]
 
     def read(self) -> Iterator[int]:
-        yield from self.items
+        for item in self.items:  # noqa: UP028 - Ray sends values into a generator, and a list takes none
+            yield item
 
     def drain(self) -> Iterator[int]:
         while self.items:
