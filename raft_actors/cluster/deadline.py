@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from raft_actors.client.timeouts import UseDefault, limit_s
+from raft_actors.client.timeouts import UseDefault, finite_s, limit_s
 
 START_TIMEOUT_S: Final = 60.0
 
@@ -55,7 +55,8 @@ class Deadline:
 
     @property
     def left_s(self) -> float:
-        return max(0.0, self.at_s - time.monotonic())
+        """Finite even without a timeout, because Ray's waits reject infinity."""
+        return finite_s(max(0.0, self.at_s - time.monotonic()))
 
     @property
     def has_passed(self) -> bool:

@@ -50,6 +50,25 @@ report(applied=raft_actors.connect("own").submit(b"", timeout_s=60).decode())
 kv.membership("x").replace(1, node="rack=late", timeout_s=200)
 report(nodes=[row.node for row in kv.status("x").members])
 """
+WITH_A_SLOW_INDEX = """
+import http.server, threading, time, zipfile
+
+with zipfile.ZipFile("slow-1-py3-none-any.whl", "w") as wheel:
+    wheel.writestr("slow-1.dist-info/METADATA", "Metadata-Version: 2.1\\nName: slow\\nVersion: 1")
+    wheel.writestr("slow-1.dist-info/WHEEL", "Wheel-Version: 1.0\\nRoot-Is-Purelib: true\\nTag: py3-none-any")
+    wheel.writestr("slow-1.dist-info/RECORD", "")
+
+class Slow(http.server.SimpleHTTPRequestHandler):
+    def do_GET(self):
+        time.sleep(65)  # longer than the default timeout
+        super().do_GET()
+
+server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Slow)
+threading.Thread(target=server.serve_forever, daemon=True).start()
+wheel = f"http://127.0.0.1:{server.server_port}/slow-1-py3-none-any.whl"
+pip = {"packages": [wheel], "pip_install_options": ["--no-index", "--timeout=300"]}
+report(began=kv.start("slow", members=1, runtime_env={"pip": pip}).began)
+"""
 FROM_A_SHELL = """
 from raft_actors import faults
 from raft_actors.kv.cli.doctor import examine
@@ -123,3 +142,20 @@ def test_a_store_outlives_the_job_that_brought_the_package(
         }
         if field == "py_modules":  # once is enough: this driver has the package itself, and no runtime environment
             assert cluster.run(FROM_A_SHELL) == {"problems": [], "restored": 1, "recovered": 1}
+
+
+def test_a_first_start_in_a_pip_job_waits_for_pip_with_the_default_timeout(
+    python: Path, wheel: Path, tmp_path: Path
+) -> None:
+    job = "ray.init(); lines = []; kv.start('x', members=1, on_progress=lines.append)\n"
+    job += "report(lines=lines, path=variables_of_members('x')[0]['PATH'])"
+    with bare_cluster(tmp_path) as cluster:
+        cluster.add("head", python, dashboard=True)
+        found = submit(cluster, python, {"pip": [str(wheel)]}, job=PREAMBLE + job)
+        connect = f"ray.init({cluster.address!r}, runtime_env=dict(env_vars=dict(OF_THE_JOB='1')))\n"
+        unlimited = "kv.start('unlimited', members=1, start_timeout_s=None)"
+        output = cluster.command(sys.executable, "-c", PREAMBLE + connect + unlimited + WITH_A_SLOW_INDEX)
+    assert reported(output) == {"began": "created"}
+    assert "group=slow Ray is installing the group's runtime_env" in output
+    assert any("Ray is installing" in line and "xxhash" in line for line in found["lines"])
+    assert "/pip/" in found["path"]
