@@ -169,6 +169,8 @@ class RecordedEnding:
     """Whether this process has raised the exception. This is not stored."""
     item_count: int | None = None
     """For a call of a generator, whose items are not stored: at least as many as the caller may have received."""
+    is_resumable: bool = False
+    """Whether this is the partial ending of a resumable call. This is not stored."""
 
     def encode(self) -> Any:
         if self.item_count is not None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import Callable
 from types import AsyncGeneratorType, GeneratorType
@@ -18,12 +17,11 @@ from typing import Any, Final
 from raft_actors.kv.calls import discard_coroutine
 from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
-from raft_actors.kv.durable_actors.calls.lifecycle import ObjectLifecycle
+from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
@@ -40,8 +38,6 @@ from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, 
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.errors import InvalidArgument
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 
 class DurableInstance(ObjectLifecycle):
@@ -105,7 +101,7 @@ class DurableInstance(ObjectLifecycle):
         spare: Arguments | None = arguments
         """The arguments for the next run of the body; None: there can be none."""
         while True:
-            live = await self.ready(waiter, call)
+            live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
             given, spare = spare, spare and copy_arguments(spare)
             if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
                 call.may_share = self._sharing.allows(method, spare)
@@ -119,7 +115,7 @@ class DurableInstance(ObjectLifecycle):
                 return ending
             if call.failure is not None and call.is_committed and not call.has_run:
                 return ending  # a repeat, which must not fail as not done
-            resumes = method.is_resumable and call.is_committed and isinstance(call.failure, OUTAGES)
+            resumes = method.is_resumable and call.is_committed and isinstance(call.failure, NO_STORE)
             if (call.failure is not None and not resumes) or call.has_sent_items:
                 raise _final_error(call)
             spare = spare if call.has_run else given
@@ -247,6 +243,5 @@ def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
 
 def _final_error(call: ActorCall) -> Exception:
     error = call.error()
-    if call.is_resumable:  # often nobody waits for the result of a loop
-        LOG.error("%s has ended, and does not resume: %s", call.name, error)
+    call.log_final_error(error)
     return error

@@ -105,6 +105,25 @@ class ObjectLifecycle:
         finally:
             self._build_mutex.release()
 
+    async def ready_to_resume(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+        """Like `ready`, for a resumable call. A loop that may have begun waits for the store, like background work."""
+        while True:
+            try:
+                return await self.ready(waiter, call)
+            except Exception as failure:
+                if not (call.is_rerun or self._may_have_run(call)):
+                    raise
+                if not self._is_worth_waiting(failure):
+                    call.log_final_error(failure)
+                    raise
+            await waiter.wait(Latch(), REBUILD_S)
+
+    def _is_worth_waiting(self, failure: Exception) -> bool:
+        """Whether a build that has failed in this way can succeed once the store is back."""
+        if not self._host.has_own_process:  # the next store of this name may belong to another test
+            return isinstance(failure, OUTAGES)
+        return isinstance(failure, NO_STORE) and (self._start_failure is None or self._host.will_restart())
+
     def _may_have_run(self, call: ActorCall) -> bool:
         """Whether a commit may hold this call, which must then not fail as not done."""
         if self.live is None:
@@ -198,8 +217,7 @@ def _build_later(instance: weakref.ref[ObjectLifecycle], loop: asyncio.AbstractE
         try:
             await alive.ready(waiter, ActorCall("the timer that restarts background work"))
         except Exception as failure:
-            # Outside an actor, the next store of this name may belong to another test.
-            if isinstance(failure, NO_STORE if alive._host.has_own_process else OUTAGES):
+            if alive._is_worth_waiting(failure):
                 _build_later(instance, loop)
             else:
                 LOG.error("the background work of %s has stopped: %s", alive._class_name, failure)

@@ -279,7 +279,9 @@ class LiveObject:
         if call.id is not None:
             count = None if call.items is None else call.items.covered
             self.unsent.authors.add(call)
-            self.unsent.endings[call.id] = RecordedEnding("partial", None, call.arguments, item_count=count)
+            self.unsent.endings[call.id] = RecordedEnding(
+                "partial", None, call.arguments, item_count=count, is_resumable=call.is_resumable
+            )
 
     def _note_own_change(self) -> None:
         """Notes a change of the running code that no snapshot shows."""

@@ -196,7 +196,8 @@ class RememberedCalls:
             return None
         # The other open calls keep their records, which say more than a hash does after a restart.
         newest = {hash_of(each): ending for each, ending in self._open.items() if hash_of(each) in self._reserve}
-        newest |= {hash_of(call_id): replace(ending, data=None) for call_id, ending in endings.items()}
+        # A restart takes a hash for a finished call. An open resumable call needs no record in order to run again.
+        newest |= {hash_of(each): replace(x, data=None) for each, x in endings.items() if not x.is_resumable}
         if len(newest) > RESERVE_CALLS // 2:
             return None
         older = [(each, ending) for each, ending in self._reserve.items() if each not in newest]

@@ -22,6 +22,7 @@ import asyncio
 import contextlib
 import copy
 import io
+import logging
 import pickle
 from collections.abc import Callable
 from contextvars import ContextVar
@@ -42,6 +43,8 @@ from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
 from raft_actors.kv.protocol.type_rules import reducers_of
+
+LOG: Final = logging.getLogger("raft_actors.kv")
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
@@ -152,6 +155,10 @@ class ActorCall:
         if self.failure is not None:
             return own_copy(self.failure)
         return undone(is_in_doubt=self.is_in_doubt or self.may_have_committed_part)
+
+    def log_final_error(self, error: Exception) -> None:
+        if self.is_resumable:  # often nobody waits for the result of a loop
+            LOG.error("%s has ended, and does not resume: %s", self.name, error)
 
     def next_run(self) -> ActorCall:
         """Returns a new run of this call, for the object that was rebuilt from the store."""

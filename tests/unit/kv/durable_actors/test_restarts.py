@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
+from itertools import chain, repeat
 from typing import Any
 from unittest import mock
 
@@ -20,7 +21,7 @@ from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.calls import crashes, lifecycle
 from raft_actors.kv.durable_actors.hosts import ray_host
 from raft_actors.kv.durable_actors.layout import ActorKeys, ActorManifest
-from raft_actors.kv.durable_actors.start import cleanup
+from raft_actors.kv.durable_actors.start import cleanup, starting
 from raft_actors.kv.testing import memory_store
 from tests.support.kv.durable import DurableRig, Exited, PlayedHost, call, die, down
 from tests.support.kv.waiters import until
@@ -60,6 +61,13 @@ class Worker:
             if len(self.jobs) < steps:
                 self.add()
         raise Exited
+
+    @kv.resumable
+    def fill(self, count: int) -> int:
+        while len(self.jobs) < count:
+            with kv.atomic(self):
+                self.add()
+        return count
 
     def count(self) -> int:
         return len(self.jobs)
@@ -155,6 +163,29 @@ class TestCrashes:
             worker = Worker()
             until(lambda: connect.call_count > 2)
         until(lambda: vars(worker).get("jobs") == ["job"])
+
+    @pytest.mark.parametrize("has_crashed", [False, True])
+    def test_a_loop_waits_for_a_stopped_store(
+        self, rig: DurableRig, monkeypatch: pytest.MonkeyPatch, *, has_crashed: bool
+    ) -> None:
+        monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
+        worker, stopped = Worker(), [UnknownGroup.of("default")] * 4
+        if not has_crashed:  # the loop has committed nothing yet
+            rig.writes.append(down)
+            rig.reads += [down] * 5
+        with mock.patch.object(
+            discovery, "connect", wraps=discovery.connect, side_effect=chain(stopped, repeat(mock.DEFAULT))
+        ):
+            assert call("loop", (Worker() if has_crashed else worker).fill, 2) == 2
+
+    def test_a_loop_that_cannot_resume_is_logged(self, caplog: pytest.LogCaptureFixture) -> None:
+        Worker()
+        with (
+            mock.patch.object(starting, "fit", side_effect=ImportError),
+            pytest.raises(kv.DurableActorError, match="cannot be loaded"),
+        ):
+            call("loop", Worker().fill, 2)
+        assert "Worker.fill has ended, and does not resume" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -156,6 +156,15 @@ def test_a_rejected_step_ends_a_loop_that_catches_exceptions(rig: DurableRig, ca
     assert "Trainer.train has ended, and does not resume" in caplog.text
 
 
+def test_a_loop_resumes_although_a_full_store_had_no_space_for_its_record(rig: DurableRig) -> None:
+    for _ in range(2):
+        trainer = Trainer()
+        rig.writes += [full, passes, die]
+        with pytest.raises(Exited):
+            call("a", trainer.train, 3)
+    assert call("a", Trainer().train, 3) == (2, [1, 2, 3])
+
+
 def test_a_loop_resumes_after_the_failure_of_another_call(pool: ThreadPoolExecutor) -> None:
     trainer = Trainer()
     looping = pool.submit(call, "a", trainer.train, 10_000)
