@@ -102,7 +102,7 @@ class DurableInstance(ObjectLifecycle):
         """The arguments for the next run of the body; None: there can be none."""
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
-            given, spare = spare, spare and copy_arguments(spare)
+            given, spare = spare, spare and copy_arguments(spare, may_pickle=method.is_resumable)
             if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
                 call.may_share = self._sharing.allows(method, spare)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)

@@ -279,13 +279,13 @@ _SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable co
 """The objects that a copy shares with its original, and the classes whose objects it is known to copy."""
 
 
-def pickled_copy(value: Any) -> Any:
+def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
     """Copies by pickling, which is several times as fast as `copy.deepcopy`. A value that cannot be pickled is returned
     as it is: Ray may have a serializer for it."""
     for reducer in (_reduce_shared, _reduce_without_rules):
         token = _SHARED.set(([], set()))
         try:
-            with io.BytesIO() as file:
+            with new_file() as file:
                 pickles.pickler(file, reducer).dump(value)
                 return pickles.loads(file.getvalue())
         except Exception:  # the value's own methods may raise anything

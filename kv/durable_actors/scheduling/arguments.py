@@ -7,10 +7,12 @@ arguments, so the second run needs a copy that was made beforehand.
 from __future__ import annotations
 
 import inspect
+import io
 import uuid
 from numbers import Integral
 from typing import Any, Final, TypeAlias
 
+from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.fingerprints import fingerprint
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, is_constant, is_read_only
@@ -21,6 +23,8 @@ Arguments: TypeAlias = tuple[tuple[Any, ...], dict[str, Any]]
 
 ID_LENGTH_MAX: Final = 1024
 """A longer id is replaced by its fingerprint."""
+PICKLED_BYTES_MAX: Final = 2**24
+"""Larger arguments are not copied by pickling: a data set may not fit into memory twice."""
 
 
 def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, str]:
@@ -46,17 +50,26 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
     return call_id, fingerprint(list(bound.arguments.values()))
 
 
-def copy_arguments(arguments: Arguments) -> Arguments | None:
+def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Arguments | None:
     """Returns a copy that the body cannot change; None if an argument may change and is no plain container. Such an
-    object may be large, or mean something else as a copy."""
+    object may be large, or mean something else as a copy. `may_pickle`: for a resumable method, which expects to start
+    again with copies, as in Ray's retry."""
     args, kwargs = arguments
     if SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
         return arguments
     try:
         copied: Arguments = _copy_containers(arguments, {})
     except (_MayChange, RecursionError):
-        return None
+        if not may_pickle or (copied := pickled_copy(arguments, _SmallFile)) is arguments:
+            return None
     return copied
+
+
+class _SmallFile(io.BytesIO):
+    def write(self, data: Any, /) -> int:
+        if self.tell() + memoryview(data).nbytes > PICKLED_BYTES_MAX:
+            raise BufferError
+        return super().write(data)
 
 
 def _copy_containers(value: Any, copies: dict[int, Any]) -> Any:

@@ -10,6 +10,7 @@ import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -185,6 +186,20 @@ async def test_a_loop_outlasts_an_outage(rig: DurableRig, commits: int, is_async
     rig.writes += [*[passes] * commits, down]
     result = await begin("a", trainer.train_async, 3) if is_async else call("a", trainer.train, 3)
     assert result == (commits, [1, 2, 3])
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_loop_resumes_with_a_copy_of_its_configuration(rig: DurableRig, is_large: bool) -> None:
+    class Configured(Trainer):
+        @kv.resumable
+        def fit(self, config: SimpleNamespace) -> Any:
+            config.count += 1
+            return self.train(config.count)
+
+    trainer, config = Configured(), SimpleNamespace(count=2, data=bytes(is_large * 2**24))
+    rig.writes += [passes, down]
+    with pytest.raises(kv.Interrupted) if is_large else contextlib.nullcontext():
+        assert call("a", trainer.fit, config) == (1, [1, 2, 3])
 
 
 def test_marks_that_contradict_are_rejected() -> None:
