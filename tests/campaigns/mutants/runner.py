@@ -30,8 +30,10 @@ RESULTS_FILE: Final = "mutants-caught.csv"
 
 _STALE: Final = re.compile(r"NameError: .*|AttributeError: (?!.*'NoneType').*|TypeError: .*\(\) (got|missing|takes) .*")
 """Errors of a patch that still applies, but names what has been renamed or removed since."""
-_AGAIN_S: Final = 120.0
+_AGAIN_S: Final = 600.0
 _MARGIN_S: Final = 120.0
+_passed_without_a_patch: Final[set[tuple[Path, tuple[str, ...]]]] = set()
+"""One slow case often catches many mutants, and a worker runs that case without a patch only once."""
 
 
 def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) -> UnitResult:
@@ -51,13 +53,15 @@ def examine(mutant: Mutant, *, seeds: int, seconds: float, root: Path = ROOT) ->
             elif stale := _STALE.search(f"{verdict.by}: {verdict.text}"):
                 text = f"{mutant.name} uses code that has changed: {stale.group()}"
                 finding = Finding(rule="caught for nothing", text=text, replay=replay)
-            else:
+            elif (root, verdict.again) not in _passed_without_a_patch:
                 apply(mutant, tree, undo=True)
                 passed = passes(verdict, tree, seconds=_AGAIN_S)
-                if passed is None:
+                if passed:
+                    _passed_without_a_patch.add((root, verdict.again))
+                elif passed is None:
                     text = f"{mutant.name}: without the bug {' '.join(verdict.again)} timed out after {_AGAIN_S:.0f} s"
                     finding = Finding(rule="perhaps caught for nothing", text=text, replay=replay)
-                elif not passed:
+                else:
                     text = f"{mutant.name}: without the bug {' '.join(verdict.again)} fails too\n{verdict.text}"
                     finding = Finding(rule="caught for nothing", text=text, replay=replay)
     except (PatchRejected, CatcherBroken) as broken:
