@@ -18,6 +18,11 @@ RESUME: Final = (
     "repair the counts, slots and flags that an unfinished call leaves behind"
 )
 """The mark is never advised without the repair: alone, it can give wrong results without any error."""
+RESTART_THE_WORK: Final = (
+    "note in an attribute that the work is running, and start it again in __setstate__(self, state), after "
+    "self.__dict__.update(state). A crash loses the work's local variables, so also keep its position, and any item "
+    "that it has taken, in attributes"
+)
 RESUME_A_LOOP: Final = (
     "keep its position in an attribute, make each step's changes inside `with kv.atomic(self):` (in an async method, "
     "`async with`), " + RESUME

@@ -13,7 +13,7 @@ from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final, Generic, TypeVar
 
-from raft_actors.kv.durable_actors.advice import RESUME_A_LOOP, warn_once
+from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, run_later
@@ -59,9 +59,7 @@ class _Watch:
             for call in self._starters.overdue(ended, now_s):
                 warn_once(
                     "%s has started a task or thread that still runs %g s after the call, and that nothing would "
-                    "restart after a crash: note in an attribute that the work is running, and start it again in "
-                    "__setstate__(self, state), after self.__dict__.update(state). A crash loses the work's local "
-                    "variables, so also keep its position, and any item that it has taken, in attributes",
+                    "restart after a crash: " + RESTART_THE_WORK,
                     call.name,
                     LONG_S,
                 )

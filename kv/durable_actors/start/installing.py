@@ -11,6 +11,7 @@ import threading
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
+from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.scheduling.actor_call import pickled_copy
 from raft_actors.kv.durable_actors.start.holders import HolderSearch, can_be_replaced, parts_of
@@ -21,6 +22,7 @@ from raft_actors.kv.durable_actors.state.kinds import RESOURCES, TypeKind, is_co
 from raft_actors.kv.durable_actors.state.parts import reachable, saved_among
 from raft_actors.kv.durable_actors.state.resources import ResourceAttributes, releases_something
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
+from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
 
 _NEVER_COPIED: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.REFERENCE, TypeKind.HANDLE)
@@ -115,6 +117,18 @@ class StateInstaller:
         new = self._new_among(attributes)
         self._set(attributes)
         self._require_released(_without(created, new), _without(live.attributes(), new), is_restart=True)
+        if not self._has_setstate:
+            self._warn_of_ended_work(_without(attributes, new))
+
+    def _warn_of_ended_work(self, loaded: dict[str, Any]) -> None:
+        """A crash may come before the watchdog's warning, and `if self.task is None:` would never start a new task."""
+        for name, value in loaded.items():
+            if issubclass(type(value), threading.Thread) or (type(value) is EndedTask and value.cancelled()):
+                warn_once(
+                    "%s was loaded as an ended task or thread, and nothing restarts it. If it was still running, "
+                    + RESTART_THE_WORK,
+                    f"{self._class_name}.{name}",
+                )
 
     def _with_originals(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> dict[str, Any]:
         """A migration, or a pickle of release 1.0.0, gives a new queue where `__init__`'s should stay. That one can

@@ -10,6 +10,7 @@ import asyncio
 import concurrent.futures
 import gc
 import queue
+import re
 import socket
 import subprocess
 import tempfile
@@ -266,6 +267,18 @@ def test_a_thread_elsewhere_comes_back_as_ended(container: Any, block: Any) -> N
         ended.join(), timer.cancel()
         assert (type(ended), ended.name, ended.url, ended.is_alive()) == (Download, "download", "a", False)
         assert concurrent.futures.wait([future], timeout=0).done == {future}
+
+
+@on_a_loop
+async def test_a_restart_names_the_attributes_whose_work_it_has_ended(
+    block: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    poller, batcher = threading.Thread(target=block, daemon=True), asyncio.create_task(asyncio.sleep(LONG_S))
+    poller.start()
+    await (finished := asyncio.create_task(asyncio.sleep(0)))
+    start(lambda _: {}).set(poller=poller, batcher=batcher, finished=finished)
+    start(lambda _: {})
+    assert sorted(re.findall(r"(\w+) was loaded as an ended", caplog.text)) == ["batcher", "poller"]
 
 
 @on_a_loop
