@@ -9,6 +9,7 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -169,3 +170,9 @@ def test_the_durable_run_is_the_reference_if_the_plain_class_cannot_work() -> No
 def test_a_wrong_argument_is_rejected_before_ray_starts(cls: Any, options: dict[str, Any], text: str) -> None:
     with pytest.raises(kv.ConfigError, match=text):
         kv.testing.assert_survives_crashes(cls, five_calls, **options)
+
+
+def test_a_run_cannot_delete_a_real_archive(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr("raft_actors.kv.stand_ins.crash_test_store", lambda: "kv-crash-test-1")
+    with pytest.raises(kv.ConfigError, match="not possible inside assert_survives_crashes"):
+        kv.delete_archive("default", tmp_path)
