@@ -10,6 +10,7 @@ from __future__ import annotations
 import mmap
 import operator
 import pickle
+import sys
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -23,6 +24,8 @@ from raft_actors.kv.protocol.stored_names import (
     raise_graph_lost,
     set_attributes,
     step_for_scheduler,
+    typed_storage,
+    untyped_storage,
 )
 from raft_actors.kv.protocol.subclasses import PICKLE_METHODS, attributes_of, overridden
 
@@ -81,6 +84,19 @@ def reduce_tensor(tensor: Any) -> Any:
     if any(each is not None for each in rest):  # a subclass that pickles itself in another way
         return NotImplemented
     return new_hook_holder, (_last_hook_id(hooks), make, *arguments), (gradient, hooks), None, None, fill_tensor
+
+
+def reduce_storage(storage: Any) -> Any:
+    """Keeps `weights` and `weights[:10]` in one memory.
+
+    Each tensor pickles a new `TypedStorage`, which would write its own copy of the data. The `UntypedStorage` inside is
+    the same object for both tensors, so a pickler writes that object once."""
+    torch = sys.modules["torch"]
+    if type(storage) is torch.TypedStorage:
+        return typed_storage, (torch.TypedStorage, storage._untyped_storage, storage.dtype)
+    if type(storage) is torch.UntypedStorage:
+        return untyped_storage, typed_storage(torch.TypedStorage, storage, torch.uint8).__reduce__()
+    return NotImplemented
 
 
 def reduce_module(module: Any) -> Any:

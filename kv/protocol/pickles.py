@@ -22,7 +22,7 @@ from abc import ABCMeta
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar, copy_context
-from enum import Enum, Flag
+from enum import Enum, EnumType, Flag, IntFlag
 from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import IO, Any, Final, NamedTuple, TypeAlias
@@ -32,7 +32,7 @@ from raft_actors.kv.protocol import classes, renamed, type_rules
 from raft_actors.kv.protocol.class_builder import BUILDER_STEPS, ClassBuilder, WrongClassMatched
 from raft_actors.kv.protocol.classes import ClassName
 from raft_actors.kv.protocol.new_fields import Defaults, add_defaults, defaults_of
-from raft_actors.kv.protocol.stored_names import new_record
+from raft_actors.kv.protocol.stored_names import fill_record, member_named, new_object, new_record
 from raft_actors.kv.protocol.subclasses import attributes_of
 from raft_actors.kv.protocol.type_rules import reducers_of
 
@@ -159,7 +159,7 @@ def _reduce_instance(obj: Any) -> Any:
             return getattr, (obj.__self__, name)
     elif "__slots__" in kind.__dict__:
         if classes.is_pickled_by_position(kind):  # a new field in the middle would get the next field's value
-            return new_record, (kind, attributes_of(obj))
+            return new_object, (kind, object), attributes_of(obj), None, None, fill_record
         if kind.__dictoffset__ and not classes.is_importable(kind):
             return _reduce_slots(obj)
     return NotImplemented
@@ -168,15 +168,18 @@ def _reduce_instance(obj: Any) -> Any:
 def _reduce_member(member: Any) -> Any:
     """Stores a member of an enum by its name: `auto()` gives it another value when the enum gains a member."""
     kind = type(member)
-    if kind.__members__.get(member._name_) is member and not isinstance(member, Flag):
-        return operator.getitem, (kind, member._name_)
-    if isinstance(member, Flag) and member.value > 0:
+    is_named = kind.__members__.get(member._name_) is member
+    if isinstance(member, Flag) and member._name_ not in kind._member_names_:
         # Single bits come first: an alias such as ALL may stand for more bits in the next release.
-        if member._name_ in kind._member_names_:
-            return operator.getitem, (kind, member._name_)
-        if (first := next(iter(member), None)) is not None:
-            return operator.or_, (first, member ^ first)
-    return NotImplemented
+        bits: list[Any] = [bit for bit in kind if bit.value & member.value and bit.value.bit_count() == 1]
+        # With READ = 1 and WRITE = 3, the second bit is no member. Only an IntFlag can hold such a bit alone.
+        is_union = sum(bit.value for bit in bits) == member.value
+        if member.value > 0 and bits and (is_union or (isinstance(member, IntFlag) and not is_named)):
+            return operator.or_, (bits[0], member ^ bits[0])
+    if not is_named:
+        return NotImplemented
+    has_own_look_up = type(kind).__getitem__ is not EnumType.__getitem__  # it may change the name's case
+    return member_named if has_own_look_up else operator.getitem, (kind, member._name_)
 
 
 def _reduce_slots(obj: Any) -> Any:
@@ -335,13 +338,13 @@ class _Load:
             found = _IMPORTER.find_class(module, name)
         else:
             self._has_moved_class = True
-        self._has_member_names |= found is operator.getitem
+        self._has_member_names |= found is operator.getitem or found is member_named
         if isinstance(found, type):
             self._classes.append(found)
         elif found is _load_class:
             return self._load_class
-        elif found is new_record:
-            return lambda *arguments: self.on_state(new_record(*arguments))
+        elif found is fill_record or found is new_record:
+            return lambda *arguments: self.on_state(found(*arguments))
         elif name in BUILDER_STEPS and "cloudpickle" in module:
             return partial(BUILDER_STEPS[name], self._builder, found)
         elif name == "subimport" and "cloudpickle" in module:  # how cloudpickle stores a module
@@ -403,6 +406,8 @@ class _Forwarder:
         return self
 
     def reduce_instance(self, obj: Any) -> Any:
+        if classes.is_pickled_by_position(self.cls):  # `copy` accepts no function that sets the state
+            return _call, (new_record, self, attributes_of(obj))
         reduction = _reduce_instance(obj)
         if reduction is NotImplemented:
             reduction = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)

@@ -7,6 +7,7 @@ later release has to find both here. The rules are in type_rules.py.
 from __future__ import annotations
 
 import sys
+from random import Random
 from types import MemberDescriptorType
 from typing import Any
 
@@ -16,14 +17,24 @@ from raft_actors.kv.errors import ValueUnreadable
 def new_object(cls: Any, base: Any, *arguments: Any) -> Any:
     """Creates an instance of `cls` as `base(*arguments)` would, without the constructor of `cls`."""
     obj = base.__new__(cls, *arguments)
-    if base.__init__ is not object.__init__:
+    if base.__init__ is not object.__init__ and base is not Random:  # whose `__init__` calls the `seed` of `cls`
         base.__init__(obj, *arguments)
     return obj
 
 
+def member_named(enum: Any, name: str) -> Any:
+    """Is `enum[name]`, without the `__getitem__` of the enum's metaclass."""
+    return enum.__members__[name]
+
+
 def new_record(cls: Any, fields: dict[str, Any]) -> Any:
-    """Creates a frozen dataclass with slots. A field that the class no longer has is left out."""
-    record = object.__new__(cls)
+    """Creates and fills a record in one step, so the fields must not lead back to the record."""
+    return fill_record(object.__new__(cls), fields)
+
+
+def fill_record(record: Any, fields: dict[str, Any]) -> Any:
+    """Fills and returns a frozen dataclass with slots. A field that the class no longer has is left out."""
+    cls = type(record)
     set_attributes(record, {name: x for name, x in fields.items() if cls.__dictoffset__ or hasattr(cls, name)})
     return record
 
@@ -67,6 +78,16 @@ def fill_tensor(tensor: Any, saved: tuple[Any, dict[str, Any]]) -> None:
     tensor.grad, hooks = saved
     for name, by_id in hooks.items():
         setattr(tensor, name, by_id)
+
+
+def typed_storage(cls: Any, memory: Any, dtype: Any) -> Any:
+    """Wraps an `UntypedStorage` in a `TypedStorage`, without the warning that the latter is deprecated."""
+    return cls(wrap_storage=memory, dtype=dtype, _internal=True)
+
+
+def untyped_storage(make: Any, arguments: tuple[Any, ...]) -> Any:
+    """Returns the memory of the `TypedStorage` that `make(*arguments)` loads."""
+    return make(*arguments)._untyped_storage
 
 
 def new_hook_holder(last_hook_id: int, make: Any, *arguments: Any) -> Any:

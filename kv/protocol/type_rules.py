@@ -61,6 +61,7 @@ ROWS: Final = [
     Row("numpy", "ndarray", _array_rule),
     # PyTorch 2.13
     Row("torch", "Tensor", _always(library_types.reduce_tensor), is_for_state=True),
+    Row("torch", "TypedStorage UntypedStorage", _always(library_types.reduce_storage), is_for_state=True),
     Row("torch", "nn.Module", _always(library_types.reduce_module), is_for_state=True),
     Row("torch", "optim.Optimizer", library_types.optimizer_rule, is_for_state=True),
     # Gymnasium 1.4

@@ -60,7 +60,7 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
         found = find(module, name)
     except (ImportError, AttributeError):
         return _absent_class()
-    if module == stored_names.__name__ and name.startswith(("new_", "fill_", "set_")):
+    if module == stored_names.__name__ and name.startswith(("new_", "fill_", "set_", "member_", "untyped_")):
         return partial(_unless_absent, found)
     return found
 

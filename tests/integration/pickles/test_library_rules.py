@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import signal
 import sys
@@ -167,3 +168,31 @@ def test_a_new_field_of_a_pydantic_model_gets_its_default(store: kv.Client, monk
     store.put("job", release()(name="a"))
     job = release(tries=(int, 3), tags=(list, pydantic.Field(default_factory=list)))
     assert store.get("job").model_dump() == job(name="a").model_dump()
+
+
+@pytest.mark.usefixtures("store")
+def test_tensors_that_share_their_storage_still_do_after_a_restart(caplog: pytest.LogCaptureFixture) -> None:
+    @kv.durable
+    class Model:
+        def __init__(self) -> None:
+            self.layer = torch.nn.Linear(2, 2)
+            self.row = self.layer.weight.detach()[1]
+            self.bits = self.row.view(torch.int32)
+            self.others = [torch.empty(0), torch.ones(1, dtype=torch.bfloat16), torch.ones(1, device="meta")]
+
+        def fill(self, value: float) -> Any:
+            self.layer.weight.data.fill_(value)
+            return self.row.tolist(), self.bits.view(torch.float32).tolist()
+
+    for value in (1.0, 2.0, 3.0):
+        assert Model().fill(value) == ([value] * 2, [value] * 2)
+    assert "is incomplete" not in caplog.text
+
+
+@pytest.mark.usefixtures("store")
+def test_an_entry_must_not_share_its_storage_with_an_attribute() -> None:
+    box().keep(torch.nn.Linear(1, 1))
+    with pytest.raises(kv.TypeMismatch, match=r"Box\.attribute shares .* copy\.deepcopy"):
+        box().run(lambda self: self.keep(self.attribute.state_dict(), "entry"))
+    box().run(lambda self: self.keep(copy.deepcopy(self.attribute.state_dict()), "entry"))
+    assert box().kept("entry")["bias"] == box().kept().bias

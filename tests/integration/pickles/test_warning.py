@@ -61,7 +61,7 @@ def verdict(line: str, folder: Path) -> str:
 @pytest.mark.parametrize(
     ("has_rules", "expected"),
     [
-        (True, {"hit": 7, "miss": 3, "false alarm": 3, "quiet": 90, "rejected": 3}),
+        (True, {"hit": 7, "miss": 2, "false alarm": 3, "quiet": 91, "rejected": 3}),
         (False, {"hit": 19, "miss": 7, "false alarm": 3, "quiet": 75, "rejected": 2}),
     ],
 )

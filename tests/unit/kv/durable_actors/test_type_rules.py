@@ -400,3 +400,11 @@ def test_a_result_that_a_rule_cannot_pickle_is_still_copied() -> None:
 def test_a_wrong_rule_is_an_error(wrong: Callable[[], object]) -> None:
     with pytest.raises(kv.ConfigError, match="TypeRule"):
         wrong()
+
+
+def test_a_migration_can_drop_a_missing_enum_that_had_its_own_look_up(release: Release) -> None:
+    source = "class Meta(EnumType):\n __getitem__ = None\nclass State(Enum, metaclass=Meta): DONE = 1"
+    box().keep(release(source).State.DONE, "state")
+    box().keep(Decimal(1))
+    release("")
+    assert box(version=2, migrate=lambda attributes, _: attributes | {"state": None}).kept() == Decimal(1)
