@@ -19,10 +19,14 @@ Defaults: TypeAlias = dict[str, Callable[[Any], Any]]
 def defaults_of(cls: type) -> Defaults:
     """Returns the defaults that an object of the class does not find among the attributes of the class."""
     defaults: Defaults = {}
-    if dataclasses.is_dataclass(cls):
-        defaults = {each.name: partial(_of_dataclass, each) for each in dataclasses.fields(cls) if has_default(each)}
-    elif type(fields := vars(cls).get("__pydantic_fields__")) is dict:  # Pydantic 2.14
+    if (
+        not dataclasses.is_dataclass(cls) and type(fields := vars(cls).get("__pydantic_fields__")) is dict
+    ):  # Pydantic 2.14
         defaults = {name: partial(_of_pydantic, each) for name, each in fields.items() if not each.is_required()}
+    elif _may_supply_dropped_fields(cls):
+        return {}
+    elif dataclasses.is_dataclass(cls):
+        defaults = {each.name: partial(_of_dataclass, each) for each in dataclasses.fields(cls) if has_default(each)}
     elif isinstance(fields := getattr(cls, "__attrs_attrs__", None), tuple):  # attrs 26.1
         defaults = {each.name: partial(_of_attrs, each) for each in fields if type(each.default).__name__ != "_Nothing"}
     return {
@@ -30,6 +34,12 @@ def defaults_of(cls: type) -> Defaults:
         for name, default in defaults.items()
         if not hasattr(cls, name) or type(getattr(cls, name)) is MemberDescriptorType
     }
+
+
+def _may_supply_dropped_fields(cls: type) -> bool:
+    """`__getstate__` may drop a cache that `__getattr__` builds again. A default would hide that method."""
+    names = {name for base in cls.__mro__[:-1] for name in vars(base)}
+    return {"__getstate__", "__getattr__"} <= names
 
 
 def add_defaults(objects: Iterable[Any], defaults: dict[int, Defaults]) -> bool:

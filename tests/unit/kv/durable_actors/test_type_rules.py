@@ -274,6 +274,14 @@ def test_a_new_field_may_precede_the_old_ones(release: Release, module: str, dec
     assert pickles.loads(data) == jobs.Job([], 5)
 
 
+def test_a_default_does_not_hide_a_field_that_the_class_builds_on_demand(release: Release) -> None:
+    jobs = release(
+        "@dataclass\nclass Job:\n cache: list = field(default_factory=list)\n def __getstate__(self): return {}\n"
+        " def __getattr__(self, name): return ['built'] if name == 'cache' else object.__getattribute__(self, name)"
+    )
+    assert pickles.loads(pickles.dumps(jobs.Job())).cache == ["built"]
+
+
 RANDOM_JOB = OLD_JOB.format("") + " id: object = field(default_factory=uuid.uuid4)"
 
 
