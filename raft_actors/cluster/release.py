@@ -68,13 +68,15 @@ def unpacker(key: str) -> Callable[[], Path]:
 
     def unpack() -> Path:
         context = ray.get_runtime_context()
-        folder = Path(context.get_temp_dir(), context.get_session_name(), key)
+        folder = Path(context.get_temp_dir(), context.get_session_name(), f"{key}-{os.geteuid()}")
         if not folder.exists():
             folder.parent.mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryDirectory(dir=folder.parent) as scratch:
                 zipfile.ZipFile(io.BytesIO(download())).extractall(Path(scratch, key))
                 with suppress(OSError):  # another process of this node was faster
                     Path(scratch, key).rename(folder)
+        if folder.lstat().st_uid != os.geteuid():
+            raise PermissionError(f"{folder} belongs to another user, so no code is imported from it: delete it")
         return folder
 
     return unpack

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import importlib
+import io
+import os
 import tomllib
+import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -15,7 +18,7 @@ import xxhash
 
 from raft_actors._version import __version__
 from raft_actors.client.timeouts import USE_DEFAULT
-from raft_actors.cluster import deadline, packages
+from raft_actors.cluster import deadline, packages, release
 from raft_actors.cluster.deadline import Deadline
 from raft_actors.cluster.packages import Package, environment_for_keeper, packages_of, supply, with_packages
 from raft_actors.errors import StartTimeout
@@ -159,3 +162,15 @@ def test_the_oldest_versions_are_those_of_pyproject() -> None:
         del oldest[every_ray_has]
     ours = {**packages.DEPENDENCIES, **packages.FOR_BUCKETS}
     assert {name: ".".join(map(str, version)) for name, version in ours.items() if version} == oldest
+
+
+def test_unpacked_files_of_another_user_are_not_imported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with zipfile.ZipFile(files := io.BytesIO(), "w") as archive:
+        archive.writestr("empty.py", "")
+    context = SimpleNamespace(get_temp_dir=lambda: tmp_path, get_session_name=lambda: "session")
+    monkeypatch.setattr("ray.get_runtime_context", lambda: context)
+    monkeypatch.setattr("raft_actors.network.ray_internals.head_reader", lambda _: files.getvalue)
+    assert (release.unpacker("key")() / "empty.py").exists()
+    monkeypatch.setattr(os, "geteuid", lambda: os.getuid() + 1)
+    with pytest.raises(PermissionError, match="belongs to another user"):
+        release.unpacker("key")()
