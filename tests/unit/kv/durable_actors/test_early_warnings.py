@@ -6,6 +6,7 @@ The tests run without Ray. tests/integration/cluster/test_durable_methods.py kil
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -160,3 +161,27 @@ async def test_only_lasting_work_that_nothing_restarts_is_logged(
     let_time_pass(poller)
     await end()
     assert warnings() == ({("start", "nothing would restart")} if case == "lasts" else set())
+
+
+@on_a_loop
+async def test_a_method_waits_for_a_thread_with_blocks_in_the_way_that_the_warning_advises() -> None:
+    @kv.durable
+    class Writer:
+        def __init__(self) -> None:
+            self.jobs: queue.Queue[int] = queue.Queue()
+            self.done: list[int] = []
+
+        def _work(self) -> None:
+            with kv.atomic(self):
+                self.done.append(self.jobs.get())
+                self.jobs.task_done()
+
+        async def write(self, job: int) -> list[int]:
+            self.jobs.put(job)
+            (thread := threading.Thread(target=self._work)).start()
+            await asyncio.to_thread(self.jobs.join)
+            await asyncio.to_thread(thread.join)
+            return self.done
+
+    assert await Writer().write(1) == [1]
+    assert await Writer().write(2) == [1, 2]
