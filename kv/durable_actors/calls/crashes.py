@@ -105,8 +105,7 @@ class CrashHistory:
         with self._lock:
             has_changed = self._clear_ended_suspects()
             deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained)
-            # Ray would drop a stream's error if the caller has items already, and the stream would seem complete.
-            may_run = deaths < DEATHS_MAX or call.items is not None
+            may_run = deaths < DEATHS_MAX
             if task_id is not None and may_run:
                 call.on_progress = self._note_progress
                 self._suspects[call], has_changed = (task_id, deaths), True

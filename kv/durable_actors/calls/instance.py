@@ -91,6 +91,8 @@ class DurableInstance(ObjectLifecycle):
             ending = BodyEnding(failure=failure)
         if isinstance(ending.failure, Exception):
             # Ray drops as many results of a retry as the caller already has, even an error, and then ends normally.
+            if not items.is_admitted and self._crashes.is_restarted and self._host.call_id(method.name) is not None:
+                return BodyEnding(failure=self._host.failed_stream(ending.failure))
             for _ in range(items.sent, items.earlier):
                 if (reply := await emit(self._host.failed_item(method.name, ending.failure))).failure is not None:
                     return reply
@@ -157,6 +159,7 @@ class DurableInstance(ObjectLifecycle):
                     return BodyEnding(), live.checkpoint(call)
                 if recorded is not None and call.items is not None:
                     call.items.earlier = call.items.covered = recorded.item_count or 0
+                    call.items.is_admitted = True
                 if recorded is not None and recorded.kind == "partial" and method.is_resumable:
                     call.is_committed = is_committed
                 elif recorded is not None and not _may_run_again(call, recorded):

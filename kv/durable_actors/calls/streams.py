@@ -34,6 +34,7 @@ class StreamBody:
         """Returns the generator's result, or the `GeneratorExit` of a consumer that has left. Raises what the generator
         does."""
         self._live.scheduler.generators[self._call] = self._generator
+        self._items.is_admitted = True
         try:
             reply = BodyEnding()
             while not isinstance(reply.failure, GeneratorExit):

@@ -57,6 +57,10 @@ class Host(Protocol):
     def failed_item(self, name: str, failure: Exception) -> object:
         """Returns the item of a stream for which the caller gets this error. `name`: the generator method."""
 
+    def failed_stream(self, failure: Exception) -> BaseException:
+        """Returns what a stream raises before its first item, so that the caller gets this error after any number of
+        items from an earlier process."""
+
     def restart(self) -> None:
         """Ends the process at once, without any answer, so that the open calls are repeated in the next one."""
 
@@ -111,6 +115,9 @@ class LocalHost:
 
     def failed_item(self, name: str, failure: Exception) -> object:
         raise failure
+
+    def failed_stream(self, failure: Exception) -> BaseException:
+        return failure
 
     def restart(self) -> None:
         """Nothing would restart this process, so it continues."""

@@ -6,10 +6,11 @@ It provides the actor's identity and each call's id, and restarts or ends the ac
 from __future__ import annotations
 
 import contextlib
+import operator
 import os
 import re
 import threading
-from typing import Final
+from typing import Any, Final
 
 import ray
 from ray.actor import ActorClass
@@ -44,6 +45,14 @@ def _actor_row(actor_id: str) -> ray_internals.ActorTableRow | None:
     """Raises `HeadUnreachable`."""
     with head_timeout():
         return ray_internals.actor_row(actor_id)
+
+
+class StreamFailed(BaseException):
+    """Ray turns a generator's `Exception` into the next item, which it may drop in a retry. Any other exception fails
+    the whole task, and reaches the caller after the last item. This one is unpickled as the error that it wraps."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return operator.getitem, (self.args, 0)
 
 
 # -- the host ---------------------------------------------------------------------------------------------------------
@@ -135,6 +144,9 @@ class RayHost:
 
     def failed_item(self, name: str, failure: Exception) -> object:
         return RayTaskError(name, f"{type(failure).__name__}: {failure}", failure)
+
+    def failed_stream(self, failure: Exception) -> BaseException:
+        return StreamFailed(failure)
 
     def restart(self) -> None:
         os._exit(1)

@@ -61,6 +61,8 @@ class StreamItems:
     """The count in the record of an earlier run."""
     covered: int = 0
     """The count for a partial record. It is never below the other two."""
+    is_admitted: bool = False
+    """Whether the call has found its record, or has begun its body."""
 
     def cover_next(self) -> bool:
         """Makes `covered` include the next item, and returns whether it had to grow."""

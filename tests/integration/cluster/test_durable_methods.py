@@ -155,6 +155,29 @@ def test_an_async_actor_resumes_its_calls_and_its_task_and_interrupts_its_stream
     assert get(actor.get.remote("issued")) == 8 + 4 + 4
 
 
+@pytest.mark.parametrize("is_async", [pytest.param(False, marks=pytest.mark.slow_cluster), True])
+def test_a_retried_stream_raises_if_the_state_cannot_be_loaded(tmp_path: Path, is_async: bool) -> None:
+    class Unloadable:
+        def __setstate__(self, state: dict[str, Any]) -> None:
+            if (tmp_path / "broken").exists():
+                raise kv.Conflict("the state cannot be loaded")
+            vars(self).update(state)
+
+    actor, pid = create(stream_classes()[is_async], Unloadable)
+    if is_async:
+        stream = actor.issue_slowly.remote(1, tmp_path / "gate")
+    else:
+        stream = actor.issue.options(_generator_backpressure_num_objects=1).remote(1)
+    assert take(stream, 3) == [0, 1, 2]
+    (tmp_path / "broken").touch()
+    os.kill(pid, signal.SIGKILL)
+    for each in stream, actor.issue.remote(1):
+        with pytest.raises(kv.Conflict, match="cannot be loaded"):
+            get(list(each))
+    (tmp_path / "broken").unlink()
+    assert get(actor.get.remote("issued")) in (3, 4)
+
+
 def test_the_four_early_warnings_come_while_the_calls_run(tmp_path: Path) -> None:
     def logged(actor: Any) -> Any:
         return get(actor.log.remote())

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import threading
+from collections.abc import Iterator
 from itertools import chain, repeat
 from typing import Any
 from unittest import mock
@@ -69,6 +70,10 @@ class Worker:
                 self.add()
         return count
 
+    def list_and_die(self) -> Iterator[str]:
+        yield from self.jobs
+        raise Exited
+
     def count(self) -> int:
         return len(self.jobs)
 
@@ -96,6 +101,19 @@ class TestCrashes:
         with pytest.raises(kv.DurableActorError, match="died 3 times"):
             call("in the commit", worker.add)
         assert (call("innocent", worker.count), call("new", worker.add)) == (0, 1)
+
+    def test_a_stream_that_is_deadly_or_has_no_state_fails_as_a_whole(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(PlayedHost, "failed_stream", ray_host.RayHost.failed_stream)
+        for _ in range(3):
+            with pytest.raises(Exited):
+                call("stream", list, Worker().list_and_die())
+        with pytest.raises(ray_host.StreamFailed, match="died 3 times"):
+            call("stream", list, Worker().list_and_die())
+        with (
+            mock.patch.object(starting, "fit", side_effect=ImportError),
+            pytest.raises(ray_host.StreamFailed, match="cannot be loaded"),
+        ):
+            call("other", list, Worker().list_and_die())
 
     def test_only_committed_progress_lets_a_resumable_call_die_more_often(self) -> None:
         for _ in range(5 + 2):
