@@ -16,6 +16,7 @@ PRIVATE_WORDS = re.compile(
 EXCEPTIONS = {
     "told_ms": "a field of fault rules, which a run stores under this name",
     "ChangeRejection.NOT_HEARD_YET": "a name of the core",
+    "self.tell": "a method of a file",
     "unpacker.tell": "a method of msgpack",
     "self._unpacker.tell": "a method of msgpack",
 }

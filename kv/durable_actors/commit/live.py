@@ -292,8 +292,8 @@ class LiveObject:
     def _warn_of_threads(self) -> None:
         warn_once(
             "a thread of %s has changed a saved attribute outside any call, so a snapshot may catch half of such a "
-            "change: make the change inside `with kv.atomic(self):`. That block waits for any running sync method, so a "
-            "method that waits for the thread must be `async def`, and wait in asyncio.to_thread. A crash loses the "
+            "change: make the change inside `with kv.atomic(self):`. That block waits for any running sync method, so "
+            "a method that waits for the thread must be `async def`, and wait in asyncio.to_thread. A crash loses the "
             "thread's local variables, so keep any item that it has taken in an attribute",
             type(self.actor).__name__,
         )

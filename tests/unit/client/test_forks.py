@@ -83,9 +83,10 @@ def test_a_child_keeps_no_connection_open_that_its_parent_has_ended() -> None:
 @pytest.fixture
 def connected(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Makes this process appear connected to Ray."""
-    context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker")
+    context = SimpleNamespace(get_session_name=lambda: "session", get_worker_id=lambda: "worker", namespace="app")
     ray = SimpleNamespace(is_initialized=lambda: True)
     monkeypatch.setattr(raft_actors.network.actors, "runtime_context", lambda: context)
+    monkeypatch.setattr("raft_actors.kv.stand_ins.runtime_context", lambda: context)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
     yield
     shared_client.close_all()
