@@ -84,12 +84,13 @@ test: $(STAMP) ## Run the quick tests, which cover every public call, also on a 
 	$(MAKE) --no-print-directory --jobs --keep-going part-quick part-quick-on-ray
 
 test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
-	$(MAKE) --no-print-directory --jobs --keep-going part-long part-long-on-ray part-cpu-only
+	$(MAKE) --no-print-directory --jobs --keep-going $(REST)
 
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
 # Only one part at a time uses Ray: on two cores, two of them slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
 CPU_ONLY := tests/simulation tests/unit/core/test_random_worlds.py tests/unit/analysis/test_figures.py
+REST := part-long part-long-on-ray part-cpu-only
 ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster
 part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
