@@ -178,7 +178,8 @@ def _reduce_member(member: Any) -> Any:
             return operator.or_, (bits[0], member ^ bits[0])
     if not is_named:
         return NotImplemented
-    has_own_look_up = type(kind).__getitem__ is not EnumType.__getitem__  # it may change the name's case
+    metaclass: Any = type(kind)
+    has_own_look_up = metaclass.__getitem__ is not vars(EnumType)["__getitem__"]  # it may change the name's case
     return member_named if has_own_look_up else operator.getitem, (kind, member._name_)
 
 
