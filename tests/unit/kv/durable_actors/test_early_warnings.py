@@ -178,7 +178,8 @@ async def test_a_method_waits_for_a_thread_with_blocks_in_the_way_that_the_warni
 
         async def write(self, job: int) -> list[int]:
             self.jobs.put(job)
-            (thread := threading.Thread(target=self._work)).start()
+            thread = threading.Thread(target=self._work)
+            thread.start()
             await asyncio.to_thread(self.jobs.join)
             await asyncio.to_thread(thread.join)
             return self.done
