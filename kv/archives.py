@@ -7,6 +7,7 @@ that may write it. These public functions wrap raft_actors/archive.
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -29,7 +30,6 @@ from raft_actors.archive.timeline import TimeSpan
 from raft_actors.archive.times import datetime_of
 from raft_actors.config import ArchiveOptions
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
-from raft_actors.kv import stand_ins
 from raft_actors.network.names import check_group, shell_command
 
 OWNERS_MAX: Final = 20
@@ -183,7 +183,10 @@ def delete_archive(
         BucketError: A request failed. Call again to complete the deletion.
         ConfigError: The path or an option is invalid.
     """
-    stand_ins.reject_in_crash_test("kv.delete_archive")
+    if "ray" in sys.modules:  # these calls work without Ray, and a crash test runs on Ray
+        from raft_actors.kv import stand_ins  # noqa: PLC0415 - it imports Ray
+
+        stand_ins.reject_in_crash_test("kv.delete_archive")
     bucket = _bucket(name, storage_path, storage_options, is_read_only=False)
     announced: set[int] = set()
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from functools import cache, lru_cache
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
@@ -26,10 +26,11 @@ from raft_actors.kv.errors import (
     TypeMismatch,
     ValueUnreadable,
 )
-from raft_actors.kv.protocol import pickles
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
-from raft_actors.kv.protocol.library_types import Rejected
 from raft_actors.protocol.codec import require_whole
+
+if TYPE_CHECKING:
+    from raft_actors.kv.protocol.pickles import Reducer
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -101,6 +102,8 @@ def decode(encoded: Any, allow_pickle: bool = True) -> Any:
             "the value is a pickle, which runs its writer's code when it is opened: if you trust the writer, "
             "connect with allow_pickle=True"
         )
+    from raft_actors.kv.protocol import pickles  # noqa: PLC0415 - a caller with only native values is spared it
+
     try:
         return pickles.loads(body)
     except Exception as failure:  # a pickle runs its writer's code, which may raise anything
@@ -164,7 +167,7 @@ class _Finalizer(Exception):
 
 
 @cache
-def _stopping_at_finalizers(reducer: pickles.Reducer) -> pickles.Reducer:
+def _stopping_at_finalizers(reducer: Reducer) -> Reducer:
     def reduce(obj: Any) -> Any:
         reduction = reducer(obj)
         if hasattr(type(obj), "__del__"):
@@ -174,8 +177,10 @@ def _stopping_at_finalizers(reducer: pickles.Reducer) -> pickles.Reducer:
     return reduce
 
 
-def _dumped(value: Any, reducer: pickles.Reducer) -> tuple[bytes, bool]:
+def _dumped(value: Any, reducer: Reducer) -> tuple[bytes, bool]:
     """Returns the pickle, and whether it holds an object with a `__del__`."""
+    from raft_actors.kv.protocol import pickles  # noqa: PLC0415 - a caller with only native values is spared it
+
     try:
         return pickles.dumps(value, _stopping_at_finalizers(reducer)), False
     except _Finalizer:
@@ -184,6 +189,8 @@ def _dumped(value: Any, reducer: pickles.Reducer) -> tuple[bytes, bool]:
 
 def _pickled(value: Any, foreign: str, allow_handles: bool, value_bytes_max: int) -> bytes:
     """Pickles the value, and opens the pickle once: whether that works depends on the data as well as the class."""
+    from raft_actors.kv.protocol import library_types, pickles  # noqa: PLC0415 - as in `_dumped`
+
     try:
         pickled, has_finalizer = _dumped(value, _reject_references if allow_handles else _reject_references_and_handles)
     except _Reference:
@@ -191,7 +198,7 @@ def _pickled(value: Any, foreign: str, allow_handles: bool, value_bytes_max: int
             "the value holds an ObjectRef, and a reference into Ray's object store is of no use after the process "
             "that created it exits: store the value itself"
         ) from None
-    except Rejected as rejected:
+    except library_types.Rejected as rejected:
         raise TypeMismatch(f"the value cannot be stored ({rejected}): {rejected.advice}") from None
     except _Handle:
         raise TypeMismatch(

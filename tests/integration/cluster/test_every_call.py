@@ -275,6 +275,7 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         assert await restored.contains("expiring")
         with pytest.raises(kv.StoreFull):
             await restored.put("more", 1)
+        await admin.register_types(kv.TypeRule("no_such_module.Secret", reject="keep it out of the store"))
 
     run_blocking(tour())
     functions = {f"{kv.__name__}.{name}" for name in kv.__all__ if inspect.isfunction(getattr(kv, name))}

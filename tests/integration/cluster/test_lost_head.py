@@ -31,6 +31,7 @@ def test_every_call_that_needs_the_head_keeps_its_timeout_and_names_it(saw: dict
 def test_the_scenario_covers_every_public_call(saw: dict[str, Any]) -> None:
     local = {"decode", "value_of", "version_of", "membership", "inspect_archive", "verify_archive", "delete_archive"}
     local |= {"durable", "once", "stale", "exclusive", "resumable", "enqueue"}  # these only declare a durable class
+    local |= {"register_types"}
     public = {f"kv.{name}" for name in set(kv.__all__) - local if inspect.isfunction(getattr(kv, name))}
     public |= {f"Members.{name}" for name in vars(Members) if not name.startswith("_")}
     assert public <= saw["newcomer"].keys()
