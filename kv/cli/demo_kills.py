@@ -22,7 +22,7 @@ from raft_actors.network.ray_internals import reports_hidden
 
 KILL_TIMEOUT_S: Final = 30.0
 DEATH_REPORT: Final = re.compile(r"A worker died or was killed .* Worker PID: (\d+)")
-RETRY_REPORT: Final = re.compile(r"Task Tickets\.take failed\. There are infinite retries remaining")
+RETRY_REPORT: Final = re.compile(r"Task Tickets\.take failed\. There are \w+ retries remaining")
 """Matches Ray's report about each call that was in flight when the durable actor was killed (demo_actor.py)."""
 
 _killed_pids: Final[deque[int]] = deque(maxlen=100)
