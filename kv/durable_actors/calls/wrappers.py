@@ -289,7 +289,7 @@ async def _start(
         key=settings.key(*args, **kwargs) if callable(settings.key) else settings.key,
     )
     host = choose_host(facade)
-    if construction.is_async and construction.cls is not cls and not host.has_own_process:
+    if construction.is_async and construction.cls is not cls and type(host) is LocalHost:  # Ray makes no call
         object.__setattr__(facade, "__class__", _with_sync_methods(cls))
     try:
         reference: Callable[[], Any] = weakref.ref(facade)
