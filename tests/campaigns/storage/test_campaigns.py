@@ -293,7 +293,8 @@ class TestFuzz:
             ROOT / "tests/support/application/messages.py",
         )
         known = "".join(file.read_text() for file in files)
-        assert [name for name in decoder_names() if name not in known] == []
+        delegating = ["unpacker", "decode_handle"]  # these parse nothing: they pass the bytes to zipfile and to Ray
+        assert [name for name in decoder_names() if name not in known] == delegating
 
     @pytest.mark.parametrize(
         ("decoder", "rule"),

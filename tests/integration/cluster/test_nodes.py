@@ -41,8 +41,7 @@ def test_a_node_killed_and_added_again_brings_its_member_back_with_its_data(saw:
 
 def test_members_whose_nodes_are_missing_are_waited_for_and_named(saw: dict[str, Any]) -> None:
     assert saw["waiting for"] == [1, 2]
-    for member in (1, 2):
-        assert f"member {member}: the member's data directory is on no live node" in saw["with one node of three"]
+    assert "members 1 and 2: the member's data directory is on no live node" in saw["with one node of three"]
 
 
 def test_two_of_three_nodes_start_the_store_with_all_data(saw: dict[str, Any]) -> None:

@@ -167,7 +167,8 @@ def start_timeout() -> StartTimeout | None:
     try:
         kv.start(NAME, **OPTIONS, start_timeout_s=2)
     except StartTimeout as rejection:
-        return rejection if str(rejection).count("is on no live node") == 2 else None
+        missing = [why for why in rejection.waiting_for.values() if "is on no live node" in why]
+        return rejection if len(missing) == 2 else None
     return None
 
 
