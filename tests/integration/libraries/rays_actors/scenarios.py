@@ -135,7 +135,8 @@ def capacity(trial: Trial) -> Any:
     trial.call("register_replica", "replica", 1)
     token = trial.call("acquire")
     waiting = queue.acquire.remote()
-    eventually(lambda: trial.call("get_num_waiters") or soon(ray.wait([waiting], timeout=0)[0]))
+    eventually(lambda: trial.call("get_num_waiters") or ray.wait([waiting], timeout=0)[0])
+    soon(ray.wait([waiting], timeout=0)[0])  # raises if the call was rejected
     trial.crash()
     trial.call("release", token)
     return soon(waiting), trial.call("get_replica_in_flight"), trial.call("get_stats").total_acquires
