@@ -216,7 +216,7 @@ def _return_of(call: Call) -> int:
 
 
 class _Budget:
-    """The limits of one search. Also records the limit that stopped the search."""
+    """The limits of a search, and which limit was reached."""
 
     def __init__(self, end_s: float | None, steps_max: int | None, states_max: int) -> None:
         """`end_s` is a deadline by `time.monotonic`."""
