@@ -24,6 +24,7 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ENDINGS,
     ActorCall,
@@ -64,19 +65,41 @@ class DurableInstance(ObjectLifecycle):
         items: StreamItems | None = None,
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor."""
+        meter = self._builder.meter
+        if not meter.observers and self.live is not None:  # the first build adds the observers
+            return await self._admit(waiter, method, (args, kwargs), items, None)
+        measured = CallMeasurement(method.name or "__ray_call__")
+        try:
+            ending = await self._admit(waiter, method, (args, kwargs), items, measured)
+        except BaseException as failure:
+            measured.outcome = "failed"
+            meter.call_ended(measured, failure)
+            raise
+        meter.call_ended(measured, ending.failure)
+        return ending
+
+    async def _admit(
+        self,
+        waiter: CallWaiter,
+        method: Method,
+        arguments: Arguments,
+        items: StreamItems | None,
+        measured: CallMeasurement | None,
+    ) -> BodyEnding:
+        """Gives the call its id, and runs it once no other call with that id is open."""
         name = f"{self._class_name}.{method.name}"
         if method.once_by is not None:
-            call = ActorCall(name, *identify(method, args, kwargs), method)
-            return await self._call(waiter, method, call, (args, kwargs))
-        call = ActorCall(name, self._host.call_id(method.name), None, method, items)
+            call = ActorCall(name, *identify(method, *arguments), method, None, measured)
+            return await self._call(waiter, method, call, arguments)
+        call = ActorCall(name, self._host.call_id(method.name), None, method, items, measured)
         if call.id is None or (method.runs_alone and not method.may_commit_midway):  # the mutex keeps a repeat waiting
-            return await self._call(waiter, method, call, (args, kwargs))
+            return await self._call(waiter, method, call, arguments)
         ended = Latch()
         while (first := self._open.setdefault(call.id, ended)) is not ended:
             call.is_duplicate = True
             await waiter.wait(first)
         try:
-            return await self._call(waiter, method, call, (args, kwargs))
+            return await self._call(waiter, method, call, arguments)
         finally:
             self._open.pop(call.id).open()
 
@@ -102,12 +125,16 @@ class DurableInstance(ObjectLifecycle):
         """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
         spare: Arguments | None = arguments
         """The arguments for the next run of the body; None: there can be none."""
+        if (measured := call.measured) is not None:
+            measured.call_id, measured.is_once = call.id, method.once_by is not None
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
             given, spare = spare, spare and copy_arguments(spare, may_pickle=method.is_resumable)
             if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
                 call.may_share = self._sharing.allows(method, spare)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
+            if measured is not None:
+                measured.enter(COMMIT)
             if await self._wait_for_commit(waiter, live, checkpoint):
                 _note_raised(live, call, ending)
                 self._crashes.note_answer(call)
@@ -122,6 +149,9 @@ class DurableInstance(ObjectLifecycle):
                 raise _final_error(call)
             spare = spare if call.has_run else given
             call = call.next_run()
+            if measured is not None:
+                measured.enter(WAIT)
+                measured.outcome, measured.written, measured.checkpoint = "failed", None, None
 
     async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
         began_s = time.monotonic()
@@ -164,6 +194,8 @@ class DurableInstance(ObjectLifecycle):
                     call.is_committed = is_committed
                 elif recorded is not None and not _may_run_again(call, recorded):
                     call.is_committed = is_committed  # it still compares the head: a restore may have undone it
+                    if call.measured is not None:
+                        call.measured.outcome = "replayed"
                     return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
                 _require_runnable(call, arguments)
                 assert arguments is not None
@@ -188,6 +220,8 @@ class DurableInstance(ObjectLifecycle):
     ) -> BodyEnding:
         call.has_run = True
         live.running.add(call)
+        if (measured := call.measured) is not None:
+            measured.enter(RUN)
         try:
             with live.scheduler.hold() if method.runs_alone else contextlib.nullcontext():
                 result = method.function(live.actor, *arguments[0], **arguments[1])
@@ -212,6 +246,10 @@ class DurableInstance(ObjectLifecycle):
                 return BodyEnding(failure=failure).copy()
             live.committer.close()
             raise
+        finally:
+            if measured is not None:
+                measured.enter(PICKLE)
+                measured.outcome, measured.checkpoint = "returned", live.current.meter.next_checkpoint
         return BodyEnding(result).copy()
 
 

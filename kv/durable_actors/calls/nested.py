@@ -17,6 +17,7 @@ from raft_actors.kv.durable_actors.calls.progress import commit_block
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
+from raft_actors.kv.durable_actors.measuring import COMMIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding, replay, undone
 from raft_actors.kv.durable_actors.scheduling.arguments import identify
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
@@ -169,7 +170,9 @@ class AtomicBlock:
                 checkpoint = await asyncio.create_task(self._checkpoint(block))
             else:
                 checkpoint = await self._checkpoint(block)
-        if not await self._live.committer.wait(self._waiter, checkpoint) and isinstance(failure, Exception | None):
+        with self._live.scheduler.call.in_phase(COMMIT):
+            is_committed = await self._live.committer.wait(self._waiter, checkpoint)
+        if not is_committed and isinstance(failure, Exception | None):
             call = self._live.scheduler.call
             raise block.failure or call.failure or undone(is_in_doubt=call.is_in_doubt)
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.measuring import COMMIT, WAIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 
@@ -26,7 +27,9 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
     checkpoint = live.checkpoint(block, is_stale=True)
     blocks_the_loop = live.is_async and not waiter.may_call_store
     async with contextlib.nullcontext() if blocks_the_loop else letting_others_run(live, waiter, call):
-        if await live.committer.wait(waiter, checkpoint) and call.on_progress and call in checkpoint.authors:
+        with call.in_phase(COMMIT):
+            is_committed = await live.committer.wait(waiter, checkpoint)
+        if is_committed and call.on_progress and call in checkpoint.authors:
             call.on_progress(call)
     if live.is_discarded or live.committer.is_closed:
         raise ObjectDiscarded
@@ -54,7 +57,8 @@ async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCa
         yield
     finally:
         try:
-            await scheduler.resume(waiter, hold)
+            with call.in_phase(WAIT):
+                await scheduler.resume(waiter, hold)
         finally:
             if not scheduler.holds_mutex():  # the rest of the body would run beside another call
                 live.committer.close()

@@ -13,6 +13,7 @@ from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.progress import letting_others_run
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
+from raft_actors.kv.durable_actors.measuring import COMMIT, WAIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
@@ -72,9 +73,12 @@ class StreamBody:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
         checkpoint, reply = live.checkpoint(call, is_stale=not compares), None
         async with letting_others_run(live, self._waiter, call):
-            if await live.committer.wait(self._waiter, checkpoint):
+            with call.in_phase(COMMIT):
+                is_committed = await live.committer.wait(self._waiter, checkpoint)
+            if is_committed:
                 self._items.sent += 1
-                reply = await emit(item)
+                with call.in_phase(WAIT):
+                    reply = await emit(item)
         if reply is None or (live.is_discarded and not isinstance(reply.failure, GeneratorExit)):
             raise call.error()
         return reply

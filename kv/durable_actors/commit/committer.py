@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance,
 from raft_actors.kv.durable_actors.commit.records import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
+from raft_actors.kv.durable_actors.measuring import CommitMeasurement, SnapshotCost, stored_bytes
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.sharing import SharedSnapshot
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
@@ -58,6 +59,9 @@ class StateCheckpoint:
     """None: it is in the queue."""
     decided: Latch = field(default_factory=Latch)
     """Opens when the checkpoint has left the queue."""
+    number: int = 0
+    """Counts the checkpoints of this process, so that a recorded call finds its commit."""
+    cost: SnapshotCost | None = None
 
     @property
     def writes(self) -> bool:
@@ -279,7 +283,18 @@ class Committer:
 
         def write_with(update: RecordsUpdate) -> RecordsUpdate:
             records = {self._records_prefix + path: value for path, value in update.changes.items()}
+            began_s = time.monotonic()
             write_atomically(self.current, self._area, changes | records, items)
+            if self.current.meter.observers:
+                self.current.meter.committed(
+                    CommitMeasurement(
+                        time.monotonic() - began_s,
+                        stored_bytes(changes.values()),
+                        stored_bytes([ending.data for ending in endings.values()]),
+                        (checkpoints[0].number, checkpoints[-1].number),
+                        [each.cost for each in checkpoints if each.cost is not None],
+                    )
+                )
             return update
 
         try:

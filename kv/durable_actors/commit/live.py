@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
+import time
 import weakref
 from collections.abc import Collection, Iterator
 from functools import cached_property
@@ -23,6 +24,7 @@ from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
+from raft_actors.kv.durable_actors.measuring import SnapshotCost
 from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
@@ -213,7 +215,7 @@ class LiveObject:
                 self._unscheduled.add(self.scheduler.background)
                 self._schedule_autosave()
         try:
-            changes = self._snapshots.take(self.attributes(), authors)
+            changes = self._take(authors)
         except BaseException:
             self._unscheduled |= earlier
             raise
@@ -231,13 +233,29 @@ class LiveObject:
             self._save_ready_references()
         return bool(changes)
 
+    def _take(self, authors: set[ActorCall]) -> Changes:
+        """Returns the changes since the last snapshot. In a recorded run, charges their cost to the authors."""
+        if not self.current.meter.is_recording:
+            return self._snapshots.take(self.attributes(), authors)
+        began_s = time.perf_counter()
+        changes = self._snapshots.take(self.attributes(), authors)
+        cost = SnapshotCost(time.perf_counter() - began_s, self._snapshots.bytes_by_attribute(changes))
+        for author in authors:
+            if author.measured is not None:
+                author.measured.note_snapshot(cost.took_s, cost.written, len(authors))
+        if self.unsent.cost is None:
+            self.unsent.cost = cost
+        else:
+            self.unsent.cost.add(cost)
+        return changes
+
     def _save_ready_references(self) -> None:
         """A snapshot of its own keeps a call that merely waits from becoming the author of a task's result."""
         everywhere, self._is_poll_due = self._is_poll_due, False
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._snapshots.tables():
                 entries.note_ready_references()
-            if changes := self._snapshots.take(self.attributes(), self._unscheduled.copy()):
+            if changes := self._take(self._unscheduled.copy()):
                 self.unsent.changes |= self._deferred | changes
                 self._deferred = {}
                 for author in (self.scheduler.background, *self._unscheduled.copy()):
@@ -337,6 +355,8 @@ class LiveObject:
         """Puts all changes up to the last snapshot into the committer's queue."""
         checkpoint, self.unsent = self.unsent, StateCheckpoint()
         checkpoint.call = waiting
+        checkpoint.number = self.current.meter.next_checkpoint
+        self.current.meter.next_checkpoint += 1
         for author in checkpoint.authors:
             if author.is_open and not self.is_discarded:
                 author.note_partial_checkpoint()

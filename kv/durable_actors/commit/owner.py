@@ -26,6 +26,7 @@ from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys
+from raft_actors.kv.durable_actors.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
 from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of
@@ -84,9 +85,10 @@ class OutageWait:
 class CurrentInstance:
     """One instance, as the store knows it."""
 
-    def __init__(self, settings: DurableSettings, host: Host, key: str) -> None:
+    def __init__(self, settings: DurableSettings, host: Host, key: str, meter: ActorMeter) -> None:
         """Raises what `kv.connect` does."""
         self.key: Final = key
+        self.meter: Final = meter
         self.keys: Final = ActorKeys(key)
         self._settings = settings
         self._host = host

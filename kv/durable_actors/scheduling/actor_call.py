@@ -24,7 +24,7 @@ import copy
 import io
 import logging
 import pickle
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from types import FunctionType
@@ -34,6 +34,7 @@ from raft_actors.errors import OperationError
 from raft_actors.kv.durable_actors.advice import RESUME, warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
+from raft_actors.kv.durable_actors.measuring import RUN, CallMeasurement
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
@@ -84,6 +85,8 @@ class ActorCall:
     """None: this stands for the constructor, a block, a timer or background work."""
     items: StreamItems | None = None
     """None: the call is no stream."""
+    measured: CallMeasurement | None = None
+    """Shared by all runs of the call. None: nobody observes the actor, or this is no call of a method."""
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
     has_blocks: bool = False
@@ -135,6 +138,17 @@ class ActorCall:
     def has_sent_items(self) -> bool:
         return self.items is not None and self.items.sent > 0
 
+    @contextlib.contextmanager
+    def in_phase(self, phase: int) -> Iterator[None]:
+        """Measures a part of the body as this phase (measuring.py)."""
+        if (measured := self.measured) is not None:
+            measured.enter(phase)
+        try:
+            yield
+        finally:
+            if measured is not None and self.is_open:
+                measured.enter(RUN)
+
     def note_partial_checkpoint(self) -> None:
         self.checkpoints += 1
         if self.lacks_resumable:
@@ -170,6 +184,7 @@ class ActorCall:
             self.arguments,
             self.method,
             self.items,
+            self.measured,
             is_duplicate=self.is_duplicate,
             is_rerun=True,
             had_committed_part=self.had_committed_part or self.is_committed,

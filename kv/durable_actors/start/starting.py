@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes
+from raft_actors.kv.durable_actors.measuring import ActorMeter
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -88,6 +89,7 @@ class ObjectBuilder:
         self._store_lock = threading.Lock()
         """Needed because a load continues after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
+        self.meter: Final = ActorMeter()
         self.has_left_resources = False
         """Whether a build has failed after `__init__` had started threads, tasks or child actors."""
         self._has_reported = False
@@ -127,6 +129,7 @@ class ObjectBuilder:
         self, waiter: CallWaiter, live: LiveObject, on_close: Callable[[], None], *, waits: bool
     ) -> None:
         """Each step is a hold of its own, so that the tasks which one step starts do not run during the next."""
+        began_s, is_first = time.monotonic(), not self._has_reported
         threads = set(threading.enumerate())
         with live.scheduler.hold(), _blaming_the_class():
             await self._construct(live)
@@ -155,6 +158,7 @@ class ObjectBuilder:
             )
             deferred = await self._in_store(waiter, write, waits=waits)
             await self._in_store(waiter, partial(self._report, created, stored), waits=waits)
+            await self._in_store(waiter, partial(self.meter.loaded, time.monotonic() - began_s, is_first), waits=waits)
         assert self.current is not None
         live.open(snapshots, Committer(self.current, manifest, remembered, self._thread, on_close), deferred)
         installer.in_place.wake(has_threads=bool(new_threads) or live.has_threads())
@@ -244,8 +248,12 @@ class ObjectBuilder:
                     outage.pause(failure)
 
     def _loader(self) -> Loader:
-        self.current = self.current or CurrentInstance(self._settings, self._host, self._checked_key())
+        self.current = self.current or self._connect()
         return Loader(self.current, self._settings, self._host, self._class_name)
+
+    def _connect(self) -> CurrentInstance:
+        """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
+        return CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
 
     def _checked_key(self) -> str:
         key = self._construction.key

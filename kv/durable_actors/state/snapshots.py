@@ -17,7 +17,8 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
+from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, CHUNKS, INDEX, TABLES, Changes, damaged
+from raft_actors.kv.durable_actors.measuring import stored_bytes
 from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
@@ -140,6 +141,21 @@ class ObjectSnapshots:
 
     def tables(self) -> list[TableEntries]:
         return list(self._tables.values())
+
+    def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
+        """Divides the bytes of the last snapshot's changes. A chunk precedes the path that lists it."""
+        tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
+        written, size_bytes = defaultdict[str, int](int), 0
+        for path, value in changes.items():
+            size_bytes += stored_bytes((value,))
+            if path.startswith(CHUNKS):
+                continue
+            if size_bytes and path.startswith(TABLES):
+                written[tables[int(path.split("/")[1], 16)]] += size_bytes
+            elif size_bytes and path != INDEX:
+                written[path.removeprefix(ATTRIBUTES)] += size_bytes
+            size_bytes = 0
+        return written
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 

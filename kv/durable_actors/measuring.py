@@ -1,0 +1,163 @@
+"""Measures the calls, commits and loads of a durable actor, for a recorded run and for metrics.
+
+The call path fills in the measurements, and `ActorMeter` hands them to its *observers*. Without an observer nothing is
+measured. No commit and no answer depends on a measurement (docs/internals/adr/0065).
+
+A *snapshot* pickles the actor's state to find what has changed. A *checkpoint* holds such changes until their commit.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
+from time import perf_counter
+from typing import Any, Final, Literal, Protocol, TypeAlias
+
+from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.errors import Interrupted
+
+# The phases of a call, as positions in `CallMeasurement.seconds`.
+WAIT: Final = 0
+RUN: Final = 1
+PICKLE: Final = 2
+COMMIT: Final = 3
+
+CallOutcome: TypeAlias = Literal["returned", "raised", "replayed", "interrupted", "cancelled", "failed"]
+"""The column `outcome` in raft_actors/recording/schema.py explains each value."""
+
+
+class CallMeasurement:
+    """One call, from its arrival in the actor's process to its answer. It is in exactly one phase at a time."""
+
+    outcome: CallOutcome = "failed"
+    error: str | None = None
+    """The class name of the call's exception."""
+    call_id: str | None = None
+    """Ray's task id, or the id that the user has given to a `once` call."""
+    is_once = False
+    checkpoint: int | None = None
+    """The number of the last checkpoint that may hold a change of the call."""
+    written: dict[str, int] | None = None
+    """Bytes by attribute. None: no snapshot was taken for the call, or `ActorMeter.is_recording` is false."""
+
+    def __init__(self, method: str) -> None:
+        self.method = method
+        self.seconds = [0.0, 0.0, 0.0, 0.0]
+        self._phase = WAIT
+        self._since_s = self.began_s = perf_counter()
+
+    def enter(self, phase: int) -> None:
+        now_s = perf_counter()
+        if now_s > self._since_s:  # another thread's snapshot may have covered this time
+            self.seconds[self._phase] += now_s - self._since_s
+            self._since_s = now_s
+        self._phase = phase
+
+    def note_snapshot(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
+        """Moves the snapshot's time out of the present phase, and adds this call's share of the bytes."""
+        self.seconds[PICKLE] += took_s
+        self._since_s += took_s
+        own = self.written = dict(self.written or ())  # a copy, because the call may be ending in another thread
+        for name, size_bytes in written.items():
+            own[name] = own.get(name, 0) + size_bytes // author_count
+
+
+@dataclass(slots=True)
+class SnapshotCost:
+    """What the snapshots of one checkpoint have cost."""
+
+    took_s: float
+    written: dict[str, int]
+    """Bytes by attribute."""
+
+    def add(self, other: SnapshotCost) -> None:
+        self.took_s += other.took_s
+        for name, size_bytes in other.written.items():
+            self.written[name] = self.written.get(name, 0) + size_bytes
+
+
+@dataclass(slots=True)
+class CommitMeasurement:
+    """One commit that has written something."""
+
+    took_s: float
+    state_bytes: int
+    result_bytes: int
+    """The results and exceptions that are stored for repeats of their calls."""
+    checkpoints: tuple[int, int] | None
+    """The numbers of its first and last checkpoint. None: the commit of a start."""
+    costs: Collection[SnapshotCost]
+    """Empty unless `ActorMeter.is_recording`."""
+
+
+def stored_bytes(values: Iterable[Any]) -> int:
+    """Returns the size of these values of a snapshot: pickles, chunks, lists of chunks' names, and removals."""
+    size_bytes = 0
+    for value in values:
+        if type(value) is bytes or type(value) is str:
+            size_bytes += len(value)
+        elif type(value) is list:
+            size_bytes += stored_bytes(value)
+    return size_bytes
+
+
+class ActorObserver(Protocol):
+    """Receives the measurements of one actor's process, in any thread."""
+
+    def call_ended(self, call: CallMeasurement) -> None:
+        """Called just before the answer leaves. Must not block."""
+
+    def committed(self, commit: CommitMeasurement) -> None:
+        """Called before the commit's calls are answered. Must not block."""
+
+    def loaded(self, took_s: float, is_first: bool) -> None:
+        """The object has its state. `is_first`: false if it replaces a discarded object of the same process."""
+
+
+class ActorMeter:
+    """Hands the measurements of one instance to its observers, and keeps their errors away from the calls."""
+
+    def __init__(self) -> None:
+        self.observers: Final[list[ActorObserver]] = []
+        self.is_recording = False
+        """Whether snapshots are measured too. Otherwise only the snapshot at a call's end counts as pickling."""
+        self.next_checkpoint = 1
+
+    def call_ended(self, call: CallMeasurement, failure: BaseException | None) -> None:
+        call.enter(WAIT)
+        if failure is not None:
+            call.error = type(failure).__name__
+            if isinstance(failure, asyncio.CancelledError | KeyboardInterrupt | GeneratorExit):
+                call.outcome = "cancelled"
+            elif call.outcome == "returned":
+                call.outcome = "raised"
+            elif isinstance(failure, Interrupted):
+                call.outcome = "interrupted"
+        for observer in self.observers:
+            try:
+                observer.call_ended(call)
+            except Exception as error:
+                _warn(error)
+
+    def committed(self, commit: CommitMeasurement) -> None:
+        for observer in self.observers:
+            try:
+                observer.committed(commit)
+            except Exception as error:
+                _warn(error)
+
+    def loaded(self, took_s: float, is_first: bool) -> None:
+        for observer in self.observers:
+            try:
+                observer.loaded(took_s, is_first)
+            except Exception as error:
+                _warn(error)
+
+
+def _warn(error: Exception) -> None:
+    warn_once(
+        "a measurement of a durable actor was lost (%s), so its metrics or its recorded run are incomplete. Its calls "
+        "and its state are not affected: please report this as a bug",
+        type(error).__name__,
+    )
