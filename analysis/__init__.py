@@ -16,6 +16,7 @@ The names, by purpose:
 - Latency and throughput: `summary`, `percentiles`, `rate`, `ecdf`, `phases`, `compare`.
 - Outages: `unavailability`, `leader_gaps`, `elections`.
 - Replication: `replication_lag`, `rpc_latency`, `batch_sizes`.
+- Durable actors: `call_times`, `attribute_writes`, `actor_crashes`.
 - Correctness: `check_run` returns a `RunVerdict`; `save_timeline` draws a violation; `write_porcupine` exports calls.
 - Figures and pages: `overview`, `resources`, the `plot_*` functions, `write_report`, `write_comparison`.
 """
@@ -50,6 +51,9 @@ if TYPE_CHECKING:
     from raft_actors.analysis.load import detail as detail
     from raft_actors.analysis.load import frame_from_rows as frame_from_rows
     from raft_actors.analysis.load import load_run as load_run
+    from raft_actors.analysis.plots.actors import plot_actor_crashes as plot_actor_crashes
+    from raft_actors.analysis.plots.actors import plot_attribute_writes as plot_attribute_writes
+    from raft_actors.analysis.plots.actors import plot_call_times as plot_call_times
     from raft_actors.analysis.plots.figures import overview as overview
     from raft_actors.analysis.plots.figures import plot_lag as plot_lag
     from raft_actors.analysis.plots.figures import plot_latency as plot_latency
@@ -64,6 +68,9 @@ if TYPE_CHECKING:
     from raft_actors.analysis.plots.report import write_report as write_report
     from raft_actors.analysis.plots.violation import save_timeline as save_timeline
     from raft_actors.analysis.run import Run as Run
+    from raft_actors.analysis.stats.actors import actor_crashes as actor_crashes
+    from raft_actors.analysis.stats.actors import attribute_writes as attribute_writes
+    from raft_actors.analysis.stats.actors import call_times as call_times
     from raft_actors.analysis.stats.comparison import compare as compare
     from raft_actors.analysis.stats.outages import leader_gaps as leader_gaps
     from raft_actors.analysis.stats.outages import unavailability as unavailability

@@ -27,6 +27,9 @@ if TYPE_CHECKING:  # pandas is optional: without it, a command must still be abl
 FORMATS: Final = ("table", "json", "yaml")
 EXIT_CODES: Final = {"ok": 0, "illegal": NO, "unknown": 3}
 """Exit codes of `check`. A failure before any verdict exits with 2 (raft_actors/exit_codes.py)."""
+ACTOR_TABLES: Final = {"call_times": "time of calls", "attribute_writes": "bytes written", "actor_crashes": "crashes"}
+"""The functions whose tables `summary` shows, each with its title."""
+ACTOR_ROWS_MAX: Final = 20
 FIGURES_MAX: Final = 10
 HEADLINE: Final = ("name", "cluster_size", "cpu_count", "fsync", "host", "complete")
 
@@ -85,7 +88,7 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     """Show the throughput and latency of a run.
 
     RUN is the directory of a recorded run. The command also shows, for each change of leader, how long writes or reads
-    got no response.
+    got no response. For durable actors it shows the time of each method, the bytes of each attribute, and each crash.
     """
     try:
         loaded = analysis.load_run(run)
@@ -98,7 +101,8 @@ def summary_command(run: Path, output: str, by: tuple[str, ...], include_failed:
     for sentence in _warnings(loaded):
         click.echo(f"warning: {sentence}", err=True)
     headline = {name: loaded.meta.get(name) for name in HEADLINE}
-    click.echo(_render(output, headline, table, gaps))
+    actors = {name: rows for name in ACTOR_TABLES if len(rows := getattr(analysis, name)(loaded))}
+    click.echo(_render(output, headline, table, gaps, actors))
 
 
 @main.command("check", cls=Question)
@@ -252,6 +256,8 @@ def _render_verdict(output: str, verdict: analysis.RunVerdict) -> str:
         lines = [f"{document['judgement'].upper()}: {counts} {phrase}", *document["reasons"]]
         if count := document["keys_judged_alone"]:
             lines.append(f"{count} keys were checked only individually, not for their order relative to other keys")
+        if verdict.actors_left_out:
+            lines.append(wording.left_out(verdict.actors_left_out))
         is_shown = document["judgement"] == "illegal"
         return "\n".join([*lines, "", rows.to_string(index=False)] if is_shown else lines)
     texts = {name: "string" for name, kind in rows.dtypes.items() if kind == "object"}
@@ -268,7 +274,9 @@ def _warnings(run: analysis.Run) -> list[str]:
     return sentences
 
 
-def _render(output: str, headline: dict[str, Any], table: pd.DataFrame, gaps: pd.DataFrame) -> str:
+def _render(
+    output: str, headline: dict[str, Any], table: pd.DataFrame, gaps: pd.DataFrame, actors: dict[str, pd.DataFrame]
+) -> str:
     """Renders the summary. The first leader replaced no other, so it is listed apart from the leader changes."""
     is_first = gaps["leader_before"].isna()
     first = _plain(gaps.loc[is_first, ["term", "leader_after", "t_leader"]])
@@ -280,9 +288,13 @@ def _render(output: str, headline: dict[str, Any], table: pd.DataFrame, gaps: pd
             f"{'before' if row['t_leader'] < 0 else 'after'} the run began"
             for row in first
         ]
-        return "\n\n".join([facts, _text(table, "no operations"), *leaders, "leader changes", _text(changes, "none")])
+        parts = [facts, _text(table, "no operations"), *leaders, "leader changes", _text(changes, "none")]
+        for name, rows in actors.items():
+            cut = f" (the first {ACTOR_ROWS_MAX} of {len(rows):,} rows)" if len(rows) > ACTOR_ROWS_MAX else ""
+            parts += [f"durable actors: {ACTOR_TABLES[name]}{cut}", wording.table(rows.head(ACTOR_ROWS_MAX))]
+        return "\n\n".join(parts)
     document = {"meta": headline, "summary": _plain(table), "first_leader": first[0] if first else None}
-    return _dump(output, document | {"gaps": _plain(changes)})
+    return _dump(output, document | {"gaps": _plain(changes)} | {name: _plain(rows) for name, rows in actors.items()})
 
 
 def _dump(output: str, document: dict[str, Any]) -> str:

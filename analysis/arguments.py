@@ -62,4 +62,6 @@ def reject_several_runs(*frames: pd.DataFrame) -> None:
 def _kind(source: object) -> str:
     if not isinstance(source, pd.DataFrame):
         return "None" if source is None else f"a value of type {type(source).__name__}"
-    return next((f"this frame of {name}" for name, frame in FRAMES.items() if frame.clock in source), "this frame")
+    return next(
+        (f"this frame of {name}" for name, frame in FRAMES.items() if {*frame.column_names} <= {*source}), "this frame"
+    )

@@ -1,8 +1,9 @@
 """Loads a recorded run from its directory into pandas dataframes (*frames*), and validates them.
 
-A *run* is what a store records if it is started with `record_dir`: one table each for operations, events, faults, RPCs
-and samples (raft_actors/recording/schema.py). A table is stored as JSON lines, until `close_run` converts it to
-parquet. An interrupted run loads as far as it goes, and says so in its `meta`.
+A *run* is what a store records if it is started with `record_dir`: one table each for operations, events, faults,
+RPCs, samples, and the calls and commits of durable actors (raft_actors/recording/schema.py). A table is stored as JSON
+lines, until `close_run` converts it to parquet.
+An interrupted run loads as far as it goes, and says so in its `meta`.
 """
 
 from __future__ import annotations
@@ -22,7 +23,16 @@ from raft_actors.analysis.arguments import frame_of, require_run
 from raft_actors.analysis.run import Run, entry
 from raft_actors.errors import ConfigError, RunError, WrongArgumentType
 from raft_actors.recording.columns import Columns, columns_in, columns_of
-from raft_actors.recording.schema import FRAMES, RUN_FORMAT, RUN_FORMAT_MIN, Column, ColumnType, FrameSchema, Row
+from raft_actors.recording.schema import (
+    CALL_PHASES,
+    FRAMES,
+    RUN_FORMAT,
+    RUN_FORMAT_MIN,
+    Column,
+    ColumnType,
+    FrameSchema,
+    Row,
+)
 
 try:
     from pyarrow.parquet import read_schema
@@ -98,7 +108,15 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
             unreadable[name] = unreadable_count
     written = meta.get("rows", {})
     complete = meta["closed"] and not unreadable and all(len(frames[name]) == written.get(name, 0) for name in FRAMES)
+    if (is_outdated := _outdated(frames["calls"])).any():
+        frames["calls"] = frames["calls"][~is_outdated].reset_index(drop=True)
+        meta["rows"] = written and written | {"calls": written.get("calls", 0) - int(is_outdated.sum())}
     return Run(path=directory, meta=meta | {"complete": complete, "lines_unreadable": unreadable}, **frames)
+
+
+def _outdated(calls: pd.DataFrame) -> pd.Series[bool]:
+    """Marks the rows of unfinished calls that have been answered since, and so have a second row."""
+    return (calls["outcome"] == "unfinished") & calls.duplicated(["process", "number"], keep=False)
 
 
 def _with_member_numbers(frame: FrameSchema, stored: pd.DataFrame) -> pd.DataFrame:
@@ -261,7 +279,35 @@ def _load_frame(directory: Path, frame: FrameSchema, meta: dict[str, Any]) -> tu
     if parquet.exists():
         return _load_parquet(parquet, frame, meta), 0
     columns, row_count, unreadable_count = _read_lines(spool, frame) if spool.exists() else ({}, 0, 0)
-    return _frame_of(frame, columns, row_count, meta["utc_start_ns"]), unreadable_count
+    loaded = _frame_of(frame, columns, row_count, meta["utc_start_ns"])
+    if frame.name == "calls" and row_count:
+        _join_commits(loaded, _load_frame(directory, FRAMES["commits"], meta)[0])
+    return loaded, unreadable_count
+
+
+def _join_commits(calls: pd.DataFrame, commits: pd.DataFrame) -> None:
+    """Gives each call the `op_id` of its commit. A write-behind call is recorded before its commit exists, so it also
+    gets that commit's `attribute`, and an equal share of its `bytes`."""
+
+    def ordered(frame: pd.DataFrame, by: str) -> pd.DataFrame:
+        return frame.dropna(subset=by).astype({by: "int64", "process": "string"}).sort_values(by)
+
+    found = pd.merge_asof(
+        ordered(calls[["process", "checkpoint", "write_behind"]].reset_index(), "checkpoint"),
+        ordered(commits, "first_checkpoint"),
+        left_on="checkpoint",
+        right_on="first_checkpoint",
+        by="process",
+    ).set_index("index")
+    found = found[found["checkpoint"] <= found["last_checkpoint"]]
+    calls["op_id"] = calls["op_id"].fillna(found["op_id"])
+    found = found.assign(own=calls["bytes"].reindex(found.index))
+    found["bytes"] -= found.groupby(["process", "first_checkpoint"])["own"].transform("sum")
+    behind = found[found["write_behind"].fillna(False)]
+    sharers = behind.groupby(["process", "first_checkpoint"])["bytes"].transform("size")
+    calls["bytes"] = calls["bytes"].fillna(behind["bytes"].clip(lower=0) // sharers)
+    names = calls["attribute"].astype("string").fillna(behind["attribute"].astype("string"))
+    calls["attribute"] = names.astype("category")
 
 
 def _read_lines(path: Path, frame: FrameSchema) -> tuple[Columns, int, int]:
@@ -339,7 +385,7 @@ def _typed(column: Column, values: pd.Series[Any]) -> pd.Series[Any]:
 
 
 def _completed(frame: FrameSchema, loaded: pd.DataFrame, utc_start_ns: int) -> pd.DataFrame:
-    """Sorts the frame by time and adds the computed values: `time`, and the latency of operations that lack it.
+    """Sorts the frame by time and adds the computed values: `time`, and durations that the rows leave out.
 
     Rows with equal times keep the order in which they were written."""
     loaded = loaded.sort_values(frame.clock, kind="stable", ignore_index=True)
@@ -352,5 +398,7 @@ def _completed(frame: FrameSchema, loaded: pd.DataFrame, utc_start_ns: int) -> p
         since = loaded["t_intended"].fillna(loaded["t_invoke"])
         computed = (loaded["t_return"] - since).astype("float64") / 1e6
         loaded["latency_ms"] = loaded["latency_ms"].fillna(computed)
+    if frame.name == "calls":
+        loaded["total_ms"] = loaded[list(CALL_PHASES)].sum(axis="columns", min_count=1).round(3)
     loaded["time"] = pd.to_datetime(loaded[frame.clock] + utc_start_ns, unit="ns", utc=True).astype(UTC_NS)
     return loaded

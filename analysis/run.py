@@ -1,7 +1,8 @@
-"""`Run`: a store's recorded activity as five pandas dataframes, plus metadata. `load_run` returns it.
+"""`Run`: a store's recorded activity as seven pandas dataframes, plus metadata. `load_run` returns it.
 
-The frames hold the clients' operations, the members' events, the injected faults, the RPCs, and periodic samples of
-each member. This file also works out whether the recording is incomplete (its *gaps*).
+The frames hold the clients' operations, the members' events, the injected faults, the RPCs, periodic samples of
+each member, and the calls and commits of durable actors.
+This file also works out whether the recording is incomplete (its *gaps*).
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import pandas as pd
 
+from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
+from raft_actors.analysis.wording import counted
 from raft_actors.recording.schema import FRAMES
 
 if TYPE_CHECKING:
@@ -27,6 +30,7 @@ GAPS: Final = {
     "lines_unreadable": "lines of {} cannot be read and are left out",
 }
 """Counts in meta.json by frame, and what they count."""
+ACTORS_NAMED_MAX: Final = 3
 REPR_VALUES_MAX: Final = 6
 
 
@@ -50,6 +54,8 @@ class Run:
     events: pd.DataFrame
     faults: pd.DataFrame
     samples: pd.DataFrame
+    calls: pd.DataFrame
+    commits: pd.DataFrame
     meta: dict[str, Any]
     """The contents of meta.json, with two more entries. `complete` says whether the run was closed and every written
     row was loaded. `lines_unreadable` counts the skipped lines of each frame."""
@@ -79,6 +85,8 @@ class Run:
             "faults": "kind",
             "samples": "member",
             "rpcs": "method",
+            "calls": "outcome",
+            "commits": "class_name",
         }.items():
             counts = getattr(self, name)[of].value_counts()
             most = ", ".join(f"{value} {count:,}" for value, count in counts[counts > 0].head(REPR_VALUES_MAX).items())
@@ -92,7 +100,7 @@ class Run:
     @property
     def gaps(self) -> list[str]:
         """The reasons why the run is incomplete or proves nothing, one sentence each; empty if there are none."""
-        return [*gaps_of(self, FRAMES), *void(self)]
+        return [*gaps_of(self, FRAMES), *_actor_gaps(self), *void(self)]
 
     @property
     def ineffective(self) -> list[str]:
@@ -114,6 +122,29 @@ def gaps_of(run: Run, names: Iterable[str]) -> Iterator[str]:
         for kind, template in GAPS.items():
             if count := run.meta.get(kind, {}).get(name):
                 yield f"{count} {template.format(name)}"
+
+
+def processes_with_gaps(run: Run) -> dict[str, list[ActorProcess]]:
+    """Returns, by key, the processes of durable actors whose last rows may be missing."""
+    found: dict[str, list[ActorProcess]] = {}
+    for each in actor_processes(run.events, run.calls, run.commits):
+        if each.has_gap:
+            found.setdefault(each.key, []).append(each)
+    return found
+
+
+def _actor_gaps(run: Run) -> Iterator[str]:
+    found = list(processes_with_gaps(run).items())
+    for key, (first, *later) in found[:ACTORS_NAMED_MAX]:
+        until = "the end" if first.successor is None else f"{first.successor.t_start / 1e9:.1f} s"
+        cause = "was killed or still at work" if first.successor is None else "has ended abruptly"
+        more = f" and in {counted(len(later), 'later gap')}" if later else ""
+        yield (
+            f"rows of the durable actor {key!r} may be missing from {first.t_last_seen / 1e9:.1f} s to {until}"
+            f"{more}, because its process {cause}"
+        )
+    if others := found[ACTORS_NAMED_MAX:]:
+        yield f"rows of {counted(len(others), 'more durable actor')} may be missing: see analysis.actor_crashes(run)"
 
 
 def void(run: Run) -> Iterator[str]:

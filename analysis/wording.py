@@ -7,13 +7,16 @@ from __future__ import annotations
 
 import json
 import re
-from typing import TYPE_CHECKING, Final
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
     import pandas as pd
 
-TIMES: Final = ("t_start", "t_end", "t_leader", "last_ok_before", "first_ok_after")
+TIMES: Final = ("t_start", "t_end", "t_leader", "last_ok_before", "first_ok_after", "t_last_seen", "t_next_start")
 """Columns in ns since the run's start; a person reads them in seconds."""
+PHASE_NAMES: Final = {"wait_ms": "waiting", "run_ms": "running", "pickle_ms": "pickling", "commit_ms": "committing"}
+NAME_CHARACTERS: Final = 30
 
 
 def number(value: float) -> str:
@@ -46,3 +49,36 @@ def fault_name(kind: object, target: object, params: object = None) -> str:
         only = json.loads(params).get("only") if isinstance(params, str) else None
         return f"{kind} {'server' if member[1] else only or 'member'} {member[2]}"
     return f"{kind} {target}".rstrip() if isinstance(target, str) else str(kind)
+
+
+def counted(count: int, what: str) -> str:
+    return f"{count:,} {what}{'' if count == 1 else 's'}"
+
+
+def byte_size(size_bytes: float) -> str:
+    """12 B, 1.5 kB, 240 MB."""
+    power = sum(size_bytes >= 1000**each for each in range(1, 5))
+    return f"{number(size_bytes / 1000**power)} {('B', 'kB', 'MB', 'GB', 'TB')[power]}"
+
+
+def actor_name(key: str, class_name: str, part: str = "") -> str:
+    """Names a durable actor, or one of its methods or attributes: "Cart (shop/7)", "Cart.add (shop/7)"."""
+    name = f"{class_name}{' ' if part.startswith('(') else '.'}{part}" if part else class_name
+    return _shortened(name) if key == class_name else f"{_shortened(name)} ({_shortened(key)})"
+
+
+def _shortened(name: str) -> str:
+    half = NAME_CHARACTERS // 2
+    return name if len(name) <= NAME_CHARACTERS else f"{name[: half - 1]}…{name[-half:]}"
+
+
+def left_out(actors: Sequence[str]) -> str:
+    """The sentence for `RunVerdict.actors_left_out`."""
+    others = f" and of {counted(len(actors) - 1, 'other')}" if len(actors) > 1 else ""
+    return f"The check leaves out the state of the durable actor {actors[0]!r}{others}, whose rows are incomplete."
+
+
+def main_phase(times: Mapping[Any, Any]) -> str:
+    """Names the longest phase in a row of `call_times`: "93 % running"."""
+    phase = max(PHASE_NAMES, key=times.__getitem__)
+    return f"{100 * times[phase] / (times['mean_ms'] or 1):.0f} % {PHASE_NAMES[phase]}"

@@ -10,6 +10,8 @@ known number. A run is illegal if either checker says so, and a key is decided i
 A verdict needs a complete run. If rows are missing (a driver was killed, a recorder fell behind, a batch named no
 keys), a read may have seen an unrecorded write, so the verdict is `UNKNOWN` whatever the checkers find. If clients on
 several machines stamped the rows, their measured clock skew limits what can be decided.
+
+A killed durable actor loses rows too. But its keys are known, so the check leaves them out and decides the others.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
+from urllib.parse import unquote
 
 import pandas as pd
 
@@ -30,7 +33,7 @@ from raft_actors.analysis.checker.by_version import OrderVerdict, judge_by_versi
 from raft_actors.analysis.checker.by_version_fast import plain_calls
 from raft_actors.analysis.checker.history import Call, Outcome, Written, by_key, calls_of, unnamed_reads, unnamed_writes
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB, STATE_BYTES, Judgement, Spent, Verdict, judge_key
-from raft_actors.analysis.run import Run, gaps_of, void
+from raft_actors.analysis.run import Run, gaps_of, processes_with_gaps, void
 from raft_actors.recording.schema import OPS, ColumnType
 
 TIME_BUDGET_S: Final = 60.0
@@ -55,6 +58,8 @@ class RunVerdict:
     is not verified for these keys."""
     begins_empty: bool
     """Whether the store was created with the run: the run's meta says so, or write number 1 was acknowledged."""
+    actors_left_out: tuple[str, ...] = ()
+    """The keys of durable actors whose state was not checked, because a kill has lost their last rows."""
 
     @property
     def call_count(self) -> int:
@@ -81,6 +86,7 @@ class RunVerdict:
             "keys": len(self.keys),
             "begins_empty": self.begins_empty,
             "keys_judged_alone": len(self.judged_alone),
+            "actors_left_out": list(self.actors_left_out),
             "illegal_keys": [verdict.key for verdict in self.illegal],
         }
 
@@ -145,6 +151,8 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
     rows = list(_rows(run.ops))
     calls, blind_writes, blind_reads = calls_of(rows), unnamed_writes(rows), unnamed_reads(rows)
     del rows  # they are as large as all that follows
+    if killed := processes_with_gaps(run):
+        calls = [call for call in calls if _actor_of(call.key) not in killed]
     begins_empty = run.meta.get("began") == "created" or any(call.result == Written(version=1) for call in calls)
     order = judge_by_version(calls, begins_empty=begins_empty)
     # The write numbers have decided most keys. Only the others need the search.
@@ -169,7 +177,7 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
     if blind_reads:
         doubts.append(f"{blind_reads} reads name no keys: what they saw is not judged")
     if not any(call.outcome is Outcome.OK for call in calls):
-        doubts.append(_NO_RESULTS)
+        doubts.append("all operations are those of killed durable actors" if killed else _NO_RESULTS)
     if gaps:
         judgement = Judgement.UNKNOWN
     elif faults:
@@ -183,7 +191,19 @@ def _check_with_one_clock(run: Run, *, time_budget_s: float, states_max: int, pr
         order=order,
         judged_alone=_judged_alone(calls, order),
         begins_empty=begins_empty,
+        actors_left_out=tuple(killed),
     )
+
+
+def _actor_of(key: str) -> str | None:
+    """Returns the durable actor that owns this key of the store (docs/internals/formats.md#durable-actors)."""
+    match key.split("/", 2):
+        case [".durable", "data", rest]:
+            return unquote(rest.partition("/")[0])
+        case [".durable", _, actor]:
+            return actor
+        case _:
+            return None
 
 
 def _in_order(run: Run, counts: pd.Series[int], gaps: list[str]) -> RunVerdict:

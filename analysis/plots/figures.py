@@ -37,6 +37,7 @@ from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag
 from raft_actors.analysis.stats.roles import ABSENT, SILENT_NS, spans_of
 from raft_actors.analysis.stats.series import QUANTILES, ecdf, edges_at_faults, percentiles_between, rate_between
 from raft_actors.analysis.stats.summary import end_of
+from raft_actors.analysis.wording import counted
 
 FAILURES: Final = {"not_done": "#F0E442", "unknown": "#D55E00"}
 ROLES: Final = {
@@ -133,7 +134,7 @@ def conditions(run: Run, *, named: bool = True) -> str:
 
 
 def _counted(count: int | None, what: str) -> str:
-    return f"{count} {what}{'' if count == 1 else 's'}" if count else ""
+    return counted(count, what) if count else ""
 
 
 def _load(ops: pd.DataFrame) -> str:
@@ -162,7 +163,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    axes, ops = _axes(ax, run), run.ops
+    axes, ops = axes_for(ax, run), run.ops
     edges, is_ok = edges_at_faults(run, window), ops["status"] == "ok"
     names = ops["op"].astype("string").where(is_ok, ops["status"].astype("string"))
     rates, styles = rate_between(edges, end_of(ops).to_numpy(), names), _op_styles(run)
@@ -175,7 +176,7 @@ def plot_rate(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
         axes.stairs(rates[name], edges / 1e9, fill=True, color=FAILURES[name], alpha=0.8, zorder=3, label=name)
     axes.set_ylim(bottom=0)
     axes.set_ylabel("operations / s")
-    return _over_time(axes, run, f"Throughput, in windows of about {window}")
+    return over_time(axes, run, f"Throughput, in windows of about {window}")
 
 
 def _while_present(rates: pd.Series[float]) -> pd.Series[float]:
@@ -196,7 +197,7 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    axes, ops = _axes(ax, run), run.ops[run.ops["latency_ms"].notna()]
+    axes, ops = axes_for(ax, run), run.ops[run.ops["latency_ms"].notna()]
     title = "Latency of each operation, at its invocation"
     if len(ops) > POINTS_MAX:
         title = f"Latency of {POINTS_MAX:,} of {len(ops):,} operations, the slowest and those that failed among them"
@@ -221,7 +222,7 @@ def plot_latency(run: Run, *, ax: Axes | None = None) -> Axes:
     for status in (status for status in FAILURES if (points["status"] == status).any()):
         named.append(entry(color=FAILURES[status], marker="o", markeredgecolor="#000000", label=status))
     _latency_axis(axes)
-    return _over_time(axes, run, title, named=named)
+    return over_time(axes, run, title, named=named)
 
 
 def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) -> Axes:
@@ -237,13 +238,13 @@ def plot_percentiles(run: Run, window: str = "1s", *, ax: Axes | None = None) ->
     Returns:
         The axes.
     """
-    axes, edges = _axes(ax, run), edges_at_faults(run, window)
+    axes, edges = axes_for(ax, run), edges_at_faults(run, window)
     found = percentiles_between(edges, end_of(run.ops).to_numpy(), run.ops, (*QUANTILES, 1))
     styles = dict(zip(found, _styles(), strict=False)) | {"max_ms": {"color": "#777777", "linewidth": 0.9}}
     for name in found.dropna(axis="columns", how="all").columns[::-1]:  # the legend has the order of the lines
         _stairs(axes, edges, found[name], **styles[name], label=name.removesuffix("_ms"))
     _latency_axis(axes)
-    return _over_time(axes, run, f"Latency by quantile, of the operations acknowledged in windows of about {window}")
+    return over_time(axes, run, f"Latency by quantile, of the operations acknowledged in windows of about {window}")
 
 
 def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
@@ -256,7 +257,7 @@ def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    axes, end = _axes(ax, run), end_ns(run)
+    axes, end = axes_for(ax, run), end_ns(run)
     members, shown = sorted(run.events["member"].dropna().unique()), set()
     for lane, member in enumerate(members):
         for begin, until, state, term in spans_of(run, member, end):
@@ -270,7 +271,7 @@ def plot_members(run: Run, *, ax: Axes | None = None) -> Axes:
     axes.set_yticks(range(len(members)), [f"member {member}" for member in members])
     axes.set_ylim(len(members) - 0.4, -0.6)
     roles = [Patch(color=colour, label=role.replace("_", "-")) for role, colour in ROLES.items() if role in shown]
-    return _over_time(axes, run, "Who led", leaders=False, named=roles)
+    return over_time(axes, run, "Who led", leaders=False, named=roles)
 
 
 def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
@@ -283,13 +284,13 @@ def plot_lag(run: Run, *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    axes = _axes(ax, run)
+    axes = axes_for(ax, run)
     named = _member_lines(axes, run, replication_lag(run), "behind_entries")
     low, high = axes.get_ylim()
     axes.set_ylim(low * max(1, LAG_AXIS_MIN / high), max(high, LAG_AXIS_MIN))
     axes.yaxis.set_major_locator(MaxNLocator(integer=True, nbins=6))
     axes.set_ylabel("entries behind")
-    return _over_time(axes, run, "How far members were behind", named=named)
+    return over_time(axes, run, "How far members were behind", named=named)
 
 
 def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = None) -> Axes:
@@ -306,12 +307,12 @@ def plot_samples(run: Run, column: str = "cpu_percent", *, ax: Axes | None = Non
     Raises:
         ConfigError: `run.samples` does not have the column.
     """
-    axes = _axes(ax, run)
+    axes = axes_for(ax, run)
     columns_of(run.samples, column, "samples")
     title, unit, factor = GAUGES.get(column, (column, column, 1))
     named = _member_lines(axes, run, run.samples.assign(**{column: run.samples[column] * factor}), column)
     axes.set_ylabel(unit)
-    return _over_time(axes, run, title, named=named)
+    return over_time(axes, run, title, named=named)
 
 
 def _member_lines(axes: Axes, run: Run, samples: pd.DataFrame, column: str) -> list[Artist]:
@@ -353,7 +354,7 @@ def plot_tail(run: Run, by: str = "op", *, ax: Axes | None = None) -> Axes:
     Returns:
         The axes.
     """
-    return _tail(_axes(ax, run), ecdf(run, by), by, _op_styles(run) if by == "op" else {})
+    return _tail(axes_for(ax, run), ecdf(run, by), by, _op_styles(run) if by == "op" else {})
 
 
 def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
@@ -367,7 +368,7 @@ def plot_tails(runs: Mapping[str, Run], *, ax: Axes | None = None) -> Axes:
         The axes.
     """
     found = ecdf(concat(runs), "run")
-    return _tail(_axes(ax, *runs.values()), found, "run", {})
+    return _tail(axes_for(ax, *runs.values()), found, "run", {})
 
 
 def _tail(axes: Axes, found: pd.DataFrame, by: str, styles: Mapping[Any, dict[str, Any]]) -> Axes:
@@ -415,13 +416,14 @@ def _picture(*runs: Run, height: float) -> Figure:
     return figure
 
 
-def _axes(ax: Axes | None, *runs: Run) -> Axes:
+def axes_for(ax: Axes | None, *runs: Run, height: float = 3.8) -> Axes:
+    """Returns `ax`, or else the axes of a new figure that is `height` inches high."""
     for run in runs:
         require_run(run)
     if ax is not None:
         return ax
     with rc_context(STYLE):
-        return _picture(*runs, height=3.8).subplots()
+        return _picture(*runs, height=height).subplots()
 
 
 def _latency_axis(axes: Axes) -> None:
@@ -442,7 +444,7 @@ def _plain_numbers(axis: Axis) -> None:
     axis.set_minor_formatter(between)
 
 
-def _over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: Sequence[Artist] = ()) -> Axes:
+def over_time(axes: Axes, run: Run, title: str, *, leaders: bool = True, named: Sequence[Artist] = ()) -> Axes:
     """Marks the faults and the changes of leader, and adds the title and a legend that includes `named`.
 
     Plots that share their time axis name the faults and the changes once, in the first of them."""

@@ -24,6 +24,7 @@ from raft_actors.analysis.checker.by_version import OrderVerdict
 from raft_actors.analysis.checker.history import KEYED
 from raft_actors.analysis.checker.search import Judgement, Verdict
 from raft_actors.analysis.checker.verdict import RunVerdict
+from raft_actors.analysis.plots.actors import plot_actor_crashes, plot_attribute_writes, plot_call_times
 from raft_actors.analysis.plots.figures import (
     conditions,
     overview,
@@ -35,11 +36,22 @@ from raft_actors.analysis.plots.figures import (
 )
 from raft_actors.analysis.plots.violation import timeline_of
 from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times
 from raft_actors.analysis.stats.comparison import compare
 from raft_actors.analysis.stats.outages import leader_gaps, longest_gap, unavailability
 from raft_actors.analysis.stats.replication import elections, rpc_latency
 from raft_actors.analysis.stats.summary import summary
-from raft_actors.analysis.wording import fault_name, in_seconds, measure, number
+from raft_actors.analysis.wording import (
+    actor_name,
+    byte_size,
+    counted,
+    fault_name,
+    in_seconds,
+    left_out,
+    main_phase,
+    measure,
+    number,
+)
 from raft_actors.errors import WrongArgumentType
 from raft_actors.recording.schema import WRITE_OPS
 
@@ -67,6 +79,16 @@ FAULTS_NOTE: Final = (
 )
 CHANGES_NOTE: Final = "gap: as for faults. It is the time between the answers at last_ok_before and first_ok_after."
 ELECTIONS_NOTE: Final = "campaign: from the start of the winner's campaign until it led."
+CALLS_NOTE: Final = (
+    "wait, run, pickle, commit: the parts of the mean call. The time in Ray's queue, before the actor takes a call, is "
+    "not included. errors: calls that ended with an exception."
+)
+WRITES_NOTE: Final = "Starts and background work are included. (results): the results that are stored for retries."
+CRASHES_NOTE: Final = (
+    "down: from the last message of a process, which an idle actor sends every second, to the next start. gap: until "
+    "the state was loaded. replayed: later calls that were answered from a stored record. unconfirmed: recorded "
+    "write-behind calls after the last recorded commit. unfinished: the methods of calls without a recorded answer."
+)
 INTERNAL: Final = ("boot_id", "format", "monotonic_start_ns", "t_end", "utc_start_ns")
 """Fields of meta.json that the page shows in another form, or that mean nothing to a reader."""
 TONES: Final = {"faster": "good", "slower": "bad"}
@@ -90,6 +112,8 @@ PAGE: Final = Template(r"""<!doctype html>
 body { margin: 0 auto; max-width: 70rem; padding: 1rem; font: 16px/1.5 system-ui, sans-serif; color: var(--ink);
   background: var(--paper); }
 h1 { font-size: 1.3rem; margin: 0; } h2 { font-size: 1.1rem; margin: 2.5rem 0 .5rem; }
+h3 { font-size: 1rem; margin: 1.8rem 0 0; } h3 + p { margin: .2rem 0 .6rem; }
+summary { cursor: pointer; color: var(--soft); font-size: .85rem; }
 .soft { color: var(--soft); margin: 0 0 1.5rem; } .verdict { font-size: 1.25rem; margin: .3rem 0; }
 .good { color: var(--good); } .bad { color: var(--bad); } .open { color: var(--open); }
 img { width: 100%; min-width: 44rem; height: auto; background: #ffffff; border-radius: 4px; }
@@ -149,6 +173,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
         *_shown_fault(verdict),
         _picture("What happened", overview(run)),
         _table("Faults, and what each cost", faults, FAULTS_NOTE) if len(faults) else "",
+        *_durable_actors(run),
         _table("Operations", summary(run.ops), OPERATIONS_NOTE) if len(run.ops) else "",
         _table("Open-loop operations, timed from when the client began them", summary(begun)) if len(begun) else "",
         _table("Operations by phase", summary(run, "phase"), PHASES_NOTE) if len(run.ops) and len(faults) else "",
@@ -163,6 +188,50 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     ]
     title = str(run.meta.get("name", run.path.name))
     _write_page(path, title, conditions(run, named=False), _findings(run, verdict, faults), parts)
+
+
+def _durable_actors(run: Run) -> Iterator[str]:
+    """Renders three questions, each with its answer, a figure and a folded table."""
+    times, writes, crashes = call_times(run), attribute_writes(run), actor_crashes(run)
+    if times.empty and writes.empty and crashes.empty:
+        return
+    yield '<h2 id="durable-actors">Durable actors</h2>'
+    for question, answer, plot, table, note in (
+        ("Where does a call's time go?", _slowest_method, plot_call_times, times, CALLS_NOTE),
+        ("Which actor and attribute writes the most?", _largest_writer, plot_attribute_writes, writes, WRITES_NOTE),
+        ("What did each crash cost?", _most_restarts, plot_actor_crashes, crashes, CRASHES_NOTE),
+    ):
+        yield f"<h3>{html.escape(question)}</h3>\n<p>{html.escape(answer(table))}</p>"
+        yield _picture("", plot(run).figure, alt=question)
+        if len(table):
+            yield f"<details><summary>The numbers</summary>{_table('', table, note)}</details>"
+
+
+def _slowest_method(times: pd.DataFrame) -> str:
+    if times.empty:
+        return "No call was answered."
+    row = times.iloc[0].to_dict()
+    name = actor_name(row["key"], row["class_name"], row["method"])
+    return f"The slowest method is {name}: {number(row['mean_ms'])} ms a call, {main_phase(row)}."
+
+
+def _largest_writer(writes: pd.DataFrame) -> str:
+    if writes.empty:
+        return "Nothing was written."
+    row = writes.iloc[0]
+    name = actor_name(row["key"], row["class_name"], row["attribute"])
+    return f"{name} wrote {byte_size(row['bytes'])}, which is {100 * row['share']:.0f} % of what the actors wrote."
+
+
+def _most_restarts(crashes: pd.DataFrame) -> str:
+    if (restarts := crashes.dropna(subset="t_next_start")).empty:
+        return "No actor was restarted."
+    worst = restarts[restarts["key"] == restarts["key"].value_counts().idxmax()]
+    name, others = actor_name(*worst.iloc[-1][["key", "class_name"]]), len(restarts) - len(worst)
+    cost = f"{name} had {counted(len(worst), 'restart')}, which cost {worst['gap_ms'].sum() / 1000:,.1f} s."
+    if len(suspects := worst["unfinished"].value_counts()):
+        cost += f" At {suspects.iloc[0]} of them, a call of {suspects.index[0]} was unfinished."
+    return f"{cost} Other actors had {counted(others, 'restart')}." if others else cost
 
 
 def _named(run: Run, costs: pd.DataFrame) -> pd.DataFrame:
@@ -240,6 +309,8 @@ def _findings(run: Run, verdict: RunVerdict, faults: pd.DataFrame) -> Iterator[t
         yield "good", "Nothing was lost of what clients read again."
     for reason in dict.fromkeys([*verdict.reasons, *run.gaps]):
         yield "open", f"{reason[:1].upper()}{reason[1:]}."
+    if verdict.actors_left_out:
+        yield "open", left_out(verdict.actors_left_out)
     yield _longest_silence(run, faults)
 
 
@@ -282,13 +353,13 @@ def _lacks_operations(run: Run) -> bool:
     return any(meta.get(name, {}).get("ops") for name in ("dropped", "malformed", "lines_unreadable"))
 
 
-def _picture(title: str, figure: Any, kind: str = "") -> str:
+def _picture(title: str, figure: Any, kind: str = "", alt: str = "") -> str:
     assert isinstance(figure, Figure)
     with BytesIO() as file:
         figure.savefig(file, format="png", dpi=DPI)
         data = base64.b64encode(file.getvalue()).decode("ascii")
     head = f"<h2>{html.escape(title)}</h2>\n" if title else ""
-    image = f'<img class="{kind}" alt="{html.escape(title)}" src="data:image/png;base64,{data}">'
+    image = f'<img class="{kind}" alt="{html.escape(alt or title)}" src="data:image/png;base64,{data}">'
     return f'{head}<div class="wide">{image}</div>'
 
 
@@ -300,10 +371,11 @@ def _table(title: str, frame: pd.DataFrame, note: str = "") -> str:
         f"<tr>{''.join(map(_cell, shown.columns, row, are_numbers))}</tr>\n"
         for row in shown.itertuples(index=False, name=None)
     )
-    left_out = f"<p>The first {ROWS_MAX} of {len(frame):,} rows.</p>" if len(frame) > ROWS_MAX else ""
-    body = f'<div class="wide"><table><thead><tr>{heads}</tr></thead><tbody>\n{rows}</tbody></table></div>{left_out}'
+    cut = f"<p>The first {ROWS_MAX} of {len(frame):,} rows.</p>" if len(frame) > ROWS_MAX else ""
+    body = f'<div class="wide"><table><thead><tr>{heads}</tr></thead><tbody>\n{rows}</tbody></table></div>{cut}'
     note_html = f'<p class="note">{html.escape(note)}</p>\n' if note else ""
-    return f"<h2>{html.escape(title)}</h2>\n{note_html}{body}"
+    head = f"<h2>{html.escape(title)}</h2>\n" if title else ""
+    return f"{head}{note_html}{body}"
 
 
 def _head(name: str, is_number: bool) -> str:

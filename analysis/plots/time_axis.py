@@ -45,7 +45,11 @@ AXES_SHARE: Final = 0.85
 
 def end_ns(run: Run) -> int:
     """Returns where the axis ends: with the run, or with its last row if it was cut off."""
-    others = [*run.samples["t_sample"].nlargest(1), *run.faults["t_start"].nlargest(1)]
+    others = [
+        *run.samples["t_sample"].nlargest(1),
+        *run.faults["t_start"].nlargest(1),
+        *run.calls["t_start"].nlargest(1),
+    ]
     return int(max(run_end(run.ops, run.events, run.meta.get("t_end")), *others, 1))
 
 

@@ -1,14 +1,20 @@
-"""The manual's pictures, of four faults: the leader's peer killed, a leader killed, a follower cut off, a pause.
+"""The manual's pictures, from two recorded runs.
 
-`python docs/images/gallery.py` runs it. It starts a Ray of its own, takes a minute, and draws beside this file.
+- `faults`: the leader's peer is killed, a leader is killed, a follower is cut off, and a leader pauses.
+- `actors`: three durable actors train a model, and the trainer is killed twice.
+
+`python docs/images/gallery.py` starts a Ray of its own, takes two minutes, and draws beside this file. With the name of
+a run as its argument, it draws only the pictures of that run.
 """
 
 from __future__ import annotations
 
 import random
+import sys
 import tempfile
 import threading
 import time
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
@@ -46,8 +52,7 @@ def hurt(inject: faults.Faults) -> None:
     inject.check()
 
 
-def main() -> None:
-    ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100_000_000, log_to_driver=False)
+def draw_faults() -> None:
     with tempfile.TemporaryDirectory() as directory:
         kv.start("gallery", faults=True, record_dir=directory)
         inject, stopped = faults.connect("gallery"), threading.Event()
@@ -68,6 +73,64 @@ def main() -> None:
     run.plot().savefig(HERE / "run.png")
     for draw in (analysis.plot_percentiles, analysis.plot_lag, analysis.plot_tail):
         draw(run).figure.savefig(HERE / f"{draw.__name__.removeprefix('plot_')}.png")
+
+
+@ray.remote
+@kv.durable("gallery")
+class Buffer:
+    def __init__(self) -> None:
+        self.episodes: deque[bytes] = deque(maxlen=20)
+
+    def add(self) -> None:
+        self.episodes.append(random.randbytes(100_000))
+
+    def sample(self) -> bytes:
+        return random.choice(self.episodes)[:1000]
+
+
+@ray.remote
+@kv.durable("gallery")
+class Trainer:
+    def __init__(self) -> None:
+        self.weights, self.steps = b"", 0
+
+    def step(self) -> None:
+        time.sleep(0.03)
+        self.weights, self.steps = random.randbytes(400_000), self.steps + 1
+
+
+@ray.remote
+@kv.durable("gallery")
+class Scores:
+    def __init__(self) -> None:
+        self.history: list[float] = []
+
+    def report(self) -> None:
+        self.history.append(random.random())
+
+
+def draw_actors() -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        kv.start("gallery", record_dir=directory)
+        classes = {"buffer": Buffer, "trainer": Trainer, "scores": Scores}
+        buffer, trainer, scores = (cls.options(name=name).remote() for name, cls in classes.items())
+        for step in range(150):
+            if step in (50, 100):
+                ray.kill(trainer, no_restart=False)
+            for method in (buffer.add, buffer.sample, trainer.step, scores.report):
+                ray.get(method.remote())
+        kv.shutdown("gallery", delete_data=True)
+        run = analysis.load_run(next(Path(directory).iterdir()))
+    print(run)
+    for draw in (analysis.plot_call_times, analysis.plot_attribute_writes, analysis.plot_actor_crashes):
+        draw(run).figure.savefig(HERE / f"{draw.__name__.removeprefix('plot_').replace('_', '-')}.png")
+
+
+def main() -> None:
+    runs = {"faults": draw_faults, "actors": draw_actors}
+    ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100_000_000, log_to_driver=False)
+    for name in sys.argv[1:] or runs:
+        runs[name]()
 
 
 if __name__ == "__main__":

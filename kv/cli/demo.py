@@ -182,11 +182,12 @@ def run_demo(
                 for number in range(clients)
             ]
             _work_through_a_kill(name, workers, seconds, ray.get(recorder.now_ns.remote(), timeout=ASK_S) / 1e9)
+            tickets = run_tickets(store)
         say("Shutting down all members, and restarting them on the same data.")
         kv.shutdown(name)
         folder = folder_for_the_archive(data_dir)
         store = stack.enter_context(start(storage_path=folder))
-        jobs, tickets = run_jobs(store), run_tickets(store)
+        jobs = run_jobs(store)
         if folder is not None:
             store.flush(timeout_s=ASK_S)
             store.close()
@@ -266,7 +267,7 @@ def _kill(name: str, watch: StatusPoller) -> Killed:
     if recorder is not None:
         row = {"fault_id": "kill-1", "kind": "kill", "target": str(killed.member), "t_start": recorder.now_ns()}
         recorder.record("faults", row | {"params": {"only": "peer"}})
-        recorder.close()
+        recorder.flush()
     return killed
 
 
@@ -378,9 +379,9 @@ def _since(began_s: float) -> str:
 def demo(context: click.Context, /, address: str | None, **sizes: Any) -> None:
     """Run a demonstration of fault tolerance.
 
-    The demo starts its own store and loads data into it. It then kills the leader while clients are writing, restarts
-    all members, kills a queue worker and a durable actor, and deletes the members' data to restore it from the archive.
-    At the end it checks that nothing was lost. It needs no running Ray cluster, and touches no other store.
+    The demo starts its own store and loads data into it. It then kills the leader while clients are writing, kills a
+    durable actor, restarts all members, kills a queue worker, and deletes the members' data to restore it from the
+    archive. At the end it checks that nothing was lost. It needs no running Ray cluster, and touches no other store.
 
     Exit code: 0 if nothing was lost, 1 if a check failed, 2 if the demo could not run.
     """

@@ -1,7 +1,7 @@
 """A step of the demo: a durable actor is killed in the middle of its calls, and each call takes effect exactly once.
 
-demo.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store must not be
-recording: a killed client loses its newest rows, so the recorded run could not be checked.
+demo.py calls `run_tickets`. A *durable actor* keeps its attributes in the store (`@kv.durable`). The store is
+recording, so the demo's report shows the calls and the crash.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ def run_tickets(store: kv.Client) -> TicketsOutcome:
         answered = len(ray.wait(calls, num_returns=CALL_COUNT, timeout=0)[0])
         say(f"Killed the actor (process {pid}) with {CALL_COUNT - answered} calls in flight. Ray restarts it.")
         tickets = ray.get(calls, timeout=TIMEOUT_S)
+        ray.wait([actor.__ray_terminate__.remote()], timeout=TIMEOUT_S)  # a kill would lose the last recorded rows
     finally:
         ray.kill(actor)
     return TicketsOutcome(tickets=tickets, stored=kv.read_durable(store, KEY)["issued"], killed_after=answered)

@@ -8,7 +8,7 @@ The files at the top are what users or stored data depend on:
 - table.py: `Table`. inspection.py: listing, reading and deleting a state from outside. errors.py: the errors.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.
 - probing.py: the hook of `kv.testing.assert_survives_crashes`.
-- measuring.py: the times and sizes of calls and commits.
+- measuring.py: the times and sizes of calls and commits. recording.py: their rows in a recorded run.
 - advice.py: the warnings about a class, each logged once.
 
 Each folder imports only from the folders below it in this list:

@@ -36,6 +36,10 @@ class CallMeasurement:
     call_id: str | None = None
     """Ray's task id, or the id that the user has given to a `once` call."""
     is_once = False
+    number: int | None = None
+    """Set by the recording."""
+    is_write_behind = False
+    """Whether the call was answered before its commit."""
     checkpoint: int | None = None
     """The number of the last checkpoint that may hold a change of the call."""
     written: dict[str, int] | None = None
@@ -45,7 +49,7 @@ class CallMeasurement:
         self.method = method
         self.seconds = [0.0, 0.0, 0.0, 0.0]
         self._phase = WAIT
-        self._since_s = self.began_s = perf_counter()
+        self._since_s = perf_counter()
 
     def enter(self, phase: int) -> None:
         now_s = perf_counter()
@@ -89,6 +93,8 @@ class CommitMeasurement:
     """The numbers of its first and last checkpoint. None: the commit of a start."""
     costs: Collection[SnapshotCost]
     """Empty unless `ActorMeter.is_recording`."""
+    op_id: str | None = None
+    """The commit's row in `ops` of a recorded run."""
 
 
 def stored_bytes(values: Iterable[Any]) -> int:
@@ -115,6 +121,13 @@ class ActorObserver(Protocol):
         """The object has its state. `is_first`: false if it replaces a discarded object of the same process."""
 
 
+class RecordingObserver(ActorObserver, Protocol):
+    """The observer that records a run."""
+
+    def call_began(self, call: CallMeasurement) -> None:
+        """Called before the body runs. May block for a bounded time."""
+
+
 class ActorMeter:
     """Hands the measurements of one instance to its observers, and keeps their errors away from the calls."""
 
@@ -123,6 +136,19 @@ class ActorMeter:
         self.is_recording = False
         """Whether snapshots are measured too. Otherwise only the snapshot at a call's end counts as pickling."""
         self.next_checkpoint = 1
+        self._recording: RecordingObserver | None = None
+
+    def record_with(self, recording: RecordingObserver) -> None:
+        self._recording, self.is_recording = recording, True
+        self.observers.append(recording)
+
+    def call_began(self, call: CallMeasurement, call_id: str | None, is_once: bool) -> None:
+        call.call_id, call.is_once = call_id, is_once
+        if self._recording is not None:
+            try:
+                self._recording.call_began(call)
+            except Exception as error:
+                _warn(error)
 
     def call_ended(self, call: CallMeasurement, failure: BaseException | None) -> None:
         call.enter(WAIT)
@@ -148,6 +174,7 @@ class ActorMeter:
                 _warn(error)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
+        self.next_checkpoint += 1  # the calls that a discarded object has lost must not join a later commit
         for observer in self.observers:
             try:
                 observer.loaded(took_s, is_first)

@@ -25,6 +25,8 @@ Measure: TypeAlias = Callable[[bytes], Row]
 """Turns a result into columns of the row. Raises the rejection that the result holds, if any."""
 DUE_NS: Final[ContextVar[int | None]] = ContextVar("DUE_NS", default=None)
 """When an open-loop load generator scheduled the current operation, by `time.perf_counter_ns`. Otherwise None."""
+LAST_OP_ID: Final[ContextVar[str | None]] = ContextVar("LAST_OP_ID", default=None)
+"""The `op_id` of the latest recorded operation of this thread or task."""
 
 
 def client_name() -> str:
@@ -51,8 +53,9 @@ class Records:
             return None
         process = os.getpid()
         t_invoke, due_ns = self.recorder.now_ns(), DUE_NS.get()
+        LAST_OP_ID.set(op_id := f"{self._prefix}-{process}-{next(self._numbers[process])}")
         row = {
-            "op_id": f"{self._prefix}-{process}-{next(self._numbers[process])}",
+            "op_id": op_id,
             "client": self.label or f"client-{process}",
             "op": op,
             "t_intended": None if due_ns is None else t_invoke - (time.perf_counter_ns() - due_ns),

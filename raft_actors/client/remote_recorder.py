@@ -17,8 +17,8 @@ import secrets
 import threading
 import time
 from collections import Counter
-from typing import Any, Final
-from weakref import WeakSet
+from typing import Any, Final, Protocol
+from weakref import WeakSet, ref
 
 from ray.exceptions import ActorDiedError, RayError
 
@@ -32,6 +32,7 @@ from raft_actors.recording.schema import Row
 LOG: Final = logging.getLogger(__name__)
 
 SEND_INTERVAL_S: Final = 0.25
+HEARTBEAT_S: Final = 1.0
 SEND_TIMEOUT_S: Final = 5.0
 ANSWER_TIMEOUT_S: Final = 10.0
 """How long a new client waits for the recorder."""
@@ -39,6 +40,12 @@ COMPARE_S: Final = 10.0
 """Seconds between two comparisons of this machine's clock with the recorder's. Any drift adds to the error bound."""
 ROWS_WAITING_MAX: Final = 50_000
 """Rows that one process holds for the recorder; more are dropped and counted."""
+
+
+class OpenWork(Protocol):
+    """Has work in progress, which should have a row even if it never ends."""
+
+    def record_open(self) -> None: ...
 
 
 class RemoteRecorder:
@@ -63,6 +70,8 @@ class RemoteRecorder:
         self._name = secrets.token_hex(6)
         self._more_may_come = False
         """Whether the last message to the recorder actor announced more rows."""
+        self._heartbeat_at_s = math.inf
+        self._open_work: list[ref[OpenWork]] = []
         self._sending = threading.Lock()
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Not an `Event`: a signal handler that records a row could deadlock on the event's lock."""
@@ -81,6 +90,14 @@ class RemoteRecorder:
 
     def now_ns(self) -> int:
         return self._clock.now_ns()
+
+    def begin_heartbeats(self, work: OpenWork) -> str:
+        """From now on sends a message every second, even without rows, so that the run shows until when this process
+        has lived. Returns the process's name in those messages. `work` is asked before each batch."""
+        self._open_work = [*(each for each in self._open_work if each() is not None), ref(work)]
+        if hasattr(self._actor, "append_with_heartbeat"):  # a running store of release 1.0.0 lacks it
+            self._heartbeat_at_s = 0.0
+        return self._name
 
     def record(self, frame: str, row: Row) -> None:
         self._rows.offer(frame, row)
@@ -112,10 +129,11 @@ class RemoteRecorder:
             if time.monotonic() >= self._compare_at_s:
                 with contextlib.suppress(RayError):  # send the rows anyway; the next round compares again
                     self._compare()
-            if written or news or had_more != self._more_may_come:
-                sent = self._actor.append.remote(
-                    written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come
-                )
+            if written or news or had_more != self._more_may_come or time.monotonic() >= self._heartbeat_at_s:
+                if has_heartbeats := self._heartbeat_at_s < math.inf:
+                    self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
+                method = self._actor.append_with_heartbeat if has_heartbeats else self._actor.append
+                sent = method.remote(written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come)
                 result_of(sent, SEND_TIMEOUT_S)
 
     def close(self) -> None:
@@ -125,11 +143,17 @@ class RemoteRecorder:
         self._thread.join(SEND_TIMEOUT_S)
         self.flush()
 
+    def _record_open_work(self) -> None:
+        for each in self._open_work:
+            if (work := each()) is not None:
+                work.record_open()
+
     def _send_for_ever(self) -> None:
         while not self._stop.is_set():
             with contextlib.suppress(queue.Empty):
                 self._wakeup.get(timeout=SEND_INTERVAL_S)
             try:
+                self._record_open_work()
                 self._send(is_last=False)
             except Exception:  # for example, a row cannot be pickled; later rows are still sent
                 LOG.exception(

@@ -21,6 +21,7 @@ from ray.exceptions import ActorDiedError, RayError
 from raft_actors.client.remote_recorder import (
     ANSWER_TIMEOUT_S,
     COMPARE_S,
+    HEARTBEAT_S,
     LOG,
     SEND_INTERVAL_S,
     close_recorders,
@@ -57,6 +58,8 @@ LAST_ROWS_S: Final = 3 * SEND_INTERVAL_S
 """Seconds that the recorder waits, when it closes, for other processes to send and confirm their last rows. Without
 those rows the checker could report a false violation, because other clients may have read the writes that the rows
 record."""
+LAST_SEEN_AFTER_S: Final = 5 * HEARTBEAT_S
+"""Seconds of silence after which the last message of a durable actor's process becomes an event."""
 START_TIMEOUT_S: Final = 30.0
 
 
@@ -95,6 +98,8 @@ class RunRecorder:
         """The time and content of each member's last status."""
         self._unfinished: set[str] = set()
         """Client processes that may hold more rows. A process still listed at the end was killed or is still busy."""
+        self._last_seen: dict[str, int] = {}
+        """When each process with heartbeats has sent its last message."""
         self._injectors = itertools.count(1)
         self._closing = threading.Lock()
         self._stop = threading.Event()
@@ -142,6 +147,20 @@ class RunRecorder:
         for frame, row_count in dropped.items():
             self._writer.count_dropped(frame, row_count)
 
+    def append_with_heartbeat(self, *arguments: Any) -> None:
+        """Like `append`, for the process of a durable actor."""
+        *_, sender, _ = arguments
+        self.append(*arguments)
+        self._last_seen[sender] = self._writer.now_ns()
+
+    def _record_last_seen(self, silent_s: float) -> None:
+        """Writes an event for each process that has been silent for so long. A later event overrides an earlier one."""
+        for sender, seen_ns in self._last_seen.copy().items():
+            if self._writer.now_ns() - seen_ns >= silent_s * 1e9:
+                details = {"sender": sender, "has_unsent_rows": sender in self._unfinished}
+                row = {"time": self._last_seen.pop(sender, seen_ns), "kind": "actor_last_seen", "details": details}
+                self._writer.record("events", row)
+
     def close(self) -> str:
         """Fetches the members' last rows, completes the run and returns its directory.
 
@@ -153,11 +172,13 @@ class RunRecorder:
                 time.sleep(LAST_ROWS_S)
                 self._thread.join(10.0)
                 self._collect_what_can_be()
+                self._record_last_seen(0.0)
             self._writer.close(clients_cut_off=len(self._unfinished))
         return self.directory()
 
     def _collect_for_ever(self) -> None:
         while not self._stop.wait(COLLECT_INTERVAL_S):
+            self._record_last_seen(LAST_SEEN_AFTER_S)
             self._collect_what_can_be()
 
     def _collect_what_can_be(self) -> None:

@@ -19,7 +19,7 @@ from typing import Any, Final, Self, TypeAlias
 
 Row: TypeAlias = dict[str, Any]
 
-RUN_FORMAT: Final = 10
+RUN_FORMAT: Final = 11
 """Format of a run directory. Any change to a column raises it."""
 RUN_FORMAT_MIN: Final = 10
 """The format of release 1.0.0, and the lowest that `analysis` reads."""
@@ -193,11 +193,11 @@ RPCS: Final = FrameSchema(
 
 EVENTS: Final = FrameSchema(
     name="events",
-    meaning="one row per thing that happened to a member",
+    meaning="one row per thing that happened to a member or a durable actor",
     clock="t_event",
     columns=(
         _time("t_event", "when it happened", row_name="time"),
-        _member("member", "whom it happened to; null: the group"),
+        _member("member", "whom it happened to; null: the group, or a durable actor"),
         Column("kind", "state, role, term, leader, commit, snapshot, restart, config, error, ...", required=True),
         _details("details", "what else is known; kind `leader` has `term`"),
     ),
@@ -237,7 +237,69 @@ SAMPLES: Final = FrameSchema(
     ),
 )
 
-FRAMES: Final[Mapping[str, FrameSchema]] = {frame.name: frame for frame in (OPS, RPCS, EVENTS, FAULTS, SAMPLES)}
+CALL_PHASES: Final = ("wait_ms", "run_ms", "pickle_ms", "commit_ms")
+ATTRIBUTES_MAX: Final = 16
+_ACTOR_KEY: Final = Column("key", "the durable actor's key", required=True)
+_ACTOR_CLASS: Final = Column("class_name", "the actor's class", required=True)
+_ACTOR_PROCESS: Final = Column("process", "the actor's process: its pid, and a random suffix", required=True)
+
+CALLS: Final = FrameSchema(
+    name="calls",
+    meaning="one row per call of a durable actor",
+    clock="t_start",
+    columns=(
+        _ACTOR_KEY,
+        _ACTOR_CLASS,
+        Column("method", "the method that was called", required=True),
+        _time("t_start", "when Ray handed the call to the actor; the time in Ray's queue lies before"),
+        Column(
+            "outcome",
+            "raised: the method's own exception. replayed: a repeat, answered from the stored record. interrupted: "
+            "`kv.Interrupted`. failed: another error, such as a rejected commit. unfinished: no answer is recorded",
+            required=True,
+            values=("returned", "raised", "replayed", "interrupted", "cancelled", "failed", "unfinished"),
+        ),
+        Column("error", "class name of the exception that the call ended with"),
+        _number("total_ms", "until the answer; the sum of the next four", "ms"),
+        _number("wait_ms", "waiting for other calls, for a load, or for the consumer of a stream", "ms"),
+        _number("run_ms", "in the method, including its awaits", "ms"),
+        _number("pickle_ms", "finding what has changed, and encoding the result", "ms"),
+        _number("commit_ms", "waiting for the store, which a call without changes asks too", "ms"),
+        _count("bytes", "what the call wrote of the state; calls that share a snapshot get equal shares", "bytes"),
+        Column("attribute", "the attribute that wrote most of those bytes"),
+        _flag("write_behind", "whether the call was answered before its commit"),
+        _text("op_id", "the call's last commit, in `commits` and `ops`; null: no commit is recorded"),
+        _text("call_id", "the same in a repeat: Ray's task id, or the hash of a `kv.once` id"),
+        _ACTOR_PROCESS,
+        _count("number", "counts the calls of the process"),
+        _count("checkpoint", "numbers the sets of changes that the process has queued for a commit"),
+    ),
+)
+
+COMMITS: Final = FrameSchema(
+    name="commits",
+    meaning="one row per commit of a durable actor, also of its start and its background work",
+    clock="t_start",
+    columns=(
+        _ACTOR_KEY,
+        _ACTOR_CLASS,
+        _time("t_start", "when the commit began"),
+        _number("pickle_ms", "finding its changes, before it began", "ms"),
+        _number("commit_ms", "until the store had confirmed it", "ms"),
+        _count("bytes", "the changes of the state in it, summed over its snapshots", "bytes", required=True),
+        Column("attribute", "the attribute that wrote most of those bytes"),
+        _details("attributes", f"bytes by attribute, for the {ATTRIBUTES_MAX} that wrote most", required=True),
+        _count("result_bytes", "the results of calls that it stored", "bytes", required=True),
+        _text("op_id", "its row in `ops`; the last one, if a large change took several operations"),
+        _ACTOR_PROCESS,
+        _count("first_checkpoint", "the lowest `checkpoint` of `calls` that it holds; null for a start"),
+        _count("last_checkpoint", "the highest"),
+    ),
+)
+
+FRAMES: Final[Mapping[str, FrameSchema]] = {
+    frame.name: frame for frame in (OPS, RPCS, EVENTS, FAULTS, SAMPLES, COMMITS, CALLS)
+}
 """Every frame of a run by its name, which is also the stem of its file."""
 
 

@@ -53,6 +53,9 @@ def test_every_column_of_an_answer_is_explained(tmp_path: Path) -> None:
             columns=["src", "p90_ms", "p95_ms", "p99_ms", "p99.9_ms"]
         ),
         "batch_sizes": analysis.batch_sizes(run.rpcs),
+        "call_times": analysis.call_times(run, "method").drop(columns="method"),
+        "attribute_writes": analysis.attribute_writes(run),
+        "actor_crashes": analysis.actor_crashes(run),
         "compare": analysis.compare(run, run).drop(columns="op"),
     }
     (section,) = (each for each in DOCUMENT.read_text().split("\n#") if "\n| `leader_gaps` |" in each)

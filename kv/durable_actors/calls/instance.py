@@ -126,7 +126,7 @@ class DurableInstance(ObjectLifecycle):
         spare: Arguments | None = arguments
         """The arguments for the next run of the body; None: there can be none."""
         if (measured := call.measured) is not None:
-            measured.call_id, measured.is_once = call.id, method.once_by is not None
+            self._builder.meter.call_began(measured, call.id, method.once_by is not None)
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
             given, spare = spare, spare and copy_arguments(spare, may_pickle=method.is_resumable)
@@ -140,6 +140,8 @@ class DurableInstance(ObjectLifecycle):
                 self._crashes.note_answer(call)
                 return ending
             await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
+            if measured is not None and not (call.is_committed or call.had_committed_part):
+                measured.written = None
             if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
                 return ending
             if call.failure is not None and call.is_committed and not call.has_run:
@@ -151,7 +153,7 @@ class DurableInstance(ObjectLifecycle):
             call = call.next_run()
             if measured is not None:
                 measured.enter(WAIT)
-                measured.outcome, measured.written, measured.checkpoint = "failed", None, None
+                measured.outcome, measured.checkpoint = "failed", None
 
     async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
         began_s = time.monotonic()

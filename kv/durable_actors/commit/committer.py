@@ -293,6 +293,7 @@ class Committer:
                         stored_bytes([ending.data for ending in endings.values()]),
                         (checkpoints[0].number, checkpoints[-1].number),
                         [each.cost for each in checkpoints if each.cost is not None],
+                        self.current.last_op_id,
                     )
                 )
             return update

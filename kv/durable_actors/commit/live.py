@@ -215,7 +215,7 @@ class LiveObject:
                 self._unscheduled.add(self.scheduler.background)
                 self._schedule_autosave()
         try:
-            changes = self._take(authors)
+            changes = self.take_measured(self._snapshots, authors)
         except BaseException:
             self._unscheduled |= earlier
             raise
@@ -233,13 +233,13 @@ class LiveObject:
             self._save_ready_references()
         return bool(changes)
 
-    def _take(self, authors: set[ActorCall]) -> Changes:
+    def take_measured(self, snapshots: ObjectSnapshots, authors: set[ActorCall]) -> Changes:
         """Returns the changes since the last snapshot. In a recorded run, charges their cost to the authors."""
         if not self.current.meter.is_recording:
-            return self._snapshots.take(self.attributes(), authors)
+            return snapshots.take(self.attributes(), authors)
         began_s = time.perf_counter()
-        changes = self._snapshots.take(self.attributes(), authors)
-        cost = SnapshotCost(time.perf_counter() - began_s, self._snapshots.bytes_by_attribute(changes))
+        changes = snapshots.take(self.attributes(), authors)
+        cost = SnapshotCost(time.perf_counter() - began_s, snapshots.bytes_by_attribute(changes))
         for author in authors:
             if author.measured is not None:
                 author.measured.note_snapshot(cost.took_s, cost.written, len(authors))
@@ -255,7 +255,7 @@ class LiveObject:
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._snapshots.tables():
                 entries.note_ready_references()
-            if changes := self._take(self._unscheduled.copy()):
+            if changes := self.take_measured(self._snapshots, self._unscheduled.copy()):
                 self.unsent.changes |= self._deferred | changes
                 self._deferred = {}
                 for author in (self.scheduler.background, *self._unscheduled.copy()):

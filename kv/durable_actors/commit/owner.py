@@ -15,6 +15,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
+from raft_actors.client.records import LAST_OP_ID
 from raft_actors.errors import (
     ClientClosed,
     OperationError,
@@ -99,6 +100,8 @@ class CurrentInstance:
         """What this instance has sent last."""
         self._written = Versioned("", 0)
         """The head after this instance's last write that was applied."""
+        self.last_op_id: str | None = None
+        """In a recorded run, the operation that carried the changes of the last `write`."""
         self.has_gone_back = False
         """Whether a load has found that the store no longer holds that write."""
         self._tried_at = 0
@@ -216,7 +219,9 @@ class CurrentInstance:
                     self._transact(head, changes, items)
                 else:
                     self._commit_if(self._is_unchanged(), head, changes)
+                self.last_op_id = LAST_OP_ID.get()
             except OperationError as failure:
+                self.last_op_id = LAST_OP_ID.get()
                 if failure.outcome == "not_done":
                     raise
                 if not self._settle(head):

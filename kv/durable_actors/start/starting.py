@@ -31,7 +31,8 @@ from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atom
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes
-from raft_actors.kv.durable_actors.measuring import ActorMeter
+from raft_actors.kv.durable_actors.measuring import ActorMeter, CommitMeasurement, stored_bytes
+from raft_actors.kv.durable_actors.recording import ActorRecording
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -149,7 +150,7 @@ class ObjectBuilder:
                     snapshots = ObjectSnapshots(self._class_name, live.codec, {})
                     self._detach_arguments(installer)
                     installer.keep_created()
-                changes = snapshots.take(live.attributes())
+                changes = live.take_measured(snapshots, set())
         with live.scheduler.hold():
             manifest = self._next_manifest(created, stored)
             remembered = RememberedCalls(self._settings, stored.records, time.monotonic())
@@ -253,7 +254,10 @@ class ObjectBuilder:
 
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
-        return CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
+        current = CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
+        if (recorder := current.store._calls.records.recorder).enabled:
+            self.meter.record_with(ActorRecording(recorder, self._host, current.key, self._class_name))
+        return current
 
     def _checked_key(self) -> str:
         key = self._construction.key
@@ -301,7 +305,10 @@ class ObjectBuilder:
         try:
             if writes:
                 area = StagingArea(keys, manifest.fields_generation)
+                began_s, costs = time.monotonic(), [] if live.unsent.cost is None else [live.unsent.cost]
                 write_atomically(self.current, area, writes, unsent.items if unsent else ())
+                took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
+                self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
         except StoreFull:
             if is_needed or has_new_fields:  # an answer could show a default that the next start would draw again
                 raise

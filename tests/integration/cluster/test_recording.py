@@ -248,3 +248,18 @@ class TestARun:
         eventually(lambda: answer_of(actor.directory.remote(), 5.0) is None)
         monkeypatch.setattr(recorder, "find_actor", lambda _: actor)
         assert recorder.stop_recorder(group_name) is None
+
+
+@pytest.mark.slow_cluster
+def test_three_planted_faults_of_durable_actors_on_another_node_are_found(tmp_path: Path, a_real_disk: None) -> None:
+    command = [sys.executable, "-m", "tests.support.cluster.planted_faults", str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=280, check=False)
+    assert done.returncode == 0, done.stderr
+    run = analysis.load_run(*recorded(tmp_path / "runs"))
+    assert run.calls.groupby(["key", "method"], observed=True)["run_ms"].mean().idxmax() == ("east", "update")
+    assert run.calls.groupby(["key", "attribute"], observed=True)["bytes"].sum().idxmax() == ("centre", "marks")
+    assert analysis.actor_crashes(run)["key"].value_counts().to_dict() == {"south": 5}
+    writes = run.calls.query("bytes > 0 and key != 'south'")
+    assert list(writes.merge(run.ops, on="op_id")["op"]) == ["commit"] * len(writes)
+    verdict = analysis.check_run(run)
+    assert (verdict.judgement, verdict.actors_left_out) == (Judgement.OK, ("south",))

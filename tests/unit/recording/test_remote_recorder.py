@@ -25,9 +25,13 @@ from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
 from raft_actors.errors import RecorderUnreachable
+from raft_actors.kv.durable_actors.hosts.host import LocalHost
+from raft_actors.kv.durable_actors.measuring import CallMeasurement
+from raft_actors.kv.durable_actors.recording import ActorRecording
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RunClock, boot_id
 from raft_actors.recording.schema import Row
+from tests.support.kv.waiters import until
 
 EVENT: Row = {"time": 1, "kind": "term"}
 
@@ -180,6 +184,34 @@ def test_the_run_counts_clients_that_were_killed_with_unsent_rows(
     path = run.close()
     assert analysis.load_run(path).meta["clients_cut_off"] == cut_off
     client.close()
+
+
+def test_a_durable_actor_whose_call_hangs_is_seen_until_the_end(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    arrived: queue.SimpleQueue[list[str]] = queue.SimpleQueue()
+
+    def append(*sent: Any) -> None:
+        run.append_with_heartbeat(*sent)
+        arrived.put([frame for frame, _ in sent[0]])
+
+    monkeypatch.setattr(recorder, "LAST_ROWS_S", 0.0)
+    monkeypatch.setattr(remote_recorder, "SEND_INTERVAL_S", 0.01)
+    monkeypatch.setattr(remote_recorder, "HEARTBEAT_S", 0.01)
+    monkeypatch.setattr(recorder, "peers_of", lambda _: {})
+    monkeypatch.setattr(ray, "nodes", list)
+    monkeypatch.setattr(remote_recorder, "result_of", lambda ref, timeout_s: ref)
+    run = RunRecorder("g", "created", 1, str(tmp_path), {})
+    client = RemoteRecorder("g", SimpleNamespace(append_with_heartbeat=SimpleNamespace(remote=append)), run.clock())
+    actor = ActorRecording(client, LocalHost("it"), "it", "Cart")
+    actor.call_began(CallMeasurement("hang"))
+    until(lambda: "calls" in arrived.get(timeout=20.0))
+    assert [arrived.get(timeout=20.0) for _ in range(3)] == [[], [], []]
+    loaded = analysis.load_run(run.close())
+    client.close()
+    assert list(loaded.calls["outcome"]) == ["unfinished"]
+    assert list(loaded.events["kind"]) == ["actor_start", "actor_last_seen"]
+    assert not loaded.gaps
 
 
 def test_a_sample_is_stamped_with_the_time_of_the_request(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

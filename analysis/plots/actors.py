@@ -1,0 +1,166 @@
+"""Plots of the durable actors of a run: where a call's time goes, who writes the most, and what each crash cost.
+
+stats/actors.py computes the numbers, and figures.py has the conventions that all plots share.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+from matplotlib.artist import Artist
+from matplotlib.axes import Axes
+from matplotlib.lines import Line2D
+from matplotlib.patches import Patch
+
+from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
+from raft_actors.analysis.arguments import require_run
+from raft_actors.analysis.plots.figures import SERIES, axes_for, over_time
+from raft_actors.analysis.plots.time_axis import end_ns
+from raft_actors.analysis.run import Run
+from raft_actors.analysis.stats.actors import actor_crashes, attribute_writes, call_times
+from raft_actors.analysis.wording import PHASE_NAMES, actor_name, byte_size, counted, main_phase, number
+
+PHASE_COLOURS: Final = dict(zip(PHASE_NAMES, ("#B0B0B0", "#0072B2", "#E69F00", "#009E73"), strict=True))
+LOADING: Final[dict[str, Any]] = {"facecolor": "#E69F00"}
+RUNNING: Final[dict[str, Any]] = {"facecolor": "#BFE1F6"}
+GAP: Final[dict[str, Any]] = {"facecolor": "#FBE3D3", "edgecolor": "#D55E00", "hatch": "////"}
+BARS_MAX: Final = 12
+TICKS_MAX: Final = 1000
+"""Calls that are closer than this fraction of the run share one tick."""
+LABEL_WIDTH: Final = 0.06
+"""The space that the label of a gap needs, as a fraction of the picture's width."""
+
+
+def plot_call_times(run: Run, *, ax: Axes | None = None) -> Axes:
+    """Plots the mean call of the slowest methods of durable actors: waiting, running, pickling and committing.
+
+    Args:
+        run: A run, from `load_run`.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
+    table = call_times(require_run(run))
+    shown = table.head(BARS_MAX)
+    axes, left = _lanes(ax, run, _names(shown, "method")), np.zeros(len(shown))
+    for phase, colour in PHASE_COLOURS.items():
+        axes.barh(range(len(shown)), shown[phase], left=left, height=0.62, color=colour)
+        left = left + shown[phase].to_numpy()
+    rows = shown.to_dict("records")
+    _notes(axes, [f"{number(x['mean_ms'])} ms, {main_phase(x)}; {counted(x['count'], 'call')}" for x in rows])
+    axes.set_xlabel("mean time of a call inside the actor, in ms")
+    axes.set_title(f"Where a call's time goes{_first_of(len(table), 'methods')}", loc="left", fontsize=10, pad=22)
+    handles = [Patch(color=colour, label=PHASE_NAMES[phase]) for phase, colour in PHASE_COLOURS.items()]
+    style: dict[str, Any] = {"ncols": len(handles), "frameon": False, "fontsize": 8, "borderaxespad": 0}
+    axes.legend(handles=handles, loc="lower left", bbox_to_anchor=(0, 1), **style)
+    return axes
+
+
+def plot_attribute_writes(run: Run, *, ax: Axes | None = None) -> Axes:
+    """Plots the bytes written, for the attributes of durable actors that wrote the most.
+
+    Args:
+        run: A run, from `load_run`.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
+    table = attribute_writes(require_run(run))
+    shown = table.head(BARS_MAX)
+    axes = _lanes(ax, run, _names(shown, "attribute"))
+    axes.barh(range(len(shown)), shown["bytes"], height=0.62, color=SERIES[0])
+    rows = zip(shown["bytes"], shown["commits"], shown["bytes_per_commit"], strict=True)
+    _notes(
+        axes, [f"{byte_size(total)}: {counted(count, 'commit')} of {byte_size(each)}" for total, count, each in rows]
+    )
+    axes.xaxis.set_major_formatter(lambda value, _: byte_size(value))
+    axes.set_xlabel("written in the whole run")
+    axes.set_title(f"Which attribute writes the most{_first_of(len(table), 'attributes')}", loc="left", fontsize=10)
+    return axes
+
+
+def plot_actor_crashes(run: Run, *, ax: Axes | None = None) -> Axes:
+    """Plots a lane for each durable actor, with its loads, its calls, and the gap after each crash.
+
+    Args:
+        run: A run, from `load_run`.
+        ax: The axes to draw on; by default those of a new figure.
+
+    Returns:
+        The axes.
+    """
+    crashes, end = actor_crashes(run), end_ns(run)
+    by_key: dict[str, list[ActorProcess]] = {}
+    for each in actor_processes(run.events, run.calls, run.commits):
+        by_key.setdefault(each.key, []).append(each)
+    restarts = {key: sum(each.is_restart for each in processes) for key, processes in by_key.items()}
+    keys = sorted(by_key, key=lambda key: (-restarts[key], not by_key[key][-1].has_gap, key))[:BARS_MAX]
+    names = [f"{actor_name(key, by_key[key][-1].class_name)}\n{counted(restarts[key], 'restart')}" for key in keys]
+    axes = _lanes(ax, run, names, lane_inches=0.6)
+    for lane, key in enumerate(keys):
+        _draw_processes(axes, lane, by_key[key], end)
+        calls = run.calls[run.calls["key"] == key].dropna(subset="total_ms")
+        ticks = np.unique(((calls["t_start"] + 1e6 * calls["total_ms"]) / end * TICKS_MAX).round()) * end / TICKS_MAX
+        axes.vlines(ticks / 1e9, lane - 0.1, lane + 0.1, color=SERIES[0], linewidth=0.7, zorder=3)
+        _label_gaps(axes, lane, crashes[crashes["key"] == key], end)
+    named: list[Artist] = [
+        Patch(**LOADING, label="loading"),
+        Patch(**RUNNING, label="running"),
+        Line2D([], [], color=SERIES[0], marker="|", linestyle="", label="answered call"),
+        Patch(**GAP, linewidth=0, label="down, or rows missing"),
+    ]
+    return over_time(axes, run, f"What each crash cost{_first_of(len(by_key), 'actors')}", leaders=False, named=named)
+
+
+def _draw_processes(axes: Axes, lane: int, processes: Sequence[ActorProcess], end: int) -> None:
+    for style, spans in (
+        (LOADING, [(x.t_start, x.t_loaded or x.t_last_seen) for x in processes]),
+        (RUNNING, [(x.t_loaded, x.t_last_seen) for x in processes if x.t_loaded is not None]),
+        (GAP, [(x.t_last_seen, x.successor.t_start if x.successor else end) for x in processes if x.has_gap]),
+    ):
+        # A load of a few milliseconds stays visible: in a crash loop it is all that divides two gaps.
+        bars = [(begin / 1e9, max(until - begin, 3 * end / TICKS_MAX) / 1e9) for begin, until in spans]
+        axes.broken_barh(bars, (lane - 0.22, 0.44), linewidth=0, zorder=2.5 if style is LOADING else 2, **style)
+
+
+def _label_gaps(axes: Axes, lane: int, crashes: pd.DataFrame, end: int) -> None:
+    """Writes the length above each gap. Where labels would overlap, the longer gap gets one."""
+    taken: list[float] = []
+    for row in crashes.dropna(subset="gap_ms").sort_values("gap_ms", ascending=False).to_dict("records"):
+        middle = row["t_last_seen"] + 1e6 * row["gap_ms"] / 2
+        if all(abs(middle - other) > LABEL_WIDTH * end for other in taken):
+            taken.append(middle)
+            text = f"{row['gap_ms'] / 1000:,.1f} s"
+            axes.text(middle / 1e9, lane - 0.24, text, ha="center", va="bottom", fontsize=8, color="#A84300")
+
+
+def _lanes(ax: Axes | None, run: Run, names: Sequence[str], lane_inches: float = 0.32) -> Axes:
+    """Returns axes with a horizontal lane for each name, from the top down."""
+    axes = axes_for(ax, run, height=1.4 + lane_inches * max(len(names), 2))
+    axes.set_yticks(range(len(names)), names, parse_math=False)
+    axes.set_ylim(max(len(names), 1) - 0.4, -0.6)
+    axes.tick_params(axis="y", length=0)
+    if not names:
+        axes.text(0.5, 0.5, "nothing recorded of durable actors", ha="center", transform=axes.transAxes)
+    return axes
+
+
+def _notes(axes: Axes, notes: Sequence[str]) -> None:
+    """Writes each bar's numbers at the right, where they stay readable beside a bar that is far longer."""
+    for lane, note in enumerate(notes):
+        axes.text(1.01, lane, note, va="center", fontsize=8, transform=axes.get_yaxis_transform())
+    axes.set_xlim(left=0)
+    axes.grid(axis="x", color="#000000", alpha=0.08)
+
+
+def _names(table: pd.DataFrame, column: str) -> list[str]:
+    return list(map(actor_name, table["key"], table["class_name"], table[column]))
+
+
+def _first_of(count: int, what: str) -> str:
+    return f": the first {BARS_MAX} of {count:,} {what}" if count > BARS_MAX else ""

@@ -1,0 +1,125 @@
+"""Tables on the durable actors of a run: where the time of their calls went, what they wrote, and their crashes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any, Final
+
+import pandas as pd
+
+from raft_actors.analysis.actor_processes import actor_processes
+from raft_actors.analysis.arguments import columns_of, frame_of, require_run
+from raft_actors.analysis.run import Run
+from raft_actors.recording.schema import CALL_PHASES
+
+RESULTS: Final = "(results)"
+OTHERS: Final = "(other attributes)"
+P99_CALLS_MIN: Final = 100
+_CRASH_TYPES: Final = {
+    **dict.fromkeys(["key", "class_name", "process"], "string"),
+    **dict.fromkeys(["t_last_seen", "t_next_start"], "Int64"),
+    **dict.fromkeys(["down_ms", "load_ms", "gap_ms"], "float64"),
+    **dict.fromkeys(["replayed", "interrupted", "unconfirmed"], "int64"),
+    "unfinished": "string",
+}
+
+
+def call_times(calls: Run | pd.DataFrame, by: str | Sequence[str] = ("key", "class_name", "method")) -> pd.DataFrame:
+    """Says where the time of durable actors' calls went, with the slowest group first.
+
+    Args:
+        calls: A run, or its `calls`.
+        by: The columns of `calls` to group by.
+
+    Returns:
+        A row for each group: `count`; `errors`, the calls that ended with an exception; the means of `wait_ms`,
+        `run_ms`, `pickle_ms` and `commit_ms`, which add up to `mean_ms`; `p50_ms`, `p99_ms` and `max_ms`.
+
+    Raises:
+        ConfigError: The data is neither a run nor a frame of calls. Or it lacks a column of `by`.
+    """
+    frame = frame_of(calls, "calls", "total_ms", "error", *CALL_PHASES).dropna(subset="total_ms")
+    groups = frame.groupby(columns_of(frame, by, "calls"), observed=True, dropna=False)
+    total, count = groups["total_ms"], groups.size()
+    table = pd.DataFrame(
+        {
+            "count": count,
+            "errors": groups["error"].count(),
+            **{phase: groups[phase].mean() for phase in CALL_PHASES},
+            "mean_ms": total.mean(),
+            "p50_ms": total.median(),
+            "p99_ms": total.quantile(0.99).where(count >= P99_CALLS_MIN),
+            "max_ms": total.max(),
+        }
+    )
+    return table.sort_values("mean_ms", ascending=False, kind="stable").reset_index()
+
+
+def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
+    """Says how much each attribute of each durable actor wrote, with the largest first.
+
+    Starts and background work count too. The attribute "(results)" stands for the stored results of calls.
+
+    Args:
+        commits: A run, or its `commits`.
+
+    Returns:
+        A row for each `key`, `class_name` and `attribute`: `bytes` in all, the number of `commits` that changed the
+        attribute, `bytes_per_commit`, and the `share` of all bytes.
+
+    Raises:
+        ConfigError: The data is neither a run nor a frame of commits.
+    """
+    needed, by = ["key", "class_name", "bytes", "attributes", "result_bytes"], ["key", "class_name", "attribute"]
+    rows = []
+    for key, class_name, total, text, results in frame_of(commits, "commits", *needed)[needed].itertuples(index=False):
+        written = json.loads(text)
+        written |= {OTHERS: total - sum(written.values()), RESULTS: results}
+        rows += [(key, class_name, name, size_bytes) for name, size_bytes in written.items() if size_bytes]
+    each = pd.DataFrame(rows, columns=[*by, "bytes"]).astype({"bytes": "int64"})
+    table = each.groupby(by)["bytes"].agg(bytes="sum", commits="size")
+    table = table.assign(
+        bytes_per_commit=table["bytes"] // table["commits"], share=table["bytes"] / each["bytes"].sum()
+    )
+    return table.sort_values("bytes", ascending=False, kind="stable").reset_index()
+
+
+def actor_crashes(run: Run) -> pd.DataFrame:
+    """Says what each crash of a durable actor cost, in the order of time.
+
+    A process counts as crashed if Ray has restarted its actor, or if its last rows never arrived.
+
+    Args:
+        run: A run, from `load_run`.
+
+    Returns:
+        A row for each such `process`, with its `key` and `class_name`. Rows may be missing from `t_last_seen` to
+        `t_next_start`, which is `down_ms`. `gap_ms` lasts until the end of the next load, which took `load_ms`.
+        `replayed` and `interrupted` count the next process's calls with these outcomes. `unconfirmed` counts the
+        recorded write-behind calls after the last recorded commit. `unfinished` names the methods of the calls without
+        a recorded answer.
+
+    Raises:
+        ConfigError: `run` is not a run.
+    """
+    calls = require_run(run).calls
+    outcomes = calls.groupby(["process", "outcome"], observed=True).size().to_dict()
+    last = run.commits.groupby("process", observed=True)["last_checkpoint"].max().dropna().to_dict()
+    behind = calls[calls["write_behind"].fillna(False)].astype({"process": object})
+    unconfirmed = behind.loc[behind["checkpoint"] > behind["process"].map(last).fillna(0), "process"].value_counts()
+    unfinished = calls[calls["outcome"] == "unfinished"].groupby("process", observed=True)["method"]
+    methods = {process: ", ".join(names.unique()) for process, names in unfinished}
+    rows = []
+    for crashed in (each for each in actor_processes(run.events, calls, run.commits) if each.has_gap):
+        row: dict[str, Any] = {name: getattr(crashed, name) for name in ("key", "class_name", "process", "t_last_seen")}
+        row |= {"replayed": 0, "interrupted": 0, "unconfirmed": unconfirmed.get(crashed.process, 0)}
+        row["unfinished"] = methods.get(crashed.process)
+        if (new := crashed.successor) is not None:
+            down_ms = (new.t_start - crashed.t_last_seen) / 1e6
+            row |= {"t_next_start": new.t_start, "down_ms": down_ms, "load_ms": new.load_ms}
+            row["gap_ms"] = ((new.t_loaded or new.t_last_seen) - crashed.t_last_seen) / 1e6
+            row |= {outcome: outcomes.get((new.process, outcome), 0) for outcome in ("replayed", "interrupted")}
+        rows.append(row)
+    table = pd.DataFrame(rows, columns=list(_CRASH_TYPES)).astype(_CRASH_TYPES)
+    return table.sort_values("t_last_seen", ignore_index=True)

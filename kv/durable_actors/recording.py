@@ -1,0 +1,133 @@
+"""Writes a durable actor's measurements (measuring.py) into the run of a store that was started with `record_dir`.
+
+A call becomes a row of `calls`, a commit a row of `commits`, and a start two rows of `events`
+(raft_actors/recording/schema.py). No argument, result or error message is recorded.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import heapq
+import itertools
+import os
+import secrets
+import time
+from typing import Any, Final
+
+from raft_actors.client.remote_recorder import RemoteRecorder
+from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.measuring import CallMeasurement, CommitMeasurement, SnapshotCost
+from raft_actors.recording.recorder import Recorder
+from raft_actors.recording.schema import ATTRIBUTES_MAX
+
+OPEN_FOR_NS: Final = 100_000_000
+"""A call that is older when a batch of rows is sent gets a row as "unfinished"."""
+SLOW_RECORDER_S: Final = 1.0
+"""Once a call has waited so long for the recorder, no further call waits."""
+
+
+class ActorRecording:
+    """The `ActorObserver` of a recorded run. Thread-safe."""
+
+    def __init__(self, recorder: Recorder, host: Host, key: str, class_name: str) -> None:
+        """Records the start, and waits for the recorder."""
+        self._recorder: Final = recorder
+        self._actor: Final = {"key": key, "class_name": class_name, "process": f"{os.getpid()}-{secrets.token_hex(3)}"}
+        self._host = host
+        self._numbers = itertools.count(1)
+        self._open: dict[CallMeasurement, int] = {}
+        """When each call began that has no row yet."""
+        self._sends_suspects = is_restart = host.is_restarted()
+        self._methods_called: set[str] = set()
+        sender = self._recorder.begin_heartbeats(self) if isinstance(self._recorder, RemoteRecorder) else None
+        self._send_event("actor_restart" if is_restart else "actor_start", sender=sender)
+
+    def loaded(self, took_s: float, is_first: bool) -> None:
+        self._send_event("actor_loaded" if is_first else "actor_reloaded", load_ms=_in_ms(took_s))
+
+    def _send_event(self, kind: str, **details: Any) -> None:
+        """A process in a crash loop may not live until the next batch of rows is sent."""
+        self._recorder.record(
+            "events", {"time": self._recorder.now_ns(), "kind": kind, "details": self._actor | details}
+        )
+        self._recorder.flush()
+
+    def call_began(self, call: CallMeasurement) -> None:
+        """After a restart, sends the row of a call that may kill this process too. Ray does not tell an async actor
+        which calls are retries, so the first call of each method counts as one."""
+        call.number = next(self._numbers)
+        self._open[call] = self._recorder.now_ns()
+        if self._sends_suspects and (call.method not in self._methods_called or self._host.is_retry()):
+            self._methods_called.add(call.method)
+            self._record_unfinished(call)
+            began_s = time.monotonic()
+            self._recorder.flush()
+            if time.monotonic() - began_s > SLOW_RECORDER_S:
+                self._sends_suspects = False
+
+    def record_open(self) -> None:
+        before_ns = self._recorder.now_ns() - OPEN_FOR_NS
+        for call, began_ns in self._open.copy().items():
+            if began_ns < before_ns:
+                self._record_unfinished(call)
+
+    def _record_unfinished(self, call: CallMeasurement) -> None:
+        if (began_ns := self._open.pop(call, None)) is not None:
+            row = {"method": call.method, "t_start": began_ns, "call_id": _id_of(call), "number": call.number}
+            self._recorder.record("calls", {**self._actor, **row, "outcome": "unfinished"})
+
+    def call_ended(self, call: CallMeasurement) -> None:
+        self._open.pop(call, None)
+        wait_s, run_s, pickle_s, commit_s = call.seconds
+        row = {
+            **self._actor,
+            "method": call.method,
+            "t_start": self._recorder.now_ns() - int(1e9 * sum(call.seconds)),
+            "outcome": call.outcome,
+            "error": call.error,
+            "wait_ms": _in_ms(wait_s),
+            "run_ms": _in_ms(run_s),
+            "pickle_ms": _in_ms(pickle_s),
+            "commit_ms": _in_ms(commit_s),
+            "write_behind": call.is_write_behind,
+            "call_id": _id_of(call),
+            "number": call.number or next(self._numbers),
+            "checkpoint": call.checkpoint,
+        }
+        if not call.is_write_behind:
+            row["bytes"], row["attribute"] = _total_and_largest(call.written or {})
+        self._recorder.record("calls", row)
+
+    def committed(self, commit: CommitMeasurement) -> None:
+        cost = SnapshotCost(0.0, {})
+        for each in commit.costs:
+            cost.add(each)
+        row: dict[str, Any] = {
+            **self._actor,
+            "t_start": self._recorder.now_ns() - int(1e9 * commit.took_s),
+            "pickle_ms": _in_ms(cost.took_s),
+            "commit_ms": _in_ms(commit.took_s),
+            "attributes": cost.written,
+            "result_bytes": commit.result_bytes,
+            "op_id": commit.op_id,
+        }
+        row["bytes"], row["attribute"] = _total_and_largest(cost.written)
+        row["first_checkpoint"], row["last_checkpoint"] = commit.checkpoints or (None, None)
+        if len(cost.written) > ATTRIBUTES_MAX:
+            row["attributes"] = dict(heapq.nlargest(ATTRIBUTES_MAX, cost.written.items(), key=lambda item: item[1]))
+        self._recorder.record("commits", row)
+
+
+def _in_ms(seconds: float) -> float:
+    """Keeps whole microseconds, which are quicker to encode."""
+    return int(seconds * 1e6) / 1000
+
+
+def _total_and_largest(written: dict[str, int]) -> tuple[int, str | None]:
+    return sum(written.values()), max(written, key=written.__getitem__, default=None)
+
+
+def _id_of(call: CallMeasurement) -> str | None:
+    if call.call_id is None or not call.is_once:
+        return call.call_id
+    return hashlib.sha256(call.call_id.encode(errors="surrogatepass")).hexdigest()[:16]

@@ -1,0 +1,91 @@
+"""The tables, figures and report section on durable actors, for a run whose rows are written by hand."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from raft_actors import analysis
+from raft_actors.analysis.__main__ import main
+from raft_actors.recording.writer import RunFacts, RunWriter
+
+S = 1_000_000_000
+KEY = "<b>$a$"
+"""Neither HTML nor a formula."""
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> analysis.Run:
+    """Process 1 is idle from 2 s and dies at 5 s. Process 2 dies in its load. Process 3 is killed permanently."""
+    with RunWriter(tmp_path_factory.mktemp("run"), RunFacts(cluster_size=1)) as writer:
+        actor = {"key": KEY, "class_name": "Cart", "process": "1"}
+
+        def event(at_s: int, kind: str, process: str, **details: Any) -> None:
+            details |= actor | {"process": process, "sender": process}
+            writer.record("events", {"time": at_s * S, "kind": f"actor_{kind}", "details": details})
+
+        event(0, "start", "1")
+        event(1, "loaded", "1", load_ms=900.0)
+        event(5, "last_seen", "1", has_unsent_rows=False)
+        event(6, "restart", "2")
+        event(8, "restart", "3")
+        event(9, "loaded", "3", load_ms=950.0)
+        event(10, "last_seen", "3", has_unsent_rows=True)
+        call = actor | {"t_start": 2 * S, "outcome": "returned", "wait_ms": 1, "pickle_ms": 0, "commit_ms": 0}
+        for checkpoint in (1, 2, 3):
+            writer.record(
+                "calls", call | {"method": "add", "run_ms": 1, "write_behind": True, "checkpoint": checkpoint}
+            )
+        writer.record("calls", call | {"method": "pay", "run_ms": 9, "bytes": 1000, "checkpoint": 2})
+        commit = {
+            "bytes": 9000,
+            "attribute": "items",
+            "attributes": {"items": 8000},
+            "result_bytes": 1000,
+            "op_id": "x",
+        }
+        writer.record("commits", actor | commit | {"t_start": 2 * S, "first_checkpoint": 1, "last_checkpoint": 2})
+    loaded = analysis.load_run(writer.directory)
+    loaded.meta["t_end"] = 11 * S
+    return loaded
+
+
+def test_write_behind_calls_share_the_bytes_that_no_other_call_has_written(run: analysis.Run) -> None:
+    assert list(run.calls["bytes"].fillna(-1)) == [4000, 4000, -1, 1000]
+    assert list(run.calls["op_id"].fillna("-")) == ["x", "x", "-", "x"]
+    assert list(run.calls["attribute"].dropna()) == ["items", "items"]
+
+
+def test_a_crash_costs_the_time_from_the_last_heartbeat(run: analysis.Run) -> None:
+    crashes = analysis.actor_crashes(run)[["down_ms", "load_ms", "gap_ms", "unconfirmed"]]
+    assert crashes.fillna(-1).to_numpy().tolist() == [[1000, -1, 1000, 1], [2000, 950, 3000, 0], [-1, -1, -1, 0]]
+    assert "from 5.0 s to 6.0 s and in 2 later gaps" in run.gaps[0]
+
+
+def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -> None:
+    analysis.write_report(run, analysis.check_run(run), tmp_path / "report.html")
+    section = (tmp_path / "report.html").read_text().partition("Durable actors</h2>")[2].partition("<h2>")[0]
+    assert section.count("<img") == 3
+    assert "Cart.pay (&lt;b&gt;$a$): 10 ms a call, 90 % running" in section
+    assert "Cart.items (&lt;b&gt;$a$) wrote 8 kB, which is 80 %" in section
+    assert "had 2 restarts, which cost 4.0 s" in section
+    assert "<b>" not in section
+
+
+def test_the_summary_command_has_the_same_tables(run: analysis.Run) -> None:
+    assert CliRunner().invoke(main, ["summary", str(run.path)]).stdout.count("durable actors: ") == 3
+    document = json.loads(CliRunner().invoke(main, ["summary", str(run.path), "--format=json"]).stdout)
+    assert [row["method"] for row in document["call_times"]] == ["pay", "add"]
+
+
+def test_a_run_of_the_earlier_format_has_no_actors(tmp_path: Path) -> None:
+    (tmp_path / "meta.json").write_text(json.dumps({"format": 10, "utc_start_ns": 0, "closed": True}))
+    run = analysis.load_run(tmp_path)
+    assert run.meta["complete"]
+    for name in ("call_times", "attribute_writes", "actor_crashes"):
+        assert getattr(analysis, name)(run).empty
+        assert "nothing recorded" in getattr(analysis, f"plot_{name}")(run).texts[0].get_text()
