@@ -20,7 +20,7 @@ from raft_actors.errors import IncompatibleVersion
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.encoded import Versioned
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
@@ -105,6 +105,7 @@ class ActorManifest:
     """The Ray actors that have lost the state, latest first. The size is constant, as the head's is."""
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
+    format: int = FORMAT
 
     def encode(self) -> dict[str, Any]:
         return {
@@ -113,7 +114,7 @@ class ActorManifest:
             "fields_generation": self.fields_generation,
             "records_generation": self.records_generation,
             "replaced": self.replaced,
-            "format": FORMAT,
+            "format": self.format,
             "initial": self.initial,
             **({} if self.cluster is None else {"cluster": self.cluster}),
         }
@@ -133,7 +134,7 @@ class ActorManifest:
                     "1.0.0, which converts the state, or remove the state with kv.delete_durable"
                 )
             case {
-                "format": 2,
+                "format": 2 | 3 as number,
                 "initial": dict(initial),
                 "class": str(class_name),
                 "version": int(version),
@@ -148,6 +149,7 @@ class ActorManifest:
                     initial=initial,
                     replaced=value.get("replaced", (NO_ACTOR,) * REPLACED_MAX),
                     cluster=value.get("cluster"),
+                    format=number,
                 )
             case _:
                 raise damaged("manifest")

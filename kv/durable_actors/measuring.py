@@ -105,6 +105,8 @@ def stored_bytes(values: Iterable[Any]) -> int:
             size_bytes += len(value)
         elif type(value) is list:
             size_bytes += stored_bytes(value)
+        elif type(value) is dict:
+            size_bytes += stored_bytes(value.values())
     return size_bytes
 
 

@@ -19,8 +19,10 @@ from typing import Any, Final
 from raft_actors.kv.protocol.stored_names import (
     fill_object,
     fill_tensor,
+    memory_of,
     new_hook_holder,
     new_object,
+    new_storage,
     raise_graph_lost,
     set_attributes,
     step_for_scheduler,
@@ -95,6 +97,9 @@ def reduce_storage(storage: Any) -> Any:
     if type(storage) is torch.TypedStorage:
         return typed_storage, (torch.TypedStorage, storage._untyped_storage, storage.dtype)
     if type(storage) is torch.UntypedStorage:
+        if storage.device.type == "cpu" and storage.nbytes() and storage.data_ptr():
+            # PyTorch's own pickle copies the memory twice, and holds an address that differs in each process.
+            return new_storage, (torch.UntypedStorage, pickle.PickleBuffer(memory_of(storage)))
         return untyped_storage, typed_storage(torch.TypedStorage, storage, torch.uint8).__reduce__()
     return NotImplemented
 

@@ -90,6 +90,22 @@ def untyped_storage(make: Any, arguments: tuple[Any, ...]) -> Any:
     return make(*arguments)._untyped_storage
 
 
+def new_storage(cls: Any, data: bytearray) -> Any:
+    """Returns an `UntypedStorage` with a copy of the data. A storage around the data itself could not be resized."""
+    storage = cls(len(data), device="cpu")
+    memory_of(storage)[:] = data
+    return storage
+
+
+def memory_of(storage: Any) -> memoryview:
+    """Returns the memory of an `UntypedStorage` on the CPU. `Tensor.numpy()` would forbid every later `resize_()`."""
+    import ctypes  # noqa: PLC0415 - only for tensors
+
+    memory: Any = (ctypes.c_ubyte * storage.nbytes()).from_address(storage.data_ptr())
+    memory.owner = storage
+    return memoryview(memory).cast("B")
+
+
 def new_hook_holder(last_hook_id: int, make: Any, *arguments: Any) -> Any:
     """Returns `make(*arguments)`. Each process numbers its hooks from 0, so a new hook would replace a loaded one."""
     handle = sys.modules["torch"].utils.hooks.RemovableHandle

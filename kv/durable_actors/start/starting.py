@@ -30,7 +30,7 @@ from raft_actors.kv.durable_actors.commit.records import RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import UNNAMED, ActorManifest, Changes
+from raft_actors.kv.durable_actors.layout import FORMAT, UNNAMED, ActorManifest, Changes
 from raft_actors.kv.durable_actors.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.recording import ActorRecording
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
@@ -277,6 +277,7 @@ class ObjectBuilder:
             class_name=self._class_name,
             version=self._settings.version,
             initial=created.initial(old, self._settings),
+            format=FORMAT,
         )
 
     def _write_start(
@@ -295,7 +296,8 @@ class ObjectBuilder:
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
-        if is_needed := manifest != old or not stored.exists:
+        is_needed = manifest != replace(old, format=FORMAT) or not stored.exists
+        if is_needed or old.format != FORMAT:
             writes[keys.manifest] = manifest.encode()
         # What `__init__` has enqueued or recorded belongs to the state that it has created, and shares its fate.
         unsent = None if stored.exists else live.unsent
@@ -312,6 +314,8 @@ class ObjectBuilder:
         except StoreFull:
             if is_needed or has_new_fields:  # an answer could show a default that the next start would draw again
                 raise
+            if old.format != FORMAT:  # before any call writes what an earlier release would misread; the size stays
+                self.current.write({keys.manifest: manifest.encode()})
             return changes
         if update is not None:
             calls.apply(update)

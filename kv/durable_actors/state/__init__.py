@@ -10,5 +10,6 @@
 - finalizers.py: keeps objects with a `__del__` out of a trial load.
 - losses.py: warns of a value that would come back changed. differences.py: compares a value with its loaded copy.
 - unpickling.py: reads attributes without their classes.
+- pieces.py: compares large arrays in place. packing.py: takes small buffers out of a pickle.
 - chunks.py: splits large values. fingerprints.py: hashes a value's content.
 """

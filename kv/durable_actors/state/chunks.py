@@ -1,55 +1,190 @@
-"""Values of any size, as keys of a limited size.
+"""Values of any size, as keys of a limited size (docs/internals/formats.md#durable-actors).
 
 A small value is stored as bytes at its path. A large one is stored as chunks that are named by their hash, and its path
-holds the list of these names. So a change writes only the chunks that are new.
+holds the list of these names. So a change writes only the chunks that are new. A large pickle with many small buffers
+is first divided into three parts (packing.py), and its path holds one list for each part.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+import zlib
+from collections.abc import Mapping
+from itertools import chain, pairwise
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from xxhash import xxh3_64_intdigest
 
 from raft_actors.kv.durable_actors.layout import CHUNKS, Changes, damaged
+from raft_actors.kv.durable_actors.state.pieces import CHUNK_BYTES, Pieces, frame_start
 from raft_actors.kv.protocol.conditions import MISSING
 
-CHUNK_BYTES: Final = 64 * 1024
+if TYPE_CHECKING:
+    from raft_actors.kv.durable_actors.state.packing import DividedPickle
+
+COMPRESSED: Final = "z"
+"""Begins the name of a chunk that is stored compressed."""
+PARTS: Final = ("outline", "lengths", "buffers")
+BUFFER_SHARE_MIN: Final = 0.1
+"""A pickle is divided when buffers are this share of its frames."""
+DIVIDED_BYTES_MIN: Final = 1024
+"""A pickle stays divided down to this size. Uncompressed, a shorter pickle might not fit into a full store."""
+WRITES_BETWEEN_SEARCHES: Final = 32
+"""A pickle with too few buffers is searched again after so many writes, or when its frames have doubled."""
 
 
 def split(data: bytes) -> list[bytes]:
     return [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]
 
 
+def chunk_names(value: Any) -> list[str]:
+    """Returns the chunks that the value of a path lists."""
+    if type(value) is dict:
+        return [name for part in PARTS for name in value[part]]
+    return value if type(value) is list else []
+
+
+def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
+    """Returns the bytes of each path with its chunks. `stored`: a generation by path, or the changes of a snapshot."""
+    sizes = {}
+    for path, value in stored.items():
+        if value is not MISSING and not path.startswith(CHUNKS):
+            names = chunk_names(value)
+            sizes[path] = sum(map(len, names or [value])) + sum(len(stored.get(CHUNKS + x, b"")) for x in set(names))
+    return sizes
+
+
 class ChunkedValues:
     """Knows which chunks each path has. Two paths never share a chunk, because the path is part of the hash."""
 
     def __init__(self) -> None:
-        self._names: dict[str, list[str]] = {}
+        self._large: dict[str, _LargeValue] = {}
 
-    def read(self, stored: Mapping[str, Any]) -> dict[str, bytes]:
-        """Returns the whole values of a generation, by path. Raises `ValueUnreadable`."""
-        values = {path: value for path, value in stored.items() if not path.startswith(CHUNKS)}
-        self._names = {path: value for path, value in values.items() if type(value) is list}
+    def read(self, stored: Mapping[str, Any]) -> dict[str, Pieces]:
+        """Returns the values of a generation, by path. Raises `ValueUnreadable`."""
+        values = {path: [value] for path, value in stored.items() if not path.startswith(CHUNKS)}
+        self._large = {path: _LargeValue(path) for path in values if type(stored[path]) is not bytes}
         try:
-            return values | {path: b"".join(stored[CHUNKS + x] for x in names) for path, names in self._names.items()}
-        except (KeyError, TypeError):
+            return values | {path: large.read(stored) for path, large in self._large.items()}
+        except (AttributeError, KeyError, TypeError, ValueError, zlib.error):
             raise damaged("chunks") from None
 
-    def put(self, path: str, pieces: Sequence[bytes], changes: Changes) -> None:
-        """Adds the changes that store the concatenation of the pieces. Each piece begins a new chunk."""
-        old = set(self._names.pop(path, ()))
-        if sum(map(len, pieces)) <= CHUNK_BYTES:
-            changes[path] = b"".join(pieces)
-        else:
-            salt = path.encode(errors="surrogatepass") + b"\0"
-            chunks = [(hashlib.sha256(salt + x).hexdigest()[:32], x) for piece in pieces for x in split(piece)]
-            changes.update({CHUNKS + name: chunk for name, chunk in chunks if name not in old})
-            changes[path] = self._names[path] = [name for name, _ in chunks]
-            old.difference_update(self._names[path])
-        for name in old:
-            changes[CHUNKS + name] = MISSING
+    def put(self, path: str, pieces: Pieces, changes: Changes) -> None:
+        """Adds the changes that store the pieces: the new chunks, the path, and the removal of the old chunks."""
+        large = self._large.get(path)
+        if sum(map(len, pieces)) > (DIVIDED_BYTES_MIN if large and large.packs else CHUNK_BYTES):
+            self._large.setdefault(path, _LargeValue(path)).put(pieces, changes)
+            return
+        if large is not None:
+            self.remove(path, changes)
+        changes[path] = b"".join(pieces)
 
     def remove(self, path: str, changes: Changes) -> None:
         changes[path] = MISSING
-        for name in self._names.pop(path, ()):
-            changes[CHUNKS + name] = MISSING
+        if (large := self._large.pop(path, None)) is not None:
+            changes.update({CHUNKS + name: MISSING for name in large.names})
+
+
+class _StoredChunk(NamedTuple):
+    name: str
+    data: memoryview
+    """Uncompressed. The view keeps its piece alive, so no other piece gets that piece's id."""
+    fast_hash: int
+    """Finds the chunk that new bytes may equal. SHA-256 takes many times as long as this hash and a comparison."""
+
+
+class _LargeValue:
+    """The chunks of one path."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self.names: set[str] = set()
+        self._by_piece: dict[int, list[_StoredChunk]] = {}
+        """All chunks, by the id of the piece that they make up."""
+        self.packs: list[_StoredChunk] = []
+        self._divided: DividedPickle | None = None
+        self._size_bytes = self._searched_bytes = self._writes_since_search = 0
+
+    def read(self, stored: Mapping[str, Any]) -> Pieces:
+        self.names = set(chunk_names(value := stored[self._path]))
+        data = {name: _opened(name, stored[CHUNKS + name]) for name in self.names}
+        self._by_piece = {id(x): [_StoredChunk(name, memoryview(x), xxh3_64_intdigest(x))] for name, x in data.items()}
+        if value and type(value) is list:
+            self._size_bytes = sum(len(data[name]) for name in value)
+            return [data[name] for name in value]
+        from raft_actors.kv.durable_actors.state.packing import join_parts  # noqa: PLC0415 - few actors need it
+
+        self.packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
+        return [join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))]
+
+    def put(self, pieces: Pieces, changes: Changes) -> None:
+        writer = _ChunkWriter(self._path, self._by_piece, changes)
+        self._divided = divided = self._divide(pieces)
+        value: Any
+        if divided is None:
+            value, self.packs = [chunk.name for piece in pieces for chunk in writer.add(piece)], []
+        else:
+            outline = [x for piece, is_opcodes in divided.outline() for x in writer.add(piece, compress=is_opcodes)]
+            lengths = writer.add(divided.lengths(), compress=True)
+            self.packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self.packs]))
+            parts = zip(PARTS, (outline, lengths, self.packs), strict=True)
+            value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
+        changes[self._path] = value
+        old, self.names, self._by_piece = self.names, set(chunk_names(value)), writer.by_piece
+        changes.update({CHUNKS + name: MISSING for name in old - self.names})
+
+    def _divide(self, pieces: Pieces) -> DividedPickle | None:
+        """Returns None if the value is better stored as it is."""
+        frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
+        self._writes_since_search += 1
+        is_due = frame_bytes > 2 * self._searched_bytes or self._writes_since_search >= WRITES_BETWEEN_SEARCHES
+        old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
+        has_shrunk = self._size_bytes < old_bytes  # a full store must accept this write, and packs may add keys
+        if not self.packs and (frame_bytes <= CHUNK_BYTES or has_shrunk or not is_due):
+            return None
+        from raft_actors.kv.durable_actors.state.packing import DividedPickle  # noqa: PLC0415 - few actors need it
+
+        self._searched_bytes, self._writes_since_search = frame_bytes, 0
+        divided = DividedPickle(pieces, self._divided)
+        return divided if len(divided.buffers) > (0 if self.packs else BUFFER_SHARE_MIN * frame_bytes) else None
+
+
+def _opened(name: str, data: bytes) -> bytes:
+    if not name.startswith(COMPRESSED):
+        return data
+    data = (decompressor := zlib.decompressobj()).decompress(data, CHUNK_BYTES + 1)
+    if not decompressor.eof:
+        raise ValueError("the chunk is cut short, or too large")
+    return data
+
+
+class _ChunkWriter:
+    """Names the chunks of one write of a path, and adds those that are not stored yet to the changes."""
+
+    def __init__(self, path: str, earlier: dict[int, list[_StoredChunk]], changes: Changes) -> None:
+        self._salt = path.encode(errors="surrogatepass") + b"\0"
+        self._earlier = earlier
+        self._known = {chunk.fast_hash: chunk for chunk in chain.from_iterable(earlier.values())}
+        self._changes = changes
+        self.by_piece: Final[dict[int, list[_StoredChunk]]] = {}
+
+    def add(self, piece: bytes, starts: list[int] | None = None, *, compress: bool = False) -> list[_StoredChunk]:
+        """Returns the chunks of the piece. `starts`: where a chunk has to begin."""
+        if not (chunks := self._earlier.get(id(piece))):
+            chunks = [
+                self._chunk(piece, at, min(at + CHUNK_BYTES, end), compress=compress)
+                for start, end in pairwise([*(starts or [0]), len(piece)])
+                for at in range(start, end, CHUNK_BYTES)
+            ]
+        self.by_piece[id(piece)] = chunks
+        return chunks
+
+    def _chunk(self, piece: bytes, start: int, end: int, *, compress: bool) -> _StoredChunk:
+        view = memoryview(piece)[start:end]
+        known = self._known.get(fast_hash := xxh3_64_intdigest(view))
+        if known is not None and len(known.data) == len(view) and piece.startswith(known.data, start):
+            return _StoredChunk(known.name, view, fast_hash)
+        name = (COMPRESSED if compress else "") + hashlib.sha256(self._salt + view).hexdigest()[:32]
+        self._changes[CHUNKS + name] = zlib.compress(view, 1) if compress else piece[start:end]
+        self._known[fast_hash] = chunk = _StoredChunk(name, view, fast_hash)
+        return chunk

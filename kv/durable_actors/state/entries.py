@@ -29,6 +29,7 @@ from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_cons
 from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.parts import saved_parts
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
+from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.state.references import SavedReference
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable, cannot_be_saved
@@ -49,14 +50,14 @@ _ABSENT: Final = object()
 class _SavedEntry:
     number: int
     key_text: bytes
-    data: bytes
+    pieces: Pieces
 
 
 @dataclass(slots=True)
 class Comparison:
     """What one snapshot has found in a table."""
 
-    changed: dict[Any, bytes]
+    changed: dict[Any, Pieces]
     """The encoded values that are new or have changed, by key."""
     shared: set[Any]
     """The keys of the mutable entries to which something outside the table refers."""
@@ -95,13 +96,13 @@ class TableEntries:
         """Those of each entry's references that its last pickle holds as lost, because they were pending."""
         table._uses = self._new_uses
 
-    def load(self, stored: Mapping[int, bytes]) -> None:
+    def load(self, stored: Mapping[int, Pieces]) -> None:
         """Fills the empty table with the stored entries, by number."""
         unread = UnreadEntry(self._read)
         for number in sorted(stored):
-            key_text, _, data = stored[number].partition(b"\n")
+            key_text, pieces = _split_off_key(stored[number])
             key = _with_tuples(json.loads(key_text))
-            self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, data), unread
+            self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, pieces), unread
             self._next_number = number + 1
 
     def load_alias(self, key_text: bytes, value: Any) -> None:
@@ -125,18 +126,19 @@ class TableEntries:
         """Returns the loaded entries, with a `kv.Encoded` for each that cannot be read here."""
         entries = {}
         for key, saved in self._saved.items():
+            data = b"".join(saved.pieces)
             try:
-                entries[key] = self._codec.decode(saved.data)
+                entries[key] = self._codec.decode(data)
             except Exception:  # a pickle runs its writer's code, which may raise anything
-                entries[key] = Encoded(saved.data)
+                entries[key] = Encoded(data)
         return entries
 
     def _read(self, key: Any) -> Any:
         saved = self._saved[key]
         try:
-            value, is_outdated = self._codec.decode_entry(saved.data)
+            value, is_outdated = self._codec.decode_entry(b"".join(saved.pieces))
             if not is_outdated:  # an outdated entry counts as changed, so the call that takes it writes it again
-                saved.data = self._codec.encode(value, unless=saved.data)  # this process may order a set differently
+                saved.pieces = self._codec.encode_pieces(value, saved.pieces)  # this process may reorder a set
         except PickleForbidden:
             raise
         except Exception as failure:  # a pickle runs its writer's code, which may raise anything
@@ -181,10 +183,10 @@ class TableEntries:
         met = self._codec.references.met
         for key, value in self.compared_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
-            old, met_before = None if saved is None else saved.data, len(met)
+            old, met_before = None if saved is None else saved.pieces, len(met)
             try:
-                if (data := self._codec.encode(value, unless=old)) != old:
-                    comparison.changed[key] = data
+                if not same_bytes(pieces := self._codec.encode_pieces(value, old), old):
+                    comparison.changed[key] = pieces
             except Unsaveable as failure:
                 raise cannot_be_saved({self.describe(key): failure}) from None
             if len(met) > met_before or key in self._references:
@@ -203,12 +205,12 @@ class TableEntries:
         self._uses.removed.clear()
         for key, references in comparison.references.items():
             self._keep_references(key, references)
-        for key, data in comparison.changed.items():
+        for key, pieces in comparison.changed.items():
             if (saved := self._saved.get(key)) is None:
-                saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), data)
+                saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), pieces)
                 self._next_number += 1
-            saved.data = data
-            self._chunks.put(self._path(saved), [saved.key_text + b"\n" + data], changes)
+            saved.pieces = pieces
+            self._chunks.put(self._path(saved), [saved.key_text + b"\n", *pieces], changes)
 
     def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
         self._references.pop(key, None)
@@ -290,6 +292,14 @@ class TableEntries:
 
     def _path(self, saved: _SavedEntry) -> str:
         return f"{TABLES}{self.number:x}/{saved.number:x}"
+
+
+def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:
+    """Returns the key's text and the encoded value of a stored entry."""
+    key_text, newline, data = stored[0].partition(b"\n")
+    if not newline and len(stored) > 1:  # the key is longer than a chunk
+        return _split_off_key([b"".join(stored)])
+    return key_text, [data, *stored[1:]] if data else stored[1:]
 
 
 def _with_tuples(key: Any) -> Any:

@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad, InPlaceReducer
 from raft_actors.kv.durable_actors.state.kinds import RESOURCES, SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import CLASSES_MAX
+from raft_actors.kv.durable_actors.state.pieces import PieceFile, Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import PrimitiveReducer
 from raft_actors.kv.durable_actors.state.references import SavedReferences
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
@@ -51,21 +52,13 @@ _OF_THE_PROCESS: Final = (
 )
 
 
-class _Pieces(list[bytes]):
-    """A file that keeps each write apart. A pickler writes a large array or string on its own, so the array's chunks
-    stay the same when the bytes before it change."""
-
-    def write(self, data: Any) -> None:
-        self.append(data if type(data) is bytes else bytes(pickle.PickleBuffer(data).raw()))
-
-
 @dataclass(slots=True)
 class Pickled:
     """The outcome of one pickler."""
 
     pickler: pickle.Pickler
-    file: _Pieces
-    values: list[list[bytes]] = field(default_factory=list)
+    file: PieceFile
+    values: list[Pieces] = field(default_factory=list)
     """The pieces of each value's pickle."""
     classes: set[type] = field(default_factory=set)
     """The classes of the objects that were pickled by Python's own rules."""
@@ -123,10 +116,13 @@ class StateCodec:
         is_state: bool = True,
         has_placeholders: bool = False,
         after: Pickled | None = None,
+        earlier: Iterable[Pieces] = (),
     ) -> Pickled:
         """Pickles the objects with one pickler, so that they may share parts. `after`: a dump to continue.
-        `has_placeholders`: for the objects with a finalizer. Raises `Unsaveable`."""
-        file = _Pieces()
+        `has_placeholders`: for the objects with a finalizer. `earlier`: the last pickles of the objects; what has not
+        changed in their large arrays is not copied again. Raises `Unsaveable`."""
+        file = PieceFile()
+        file.earlier = earlier
         pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file)  # type: ignore[arg-type]
         token = _WRITING.set(_Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
@@ -154,15 +150,15 @@ class StateCodec:
         if (reducers := reducers_of(cls)) is not None and reducers.is_users:
             kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
+            case TypeKind.ARRAY | TypeKind.DICT_VIEW:
+                # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
+                return NotImplemented if writing.number_of is None else reduce_view(obj)
             case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
                 return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):
                 return (load_actor, ()) if obj is self.actor and writing.is_state else NotImplemented
             case _ if kind in _OF_THE_PROCESS:
                 return self._reduce_process_object(obj, is_state=writing.is_state)
-            case TypeKind.ARRAY | TypeKind.DICT_VIEW:
-                # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
-                return NotImplemented if writing.number_of is None else reduce_view(obj)
             case _ if writing.has_placeholders and has_finalizer(cls):
                 return reduce_to_placeholder(obj, is_state=writing.is_state)
             case _:
@@ -249,15 +245,20 @@ class StateCodec:
             reason = Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
             raise Unsaveable(len(loaded), reason) from failure
 
-    def encode(self, value: Any, *, is_state: bool = True, unless: bytes | None = None) -> bytes:
-        """Encodes a table's entry or a call's result. `unless`: bytes that need no trial. Raises `Unsaveable`."""
+    def encode(self, value: Any, *, is_state: bool = True) -> bytes:
+        """Encodes a value on its own, such as a call's result. Raises `Unsaveable`."""
+        return b"".join(self.encode_pieces(value, is_state=is_state))
+
+    def encode_pieces(self, value: Any, earlier: Pieces | None = None, *, is_state: bool = True) -> Pieces:
+        """Like `encode`. `earlier`: the last encoding of a table's entry, which needs no second trial."""
         kind = type(value)
         if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
-            return values.encode(value, value_bytes_max=sys.maxsize).data
-        pickled = self.dump([value], is_state=is_state)
-        if (data := b"".join([_OPAQUE, *pickled.values[0]])) != unless:
+            return [values.encode(value, value_bytes_max=sys.maxsize).data]
+        pickled = self.dump([value], is_state=is_state, earlier=[earlier or []])
+        first, *others = pickled.values[0]
+        if not same_bytes(pieces := [_OPAQUE + first, *others], earlier):
             self.require_loadable(pickled, [value], is_whole=True)
-        return data
+        return pieces
 
     # -- reading ------------------------------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.losses import LossCheck, warn_of_losses
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes
 from raft_actors.kv.durable_actors.state.primitives import Author
 from raft_actors.kv.durable_actors.state.references import SavedReference
 from raft_actors.kv.durable_actors.state.resources import holds_only_resources
@@ -64,13 +65,13 @@ class ObjectSnapshots:
         self._codec = codec
         self._chunks = ChunkedValues()
         values = self._chunks.read(stored)
-        self.names, order = read_index(values[INDEX]) if values else ([], [])
+        self._index = b"".join(values.get(INDEX, ())) if values else None
+        self.names, order = read_index(self._index) if self._index is not None else ([], [])
         """The attributes, in the object's order."""
         if not all(ATTRIBUTES + name in values for name in order):
             raise damaged("attributes")
-        self._pickles = {name: [values[ATTRIBUTES + name]] for name in order}
+        self._pickles = {name: values[ATTRIBUTES + name] for name in order}
         """The pieces of each attribute's pickle, in the order of the pickles."""
-        self._index = values.get(INDEX)
         self._is_restart = bool(values)
         """Whether the last snapshot is one that was read from the store."""
         self._tables: dict[int, TableEntries] = {}
@@ -92,8 +93,8 @@ class ObjectSnapshots:
 
     # -- loading ------------------------------------------------------------------------------------------------------
 
-    def _load_tables(self, values: Mapping[str, bytes]) -> None:
-        stored = defaultdict[int, dict[int, bytes]](dict)
+    def _load_tables(self, values: Mapping[str, Pieces]) -> None:
+        stored = defaultdict[int, dict[int, Pieces]](dict)
         for path, data in values.items():
             if path.startswith(TABLES):
                 _, table, entry = path.split("/")
@@ -261,7 +262,7 @@ class ObjectSnapshots:
             return entries.number
 
         try:
-            return self._codec.dump(each_value(), number_of), found
+            return self._codec.dump(each_value(), number_of, earlier=self._pickles.values()), found
         except Unsaveable as failure:
             raise self._error(attributes, order[failure.position], failure) from None
 
@@ -294,8 +295,7 @@ class ObjectSnapshots:
 
     def _note_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
         for name, pieces in pickles.items():
-            old = self._pickles.get(name)
-            if old != pieces and (old is None or len(old) > 1 or old[0] != b"".join(pieces)):  # a load joins the pieces
+            if not same_bytes(pieces, self._pickles.get(name)):
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
         for name in self._pickles.keys() - pickles.keys():
             self._chunks.remove(ATTRIBUTES + name, changes)

@@ -24,6 +24,8 @@ def same_memory(value: Any) -> tuple[Any, ...]:
 
 def _stays_a_view(array: Any) -> bool:
     base = array.base
+    if base is None:
+        return False
     if not (kind_of(base) is TypeKind.ARRAY and array.size and array.flags.writeable and base.flags.forc):
         return False
     return not (array.dtype.hasobject or base.dtype.hasobject)  # their bytes are addresses
@@ -36,4 +38,6 @@ def reduce_view(view: Any) -> Any:
     if not _stays_a_view(view):
         return NotImplemented
     base = view.base
-    return type(view), (view.shape, view.dtype, base, view.ctypes.data - base.ctypes.data, view.strides)
+    is_whole = view.nbytes == base.nbytes and view.flags.forc  # as every loaded array is; `ctypes` is slow
+    offset = 0 if is_whole else view.ctypes.data - base.ctypes.data
+    return type(view), (view.shape, view.dtype, base, offset, view.strides)

@@ -261,16 +261,16 @@ class TestSomethingUnsavedHoldsAnEntry:
             assert board.run(lambda self: self.cache().step()) == saved_steps() == steps
 
     def test_a_change_during_a_snapshot_is_saved_by_the_next(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        board, in_thread, encode = Board(), [Job()], StateCodec.encode
+        board, in_thread, encode = Board(), [Job()], StateCodec.encode_pieces
         board.put(in_thread[0])
 
-        def encode_then_change(codec: StateCodec, value: Any, **options: Any) -> bytes:
-            data = encode(codec, value, **options)
+        def encode_then_change(codec: StateCodec, *arguments: Any, **options: Any) -> list[bytes]:
+            data = encode(codec, *arguments, **options)
             if in_thread:
                 in_thread.pop().step()
             return data
 
-        monkeypatch.setattr(StateCodec, "encode", encode_then_change)
+        monkeypatch.setattr(StateCodec, "encode_pieces", encode_then_change)
         board.run(id)
         board.run(id)
         assert saved_steps() == 1

@@ -578,7 +578,7 @@ def test_entries_are_compared_for_as_long_as_something_else_refers_to_them(kv_st
     tracker.do(fill)
     tracker.do(lambda self: [entry.append(1) for entry in self.cache] and self.cache.clear())
     assert [kv.read_durable(kv_store, "it")["tasks"][number] for number in (0, 299)] == [[1], [1]]
-    with mock.patch.object(StateCodec, "encode", side_effect=AssertionError):
+    with mock.patch.object(StateCodec, "encode_pieces", side_effect=AssertionError):
         tracker.set(limit=2)
 
 
@@ -596,10 +596,10 @@ def test_a_table_may_move_leave_and_return(kv_store: kv.Client) -> None:
 
 
 def test_a_call_encodes_only_the_entries_that_it_takes(monkeypatch: pytest.MonkeyPatch) -> None:
-    tracker, encoded, encode = Tracker(), list[Any](), StateCodec.encode
+    tracker, encoded, encode = Tracker(), list[Any](), StateCodec.encode_pieces
     tracker.do(lambda self: self.tasks.update({n: Job([n]) for n in range(300)}))
     monkeypatch.setattr(
-        StateCodec, "encode", lambda *args, **more: encoded.append(repr(args[1])) or encode(*args, **more)
+        StateCodec, "encode_pieces", lambda *args, **more: encoded.append(repr(args[1])) or encode(*args, **more)
     )
     tracker.do(lambda self: self.tasks[7].tags.clear())
     tracker.do(lambda self: (len(self.tasks), list(self.tasks), 8 in self.tasks))

@@ -1,0 +1,142 @@
+"""Takes the small buffers out of a pickle's frames, and puts them back (ADR 63).
+
+For example, the pickle of a deque of 1,000 arrays of 10 kB is divided into three parts:
+
+- the *buffers*: the 10 MB of the arrays, one after the other. They are stored in *packs* of whole buffers;
+- the *outline*: all other bytes, here 25 kB of opcodes;
+- the *lengths*: how many bytes to take from the outline and from the buffers, in turn.
+
+The parts give the same bytes again wherever the pickle was cut. So a misread opcode costs space, and never data.
+"""
+
+from __future__ import annotations
+
+import pickle
+import pickletools
+import re
+import struct
+from bisect import bisect_left
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from itertools import accumulate, chain, groupby
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+from raft_actors.kv.durable_actors.state.pieces import Pieces, frame_start
+
+PACK_BYTES: Final = 32 * 1024
+"""A pack ends with the buffer that reaches this size, or earlier where a stored pack begins."""
+BYTES_LENGTH_MIN: Final = 16
+"""Shorter `bytes` stay in the outline. So does a `str` below 256 bytes."""
+_PREFIX_BYTES: Final = 64
+_LENGTH_WIDTHS: Final = {
+    pickle.SHORT_BINBYTES: 1,
+    pickle.BINBYTES: 4,
+    pickle.BINUNICODE: 4,
+    pickle.LONG4: 4,
+    pickle.BYTEARRAY8: 8,
+}
+"""The opcodes that are followed by a length of so many bytes, and then by a buffer."""
+
+
+def _other_opcodes() -> re.Pattern[bytes]:
+    """Returns the pattern for a run of opcodes without a buffer. A loop in Python would take ten times as long."""
+
+    def counted(codes: bytes, limit: int) -> bytes:
+        return b"[%b](?:%b)" % (codes, b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(limit)))
+
+    def fixed(width: int) -> bytes:
+        codes = [each.code for each in pickletools.opcodes if (each.arg.n if each.arg else 0) == width]
+        return b"[%b]%b" % (re.escape("".join(codes).encode("latin-1")), b"." * width)
+
+    short = counted(pickle.SHORT_BINUNICODE + pickle.LONG1, 256), counted(pickle.SHORT_BINBYTES, BYTES_LENGTH_MIN)
+    return re.compile(b"(?:%b)*+" % b"|".join([*map(fixed, (0, 1, 2, 4, 8)), *short]), re.DOTALL)
+
+
+_OTHER_OPCODES: Final = _other_opcodes()
+
+
+@dataclass(slots=True)
+class _DividedPiece:
+    piece: bytes
+    outline: bytes
+    lengths: list[int]
+    buffers: list[memoryview]
+    is_frame: bool
+
+
+def _divide(piece: bytes) -> _DividedPiece:
+    if (at := frame_start(piece)) is None:
+        return _DividedPiece(piece, piece, [len(piece), 0], [], is_frame=False)
+    view, outline, lengths, buffers, taken = memoryview(piece), [], list[int](), [], 0
+    while skipped := _OTHER_OPCODES.match(piece, at):
+        opcode = skipped.end()
+        if (width := _LENGTH_WIDTHS.get(piece[opcode : opcode + 1])) is None:
+            break
+        start = opcode + 1 + width
+        if (at := start + int.from_bytes(piece[opcode + 1 : start], "little")) > len(piece):
+            break  # a large buffer, which is in the next pieces
+        outline.append(piece[taken:start])
+        buffers.append(view[start:at])
+        lengths += start - taken, at - start
+        taken = at
+    lengths += len(piece) - taken, 0
+    return _DividedPiece(piece, b"".join([*outline, piece[taken:]]), lengths, buffers, is_frame=True)
+
+
+class DividedPickle:
+    """The three parts of one pickle."""
+
+    def __init__(self, pieces: Pieces, earlier: DividedPickle | None) -> None:
+        """`earlier`: the last pickle of the same value, whose unchanged frames need no second pass."""
+        old = dict(enumerate(earlier._divided)) if earlier else {}
+        self._divided: list[_DividedPiece] = [
+            old[position] if position in old and old[position].piece == piece else _divide(piece)
+            for position, piece in enumerate(pieces)
+        ]
+        self.buffers: Final = b"".join(chain.from_iterable(each.buffers for each in self._divided))
+        view, at = memoryview(self.buffers), 0
+        for each, piece in zip(self._divided, pieces, strict=True):  # lets go of the earlier pickle's memory
+            start, at = at, at + len(piece) - len(each.outline)
+            each.piece, each.buffers = piece, [view[start:at]]
+
+    def outline(self) -> Iterator[tuple[bytes, bool]]:
+        """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""
+        for is_frame, run in groupby(self._divided, lambda each: each.is_frame):
+            if is_frame:
+                yield b"".join(each.outline for each in run), True
+            else:
+                yield from ((each.piece, False) for each in run)
+
+    def lengths(self) -> bytes:
+        return b"".join(struct.pack(f"<{len(each.lengths)}Q", *each.lengths) for each in self._divided)
+
+    def pack_starts(self, stored: Collection[memoryview]) -> list[int]:
+        """Returns where the packs begin in `buffers`: where one of the stored packs does, if possible.
+
+        A stored pack below `PACK_BYTES` is not looked for. So it merges with new neighbours, and packs stay large."""
+        full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]
+        prefixes, hashes = {bytes(pack[:_PREFIX_BYTES]) for pack in full}, set(map(xxh3_64_intdigest, full))
+        data, view = self.buffers, memoryview(self.buffers)
+        bounds = [0, *accumulate(chain.from_iterable(each.lengths[1:-1:2] for each in self._divided))]
+        starts, position = list[int](), 0
+        while position < len(bounds) and (at := bounds[position]) < len(data):
+            is_known = data[at : at + _PREFIX_BYTES] in prefixes and xxh3_64_intdigest(view[at:][:PACK_BYTES]) in hashes
+            if is_known or not starts or at - starts[-1] >= PACK_BYTES:
+                starts.append(at)
+            position = bisect_left(bounds, at + PACK_BYTES, position) if is_known else position + 1
+        return starts
+
+
+def join_parts(outline: bytes, lengths: bytes, buffers: bytes) -> bytes:
+    """Returns the pickle. Raises `ValueError` if the parts do not belong together."""
+    if len(lengths) % 16:
+        raise ValueError("the lengths are not in pairs")
+    joined, view, outline_at, buffers_at = bytearray(), memoryview(buffers), 0, 0
+    for outline_bytes, buffer_bytes in struct.iter_unpack("<QQ", lengths):
+        joined += outline[outline_at : (outline_at := outline_at + outline_bytes)]
+        joined += view[buffers_at : (buffers_at := buffers_at + buffer_bytes)]
+    if (outline_at, buffers_at) != (len(outline), len(buffers)):
+        raise ValueError("the lengths do not add up")
+    return bytes(joined)

@@ -1,0 +1,81 @@
+"""A pickle as a list of *pieces*, so that a large array is neither joined to the rest nor copied whole (ADR 63).
+
+A pickler writes its opcodes in *frames* of about 64 KiB, and writes each larger buffer on its own. For example, an
+array of 100 MB becomes a frame, 1,526 pieces of the array's memory, and another frame. After a change of one cell,
+1,525 of those pieces are the very `bytes` objects of the last snapshot, and lists compare such items at no cost.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable
+from functools import cached_property
+from typing import Any, Final, TypeAlias
+
+CHUNK_BYTES: Final = 64 * 1024
+_FIRST_FRAME: Final = pickle.PROTO + bytes([pickle.HIGHEST_PROTOCOL]) + pickle.FRAME
+
+Pieces: TypeAlias = list[bytes]
+"""Stands for the concatenation of its items."""
+
+
+class PieceFile(list[bytes]):
+    """The file of a pickler. Holds only immutable pieces, so a later change of an array does not reach them."""
+
+    earlier: Iterable[Pieces] = ()
+    """The pickles of the last snapshot."""
+
+    def write(self, data: Any) -> None:
+        if type(data) is pickle.PickleBuffer:
+            memory, piece_for = data.raw(), self._known.piece_for
+            self.extend([piece_for(memory[at : at + CHUNK_BYTES]) for at in range(0, len(memory), CHUNK_BYTES)])
+        else:  # this copies a bytearray, which a thread could not resize as long as a view of it exists
+            self.append(bytes(data))
+
+    @cached_property
+    def _known(self) -> _KnownPieces:
+        return _KnownPieces(self.earlier)
+
+
+class _KnownPieces:
+    """The pieces of the last snapshot's large buffers. Expects them in the same order."""
+
+    def __init__(self, earlier: Iterable[Pieces]) -> None:
+        self._pieces = [x for pieces in earlier for x in pieces if len(x) <= CHUNK_BYTES and frame_start(x) is None]
+        self._next = 0
+
+    def piece_for(self, memory: memoryview) -> bytes:
+        """Returns a piece with these bytes. Copies them unless they are the expected piece."""
+        expected = self._pieces[self._next] if self._next < len(self._pieces) else b""
+        self._next += 1
+        if len(expected) == len(memory) and expected.startswith(memory):  # `==` on a view is many times slower
+            return expected
+        if (positions := self._positions.get(copy := bytes(memory))) is None:
+            return copy
+        if len(positions) == 1:  # a repeated piece, such as zeros, does not tell where the array has moved
+            self._next = positions[0] + 1
+        return self._pieces[positions[0]]
+
+    @cached_property
+    def _positions(self) -> dict[bytes, list[int]]:
+        """Cheap after the first snapshot, because a `bytes` object keeps its hash."""
+        positions: dict[bytes, list[int]] = {}
+        for position, piece in enumerate(self._pieces):
+            positions.setdefault(piece, []).append(position)
+        return positions
+
+
+def frame_start(piece: bytes) -> int | None:
+    """Returns where the opcodes begin, or None if the piece does not look like a frame. A mistake only costs time."""
+    if piece[:1] == pickle.FRAME:
+        return 0 if piece.startswith(bytes(5), 4) else None  # the high bytes of the frame's length
+    start = piece.find(_FIRST_FRAME, 0, 1 + len(_FIRST_FRAME))  # a table's entry begins with a byte for its kind
+    return None if start < 0 else start
+
+
+def same_bytes(first: Pieces, second: Pieces | None) -> bool:
+    """Whether the concatenations are equal. A pickle that was read from the store is cut in other places."""
+    if second is None or first == second:
+        return second is not None
+    lengths, other_lengths = list(map(len, first)), list(map(len, second))
+    return lengths != other_lengths and sum(lengths) == sum(other_lengths) and b"".join(first) == b"".join(second)
