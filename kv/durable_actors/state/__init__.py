@@ -11,5 +11,5 @@
 - losses.py: warns of a value that would come back changed. differences.py: compares a value with its loaded copy.
 - unpickling.py: reads attributes without their classes.
 - pieces.py: compares large arrays in place. packing.py: takes small buffers out of a pickle.
-- chunks.py: splits large values. fingerprints.py: hashes a value's content.
+- chunks.py: splits large values. pages.py: joins small entries of a table. fingerprints.py: hashes a value's content.
 """

@@ -25,12 +25,13 @@ if TYPE_CHECKING:
 COMPRESSED: Final = "z"
 """Begins the name of a chunk that is stored compressed."""
 PARTS: Final = ("outline", "lengths", "buffers")
-BUFFER_SHARE_MIN: Final = 0.1
-"""A pickle is divided when buffers are this share of its frames."""
 DIVIDED_BYTES_MIN: Final = 1024
 """A pickle stays divided down to this size. Uncompressed, a shorter pickle might not fit into a full store."""
 WRITES_BETWEEN_SEARCHES: Final = 32
 """A pickle with too few buffers is searched again after so many writes, or when its frames have doubled."""
+PADDING_BYTES_MAX: Final = 32 * 1024
+KEY_COST_BYTES: Final = 1024
+"""More than the store's quota counts for the key of a chunk."""
 
 
 def split(data: bytes) -> list[bytes]:
@@ -50,7 +51,8 @@ def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
     for path, value in stored.items():
         if value is not MISSING and not path.startswith(CHUNKS):
             names = chunk_names(value)
-            sizes[path] = sum(map(len, names or [value])) + sum(len(stored.get(CHUNKS + x, b"")) for x in set(names))
+            own = [*names, value["padding"]] if type(value) is dict else names or [value]
+            sizes[path] = sum(map(len, own)) + sum(len(stored.get(CHUNKS + x, b"")) for x in set(names))
     return sizes
 
 
@@ -82,7 +84,7 @@ class ChunkedValues:
     def remove(self, path: str, changes: Changes) -> None:
         changes[path] = MISSING
         if (large := self._large.pop(path, None)) is not None:
-            changes.update({CHUNKS + name: MISSING for name in large.names})
+            changes.update({CHUNKS + name: MISSING for name in large.sizes})
 
 
 class _StoredChunk(NamedTuple):
@@ -98,16 +100,18 @@ class _LargeValue:
 
     def __init__(self, path: str) -> None:
         self._path = path
-        self.names: set[str] = set()
+        self.sizes: dict[str, int] = {}
+        """The stored bytes of each chunk, by name."""
         self._by_piece: dict[int, list[_StoredChunk]] = {}
         """All chunks, by the id of the piece that they make up."""
         self.packs: list[_StoredChunk] = []
         self._divided: DividedPickle | None = None
-        self._size_bytes = self._searched_bytes = self._writes_since_search = 0
+        self._size_bytes = self._padding_bytes = self._searched_bytes = self._writes_since_search = 0
 
     def read(self, stored: Mapping[str, Any]) -> Pieces:
-        self.names = set(chunk_names(value := stored[self._path]))
-        data = {name: _opened(name, stored[CHUNKS + name]) for name in self.names}
+        value = stored[self._path]
+        self.sizes = {name: len(stored[CHUNKS + name]) for name in chunk_names(value)}
+        data = {name: _opened(name, stored[CHUNKS + name]) for name in self.sizes}
         self._by_piece = {id(x): [_StoredChunk(name, memoryview(x), xxh3_64_intdigest(x))] for name, x in data.items()}
         if value and type(value) is list:
             self._size_bytes = sum(len(data[name]) for name in value)
@@ -115,11 +119,15 @@ class _LargeValue:
         from raft_actors.kv.durable_actors.state.packing import join_parts  # noqa: PLC0415 - few actors need it
 
         self.packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
-        return [join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))]
+        joined = join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))
+        self._size_bytes, self._padding_bytes = len(joined), len(value["padding"])
+        return [joined]
 
     def put(self, pieces: Pieces, changes: Changes) -> None:
         writer = _ChunkWriter(self._path, self._by_piece, changes)
-        self._divided = divided = self._divide(pieces)
+        old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
+        may_grow = self._size_bytes > old_bytes or not self.packs
+        self._divided = divided = self._divide(pieces, has_shrunk=self._size_bytes < old_bytes)
         value: Any
         if divided is None:
             value, self.packs = [chunk.name for piece in pieces for chunk in writer.add(piece)], []
@@ -129,24 +137,36 @@ class _LargeValue:
             self.packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self.packs]))
             parts = zip(PARTS, (outline, lengths, self.packs), strict=True)
             value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
-        changes[self._path] = value
-        old, self.names, self._by_piece = self.names, set(chunk_names(value)), writer.by_piece
-        changes.update({CHUNKS + name: MISSING for name in old - self.names})
+        old = self.sizes
+        self.sizes = {name: old.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
+        if divided is not None:
+            value["padding"] = self._padding(old, may_grow=may_grow)
+        changes[self._path], self._by_piece = value, writer.by_piece
+        changes.update({CHUNKS + name: MISSING for name in old if name not in self.sizes})
 
-    def _divide(self, pieces: Pieces) -> DividedPickle | None:
-        """Returns None if the value is better stored as it is."""
+    def _padding(self, old_sizes: dict[str, int], *, may_grow: bool) -> bytes:
+        """A shorter outline may compress worse, and a full store must still accept the removal of an item. So a write
+        that grows the pickle adds zeros, and any other write gives up as many of them as it needs."""
+        compressed_bytes = sum(size for name, size in self.sizes.items() if name.startswith(COMPRESSED))
+        wanted = min(4 * KEY_COST_BYTES + compressed_bytes // 8, PADDING_BYTES_MAX)
+        growth = sum(self.sizes.values()) - sum(old_sizes.values())
+        growth += KEY_COST_BYTES * max(0, len(self.sizes) - len(old_sizes))
+        self._padding_bytes = wanted if may_grow else max(0, min(wanted, self._padding_bytes - growth))
+        return bytes(self._padding_bytes)
+
+    def _divide(self, pieces: Pieces, *, has_shrunk: bool) -> DividedPickle | None:
+        """Returns None if the value is better stored as it is. A write that shrinks the value does not begin to divide
+        it, because packs may add keys to a full store."""
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
         self._writes_since_search += 1
         is_due = frame_bytes > 2 * self._searched_bytes or self._writes_since_search >= WRITES_BETWEEN_SEARCHES
-        old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
-        has_shrunk = self._size_bytes < old_bytes  # a full store must accept this write, and packs may add keys
         if not self.packs and (frame_bytes <= CHUNK_BYTES or has_shrunk or not is_due):
             return None
         from raft_actors.kv.durable_actors.state.packing import DividedPickle  # noqa: PLC0415 - few actors need it
 
         self._searched_bytes, self._writes_since_search = frame_bytes, 0
         divided = DividedPickle(pieces, self._divided)
-        return divided if len(divided.buffers) > (0 if self.packs else BUFFER_SHARE_MIN * frame_bytes) else None
+        return divided if divided.buffers and (self.packs or divided.is_worthwhile(frame_bytes)) else None
 
 
 def _opened(name: str, data: bytes) -> bytes:

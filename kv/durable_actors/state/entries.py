@@ -8,8 +8,8 @@ No call may scan a table, so a snapshot compares only the entries that code can 
 - those that a call which is still open has used, and the last ones that background work has taken;
 - those to which anything else refers, such as an attribute, a task or a thread.
 
-An entry's path is its table's number and a number of its own, which counts insertions. So the paths give the table's
-order, and a key may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
+An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
+may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from typing import Any, Final
 
 from raft_actors import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.layout import TABLES, Changes
+from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, is_constant, kind_of
 from raft_actors.kv.durable_actors.state.losses import ENTRIES_MAX, LossCheck, warn_of_losses
+from raft_actors.kv.durable_actors.state.pages import BULK_ENTRIES_MIN, EntryKeys
 from raft_actors.kv.durable_actors.state.parts import saved_parts
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.pieces import Pieces, same_bytes
@@ -75,7 +76,7 @@ class TableEntries:
         self.attribute = ""
         """The attribute that holds the table, for error messages."""
         self._codec = codec
-        self._chunks = chunks
+        self._stored = EntryKeys(number, chunks)
         self._saved: dict[Any, _SavedEntry] = {}
         self._next_number = 0
         self._uses = TableUses(dict.fromkeys(table))
@@ -96,12 +97,12 @@ class TableEntries:
         """Those of each entry's references that its last pickle holds as lost, because they were pending."""
         table._uses = self._new_uses
 
-    def load(self, stored: Mapping[int, Pieces]) -> None:
-        """Fills the empty table with the stored entries, by number."""
-        unread = UnreadEntry(self._read)
+    def load(self, values: Mapping[str, Pieces]) -> None:
+        """Fills the empty table from its stored values, by the last part of their paths."""
+        stored, unread = self._stored.read(values), UnreadEntry(self._read)
         for number in sorted(stored):
             key_text, pieces = _split_off_key(stored[number])
-            key = _with_tuples(json.loads(key_text))
+            key = _with_tuples(json.loads(key_text.decode()))
             self._saved[key], self.table._entries[key] = _SavedEntry(number, key_text, pieces), unread
             self._next_number = number + 1
 
@@ -200,17 +201,21 @@ class TableEntries:
         """Adds the changes for the result of `compare`, and for the removed entries."""
         for key in self._uses.removed:
             if (saved := self._saved.pop(key, None)) is not None:
-                self._chunks.remove(self._path(saved), changes)
+                self._stored.remove(saved.number, changes)
             self._keep_references(key, [])
         self._uses.removed.clear()
         for key, references in comparison.references.items():
             self._keep_references(key, references)
+        first_new = self._next_number
+        is_bulk = sum(key not in self._saved for key in comparison.changed) >= BULK_ENTRIES_MIN
         for key, pieces in comparison.changed.items():
             if (saved := self._saved.get(key)) is None:
                 saved = self._saved[key] = _SavedEntry(self._next_number, json.dumps(key).encode(), pieces)
                 self._next_number += 1
             saved.pieces = pieces
-            self._chunks.put(self._path(saved), [saved.key_text + b"\n", *pieces], changes)
+            stored = [saved.key_text + b"\n", *pieces]
+            self._stored.put(saved.number, stored, changes, is_bulk=is_bulk and saved.number >= first_new)
+        self._stored.flush(changes)
 
     def _keep_references(self, key: Any, references: list[SavedReference]) -> None:
         self._references.pop(key, None)
@@ -253,7 +258,7 @@ class TableEntries:
     def _is_shared(self, key: Any) -> bool:
         """Whether something other than the table and the entry's own parts refers to a value that can change."""
         entries = self.table._entries
-        if type(entries.get(key)) is UnreadEntry or is_constant(entries.get(key)):
+        if (kind := type(entries.get(key))) in SCALARS or kind is UnreadEntry or is_constant(entries.get(key)):
             return False
         try:
             return key in self.aliased or self._has_weak_holder(entries[key]) or self._has_strong_holder(key)
@@ -286,12 +291,10 @@ class TableEntries:
     def remove(self, changes: Changes) -> None:
         """Adds the changes that remove all entries. The table is no longer part of the state, but stays usable."""
         for saved in self._saved.values():
-            self._chunks.remove(self._path(saved), changes)
+            self._stored.remove(saved.number, changes)
+        self._stored.flush(changes)
         if self.table._uses is self._new_uses:
             self.table._uses = None
-
-    def _path(self, saved: _SavedEntry) -> str:
-        return f"{TABLES}{self.number:x}/{saved.number:x}"
 
 
 def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:

@@ -29,6 +29,10 @@ PACK_BYTES: Final = 32 * 1024
 """A pack ends with the buffer that reaches this size, or earlier where a stored pack begins."""
 BYTES_LENGTH_MIN: Final = 16
 """Shorter `bytes` stay in the outline. So does a `str` below 256 bytes."""
+BUFFER_SHARE_MIN: Final = 0.1
+"""A pickle is divided if buffers are this share of its frames."""
+BUFFER_DISTANCE_MIN: Final = 40
+"""With fewer bytes of frames for each buffer, as in a list of hashes, the pass costs more than writing everything."""
 _PREFIX_BYTES: Final = 64
 _LENGTH_WIDTHS: Final = {
     pickle.SHORT_BINBYTES: 1,
@@ -100,6 +104,10 @@ class DividedPickle:
         for each, piece in zip(self._divided, pieces, strict=True):  # lets go of the earlier pickle's memory
             start, at = at, at + len(piece) - len(each.outline)
             each.piece, each.buffers = piece, [view[start:at]]
+
+    def is_worthwhile(self, frame_bytes: int) -> bool:
+        count = sum(len(each.lengths) // 2 - 1 for each in self._divided)
+        return len(self.buffers) >= BUFFER_SHARE_MIN * frame_bytes and frame_bytes >= BUFFER_DISTANCE_MIN * count
 
     def outline(self) -> Iterator[tuple[bytes, bool]]:
         """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""

@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.errors import PickleForbidden
 from raft_actors.kv.protocol import pickles, values
 from raft_actors.kv.protocol.encoded import INT64_MAX, INT64_MIN, Encoded, ValueKind
-from raft_actors.kv.protocol.library_types import Rejected
+from raft_actors.kv.protocol.library_types import Rejected, reject_mapped_array
 from raft_actors.kv.protocol.type_rules import reducers_of
 
 _OPAQUE: Final = bytes([ValueKind.OPAQUE])
@@ -74,6 +74,8 @@ class _Writing:
     """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
     in_place: InPlaceReducer | None = None
+    array_class: type | None = None
+    """`numpy.ndarray`, once it is known to have no rule of the user's."""
 
 
 _WRITING: Final[ContextVar[_Writing]] = ContextVar("durable pickler")
@@ -151,8 +153,9 @@ class StateCodec:
             kind = TypeKind.MUTABLE  # a `kv.TypeRule` also decides for a file or a thread
         match kind:
             case TypeKind.ARRAY | TypeKind.DICT_VIEW:
-                # An entry or a result is pickled alone, and would hold a whole array for one row of that array.
-                return NotImplemented if writing.number_of is None else reduce_view(obj)
+                if kind is TypeKind.ARRAY and cls not in writing.pickled.pickler.dispatch_table:
+                    writing.array_class = cls
+                return _reduce_view(obj, writing)
             case TypeKind.PRIMITIVE | TypeKind.THREAD_SIGNAL:
                 return self._reduce_primitive(obj, writing)
             case _ if cls is type(self.actor):
@@ -311,7 +314,24 @@ def _reduce(obj: Any) -> Any:
     writing = _WRITING.get()
     if writing.codec._shared and id(obj) in writing.codec._shared:
         return _shared_object, (id(obj),)
-    return NotImplemented if type(obj) in writing.pickled.classes else writing.codec._reduce_first(obj, writing)
+    if (cls := type(obj)) in writing.pickled.classes:
+        return NotImplemented
+    return _reduce_array(obj, writing) if cls is writing.array_class else writing.codec._reduce_first(obj, writing)
+
+
+def _reduce_array(array: Any, writing: _Writing) -> Any:
+    """A replay buffer has thousands of arrays, and looking up the rules takes longer than pickling a small one."""
+    if array.base is not None and writing.is_state:
+        if (reduction := _reduce_view(array, writing)) is not NotImplemented:
+            return reduction
+        if not pickles.IN_DEFINITION.get():
+            reject_mapped_array(array)
+    return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+
+
+def _reduce_view(view: Any, writing: _Writing) -> Any:
+    """An entry or a result is pickled alone, and would hold a whole array for one row of that array."""
+    return NotImplemented if writing.number_of is None else reduce_view(view)
 
 
 def _shared_object(key: int) -> Any:

@@ -78,4 +78,14 @@ def same_bytes(first: Pieces, second: Pieces | None) -> bool:
     if second is None or first == second:
         return second is not None
     lengths, other_lengths = list(map(len, first)), list(map(len, second))
-    return lengths != other_lengths and sum(lengths) == sum(other_lengths) and b"".join(first) == b"".join(second)
+    if lengths == other_lengths or sum(lengths) != sum(other_lengths):
+        return False
+    others, rest = map(memoryview, second), memoryview(b"")
+    for piece in first:
+        at = 0
+        while at < len(piece):
+            rest = rest or next(others)
+            if not piece.startswith(part := rest[: len(piece) - at], at):
+                return False
+            at, rest = at + len(part), rest[len(part) :]
+    return True

@@ -94,11 +94,11 @@ class ObjectSnapshots:
     # -- loading ------------------------------------------------------------------------------------------------------
 
     def _load_tables(self, values: Mapping[str, Pieces]) -> None:
-        stored = defaultdict[int, dict[int, Pieces]](dict)
+        stored = defaultdict[int, dict[str, Pieces]](dict)
         for path, data in values.items():
             if path.startswith(TABLES):
                 _, table, entry = path.split("/")
-                stored[int(table, 16)][int(entry, 16)] = data
+                stored[int(table, 16)][entry] = data
         for number, entries in stored.items():
             self._stored_table(number).load(entries)
 
@@ -295,7 +295,9 @@ class ObjectSnapshots:
 
     def _note_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
         for name, pieces in pickles.items():
-            if not same_bytes(pieces, self._pickles.get(name)):
+            if pieces == (old := self._pickles.get(name)):
+                pickles[name] = old  # the chunks keep these pieces in memory anyway
+            elif not same_bytes(pieces, old):
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
         for name in self._pickles.keys() - pickles.keys():
             self._chunks.remove(ATTRIBUTES + name, changes)

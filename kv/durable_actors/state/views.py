@@ -24,9 +24,7 @@ def same_memory(value: Any) -> tuple[Any, ...]:
 
 def _stays_a_view(array: Any) -> bool:
     base = array.base
-    if base is None:
-        return False
-    if not (kind_of(base) is TypeKind.ARRAY and array.size and array.flags.writeable and base.flags.forc):
+    if not (type(base) is type(array) and array.size and array.flags.writeable and base.flags.forc):
         return False
     return not (array.dtype.hasobject or base.dtype.hasobject)  # their bytes are addresses
 

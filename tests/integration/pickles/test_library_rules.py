@@ -6,7 +6,7 @@ import copy
 import os
 import signal
 import sys
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterator
 from typing import Any
 
@@ -187,6 +187,25 @@ def test_tensors_that_share_their_storage_still_do_after_a_restart(caplog: pytes
     for value in (1.0, 2.0, 3.0):
         assert Model().fill(value) == ([value] * 2, [value] * 2)
     assert "is incomplete" not in caplog.text
+
+
+@pytest.mark.parametrize("place", ["attribute", "entry"])
+def test_a_commit_writes_the_changed_tensors_and_they_can_still_be_resized(place: str, store: kv.Client) -> None:
+    def step(self: Any) -> Any:
+        replay, weights, first, second = self.kept(place)
+        replay.append(torch.rand(2500))
+        weights[500_000] += 1
+        first.resize_(len(first) + 1).fill_(1)
+        return weights[500_000].item(), first.tolist(), second.tolist()
+
+    replay = deque((torch.rand(2500) for _ in range(200)), maxlen=200)
+    (actor := box()).keep((replay, torch.arange(1e6), torch.zeros(1), torch.zeros(1)), place)
+    for count in (1, 2, 3):
+        before = store.scan(".durable/")
+        assert actor.run(step) == (500_000 + count, [1] * (1 + count), [0])
+        actor = box()
+        assert sum(store.encode(x).size_bytes for k, x in store.scan_iter(".durable/") if before.get(k) != x) < 200_000
+    assert torch.equal(actor.kept(place)[0][0], replay[2])
 
 
 @pytest.mark.usefixtures("store")

@@ -257,6 +257,43 @@ class Buffers:
         return self.raw, self.numbers, self.columns
 
 
+class Experience:
+    """Enough buffers to be packed: tiny, equal and shared ones, views, and a large array that is a table's entry."""
+
+    def __init__(self, table):
+        self.serial, self.last, self.steps, self.saved = 0, np.zeros(600), deque(maxlen=16), table()
+        self.weights = self.saved["weights"] = np.zeros(17_000)
+        self.tail, self.twin = self.weights[-9000::3], np.zeros(17_000)
+        self.add(16)
+
+    def add(self, n):
+        for _ in range(n):
+            self.serial += 1
+            before, self.last = self.last, np.full(600, self.serial // 3, dtype=float)
+            frame = random.Random(self.serial).randbytes(self.serial % 5 * 200)
+            self.steps.append((before, self.last, self.last[:2], np.ones(1), frame))
+
+    def write(self, n):
+        self.last += n
+        self.steps[n][3][0] += 1
+        self.tail[n * 900] += 1
+        return [float(step[2][0] + step[3][0]) for step in self.steps], float(self.weights.sum() - self.twin.sum())
+
+    def drop(self, n):
+        for _ in range(min(4 * n, len(self.steps) - 4)):
+            del self.steps[n]
+
+    def rotate(self, n):
+        self.steps.rotate(n)
+
+    def save(self, key):
+        self.saved[key] = [step[0].copy() for step in self.steps]
+
+    def change_saved(self, key):
+        if arrays := self.saved.get(key):
+            arrays.append(arrays.pop(0) + 1)
+
+
 class WordCounts:
     def __init__(self):
         self.counts, self.nested, self.top = defaultdict(lambda: 10), defaultdict(lambda: defaultdict(list)), Counter()
@@ -567,14 +604,14 @@ class Blobs:
 
 
 class Bulk:
-    """One call changes more entries than one commit of the store can hold."""
+    """One call changes more entries than one commit of the store can hold. They are too large to share keys."""
 
     def __init__(self, table):
         self.rows, self.serial = table(), 0
 
     def fill(self):
         self.serial += 1
-        self.rows.update(dict.fromkeys(range(self.serial, self.serial + 10_500), self.serial))
+        self.rows.update(dict.fromkeys(range(self.serial, self.serial + 10_500), f"{self.serial:300}"))
         return len(self.rows)
 
     def clear(self):

@@ -106,6 +106,7 @@ SUBJECTS: Final = {
         Subject(classes.Trainer),
         Subject(classes.FlatParameters),
         Subject(classes.Buffers),
+        Subject(classes.Experience),
         Subject(classes.WordCounts),
         Subject(classes.Index),
         Subject(classes.Packed),

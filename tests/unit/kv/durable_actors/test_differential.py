@@ -42,8 +42,9 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
     )
     @given(scripts(subject, 6 if subject.is_large else 20), st.sampled_from(("linearizable", "lease")), st.booleans())
     def explained(script: list[Step], consistency: str, shares_snapshots: bool) -> None:
-        # These states are too small to share snapshots by themselves, and a prediction would depend on real time.
         with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(entries, "BULK_ENTRIES_MIN", 1 + len(script) % 2)  # so that small tables have pages too
+            # These states are too small to share snapshots by themselves, and a prediction would depend on real time.
             patch.setattr(sharing, "STATE_BYTES_MIN", 0)
             patch.setattr(sharing.SharingPolicy, "_is_suitable", lambda *_: shares_snapshots)
             check(subject, history_of(subject, script, seen, subject.durable(consistency=consistency)))

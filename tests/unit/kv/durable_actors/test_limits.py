@@ -129,7 +129,7 @@ def test_a_change_that_a_full_store_has_rejected_leaves_no_staged_key(rig: Durab
 
 @pytest.mark.long
 def test_a_full_store_rejects_growth_but_lets_the_actor_restart_read_and_drain(store: kv.Client) -> None:
-    Depot().do(lambda self: (self.blobs.extend(range(5)), self.fill(12_000)))
+    Depot().do(lambda self: (self.blobs.extend(range(5)), self.fill(12_000, bytes(300))))  # too large for pages
     store.set_quota(1)
     depot = Depot()
     with pytest.raises(kv.StoreFull):
