@@ -71,9 +71,9 @@ def test_an_eviction_writes_the_ends_of_a_deque(kind: str, place: str, rig: Dura
 @pytest.mark.parametrize("make", [np.zeros, np.arange])
 def test_large_arrays_are_compared_without_a_copy(make: Any, place: str, rig: DurableRig) -> None:
     box().keep([array(0, 100_000), make(500_000)], place)
-    (actor := box()).run(lambda self: self.kept(place)[1].put(10_000, -1))
-    actor.run(id)  # the fourth snapshot is the last one here that checks for losses
-    actor.run(id)
+    actor = box()
+    for step in range(4):  # the check for losses copies the value at commits 1, 2, 4 and 8
+        actor.run(lambda self, step=step: self.kept(place)[1].put(10_000, -1 - step))
     tracemalloc.start()
     try:
         sent = bytes_sent(rig, actor.run, lambda self: (self.kept(place).reverse(), self.kept(place)[0].put(-9, -1)))
