@@ -78,6 +78,7 @@ nav:
       - operations/buckets.md
       - operations/security.md
       - operations/monitoring.md
+      - operations/durable-actors.md
       - operations/backup.md
       - operations/restore-drill.md
       - operations/upgrade.md

@@ -114,10 +114,10 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
     from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
-    from raft_actors.kv.durable_actors.inspection import DurableState as DurableState
     from raft_actors.kv.durable_actors.inspection import delete_durable as delete_durable
-    from raft_actors.kv.durable_actors.inspection import list_durable as list_durable
     from raft_actors.kv.durable_actors.inspection import read_durable as read_durable
+    from raft_actors.kv.durable_actors.listing import DurableState as DurableState
+    from raft_actors.kv.durable_actors.listing import list_durable as list_durable
     from raft_actors.kv.durable_actors.table import Table as Table
     from raft_actors.kv.errors import Cancelled as Cancelled
     from raft_actors.kv.errors import ClaimLost as ClaimLost

@@ -96,3 +96,10 @@ groups:
         annotations:
           summary: "Another cluster has taken the storage_path of store {{ $labels.group }}, which serves no caller any more."
           action: "raft-kv --name {{ $labels.group }} status names that cluster. Use the store there, and shut this one down."
+      - alert: RaftDurableCrashLoop
+        expr: max by (group) (ray_raft_durable_crash_loops) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: "A durable actor of store {{ $labels.group }} has restarted at least 5 times in 10 minutes."
+          action: "raft-kv --name {{ $labels.group }} doctor names the actor. Look for the cause in the logs of its workers."

@@ -153,3 +153,17 @@ tests:
               summary: "Another cluster has taken the storage_path of store a, which serves no caller any more."
               action: "raft-kv --name a status names that cluster. Use the store there, and shut this one down."
       - {eval_time: 5m, alertname: RaftSuperseded, exp_alerts: []}
+  - name: a durable actor crashes again and again, and then recovers
+    interval: 1m
+    input_series:
+      - {series: 'ray_raft_durable_crash_loops{group="a"}', values: "0 1 1 1 0 0"}
+      - {series: 'ray_raft_durable_crash_loops{group="b"}', values: "0 0 0 0 0 0"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: RaftDurableCrashLoop
+        exp_alerts:
+          - exp_labels: {severity: warning, group: a}
+            exp_annotations:
+              summary: "A durable actor of store a has restarted at least 5 times in 10 minutes."
+              action: "raft-kv --name a doctor names the actor. Look for the cause in the logs of its workers."
+      - {eval_time: 5m, alertname: RaftDurableCrashLoop, exp_alerts: []}

@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import reprlib
 from dataclasses import asdict
-from typing import Final
+from typing import Any, Final
 
 import click
 
 from raft_actors import kv
 from raft_actors.exit_codes import No
+from raft_actors.kv.cli.actor_findings import current_warnings
 from raft_actors.kv.cli.keys import WordsQuestion, pickle_option
 from raft_actors.kv.cli.options import Common, WordsCommand, command_options, say
-from raft_actors.kv.cli.render import document_text, noted
+from raft_actors.kv.cli.render import ago, cell, document_text, noted, rows_text, size_text
+from raft_actors.kv.durable_actors.inspection import read_with_sizes
+from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
+
+COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
+PREVIEW_CHARACTERS_MAX: Final = 60
 
 
 @click.command(cls=WordsCommand)
@@ -21,14 +28,20 @@ def actors(common: Common, prefix: str) -> None:
     """List the durable actors.
 
     A durable actor is a Ray actor that keeps its attributes in the store (`@kv.durable`). Each row shows an actor's
-    key, class and attribute names, whether or not the actor is running. With PREFIX, only actors whose keys start with
-    PREFIX are listed.
+    key and class, whether the actor is running, how often Ray has restarted it, the size of its attributes, how much of
+    the store's quota it uses, and its last commit. With PREFIX, only actors whose keys start with PREFIX are listed.
     """
     with common.store() as store:
         states = kv.list_durable(store, prefix)
-    join = " ".join if common.format == "table" else list
-    rows = [asdict(state) | {"fields": join(state.fields)} for state in states]
-    common.show(rows, ("key", "class_name", "version", "fields"))
+    common.show([_row(state, common.format) for state in states], COLUMNS)
+
+
+def _row(state: kv.DurableState, output: str) -> dict[str, Any]:
+    when = state.last_commit
+    if output != "table":
+        return asdict(state) | {"last_commit": when and when.isoformat()}
+    sizes = {"size": size_text(state.size_bytes), "quota_use": size_text(state.quota_bytes)}
+    return asdict(state) | sizes | {"last_commit": when and ago(when.timestamp())}
 
 
 @click.command(cls=WordsQuestion)
@@ -41,11 +54,14 @@ def actors(common: Common, prefix: str) -> None:
     help="Delete the actor's stored state instead of showing it. If the actor is running, it starts over with its "
     "initial values.",
 )
+@click.option("--values", "shows_values", is_flag=True, help="Print only the saved attributes' whole values, as JSON.")
 @pickle_option
-def actor(common: Common, key: str, deletes: bool, allow_pickle: bool) -> None:
+def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pickle: bool) -> None:
     """Show or delete the stored state of a durable actor.
 
-    KEY is the actor's key, as listed by `raft-kv actors`. The command prints the actor's saved attributes.
+    KEY is the actor's key, as listed by `raft-kv actors`. The command shows the size and the beginning of each saved
+    attribute, largest first, then the attributes that are not saved, and the warnings that the actor has logged. It
+    downloads the state, and does not call the actor.
 
     Exit code: 0 on success, 1 if there is no such actor, 2 after any other error.
     """
@@ -59,10 +75,48 @@ def actor(common: Common, key: str, deletes: bool, allow_pickle: bool) -> None:
             say(f"Deleted the state of durable actor {key!r}.")
             return
         try:
-            fields = kv.read_durable(store, key)
+            text = (
+                document_text(noted(kv.read_durable(store, key)), common.format)
+                if shows_values
+                else _description(store, key, common.format)
+            )
         except kv.NotFound:
             raise missing from None
-    click.echo(document_text(noted(fields), common.format))
+    click.echo(text)
+
+
+def _description(store: kv.Client, key: str, output: str) -> str:
+    """Raises `NotFound`."""
+    if (listed := next(listed_actors(store, key), None)) is None or listed.key != key:
+        raise kv.NotFound(key)
+    values, sizes = read_with_sizes(store, key)
+    sizes = {name: sizes.get(name, 0) for name in sorted(values, key=lambda name: -sizes.get(name, 0))}
+    unsaved = {name: reason for name, reason in listed.notes.unsaved.items() if name not in values}
+    warnings = current_warnings(listed).values()
+    summary = _row(describe_actors(store, [listed])[0], output)
+    if output != "table":
+        details = {"attribute_bytes": sizes, "not_saved": unsaved, "warnings": [each.text for each in warnings]}
+        return document_text(summary | details, output)
+    rows = [
+        {
+            "attribute": name,
+            "size": size_text(size),
+            "value": cell(_Preview().repr(values[name]), PREVIEW_CHARACTERS_MAX),
+        }
+        for name, size in sizes.items()
+    ]
+    rows += [{"attribute": name, "size": "not saved", "value": f"({reason})"} for name, reason in unsaved.items()]
+    tables = rows_text([summary], output, COLUMNS), rows_text(rows, output, ("attribute", "size", "value"))
+    return "\n\n".join([*tables, *(f"Logged {ago(each.time_s)}: {cell(each.text)}" for each in warnings)])
+
+
+class _Preview(reprlib.Repr):
+    """Shows the beginning of a value of any size."""
+
+    def repr1(self, x: Any, level: int) -> str:
+        if isinstance(x, kv.Encoded):
+            return "<pickle>"
+        return super().repr1(x[: self.maxother] if isinstance(x, bytes | bytearray) else x, level)
 
 
 COMMANDS: Final = (actors, actor)

@@ -1,7 +1,7 @@
 """`raft-kv doctor`: runs the checks that an operator would make first when something is wrong.
 
-`examine` checks the nodes' versions and disks, the members, the quota, the archive and Ray's security settings. It
-changes nothing, and returns `Findings`, which main.py prints.
+`examine` checks the nodes' versions and disks, the members, the quota, the archive, the durable actors and Ray's
+security settings. It changes nothing, and returns `Findings`, which main.py prints.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownGroup, UnsupportedEnvironment
+from raft_actors.kv.cli.actor_findings import crash_loops, logged_warnings
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
@@ -58,7 +59,7 @@ ARCHIVE_LAG_S_MAX: Final = 60.0
 CALL_COUNT: Final = 5
 EXAMINE_TIMEOUT_S: Final = 20.0
 STEP_SHARE: Final = 1 / 8
-"""The share of the timeout for each of four steps that only call running actors. The checks of the nodes have to start
+"""The share of the timeout for each of five steps that only call running actors. The checks of the nodes have to start
 processes, and get all the remaining time."""
 STEP_S: Final = STEP_SHARE * EXAMINE_TIMEOUT_S
 SURVEY_SHARE: Final = 2 / 3
@@ -110,6 +111,7 @@ def examine(group: str, timeout_s: float = EXAMINE_TIMEOUT_S) -> Findings:
     if found.runs:
         _examine_members(found, live_nodes(), step_s)
         with_relay = ask(keeper_name(group), "relay_nodes", timeout_s=step_s) or []
+    _examine_durable_actors(found, step_s)
     reports = survey(live_nodes(), found.data_dir, group, SURVEY_SHARE * _left_s(deadline_s))
     _examine_nodes(found, reports, _left_s(deadline_s))
     found.data = [
@@ -157,6 +159,15 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
         return
     found.data_dir = options["data_dir"]
     found.has_placement = bool(options.get("placement"))
+
+
+def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
+    with suppress(UnsupportedEnvironment):  # `_examine_ray` has reported it
+        continuing, ended = crash_loops(found.group)
+        found.problems += continuing
+        found.risks += ended
+    if any(row["role"] == "leader" for row in found.members):
+        found.risks += logged_warnings(found.group, timeout_s)
 
 
 # -- nodes -----------------------------------------------------------------------------------------------------------

@@ -599,6 +599,8 @@ def doctor(common: Common) -> None:
     thing that works but is unsafe. It changes nothing, and the store does not have to be running. The checks end after
     --timeout, 20 seconds by default; whatever has not answered by then is reported as a problem.
 
+    A durable actor in a crash loop is a problem. Each warning that a durable actor has logged is repeated as a risk.
+
     Exit code: 0 if there is no problem, 1 if there is one, 2 if the checks could not be run.
     """
     with common.connected():

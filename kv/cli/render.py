@@ -14,6 +14,7 @@ import json
 import math
 import re
 import struct
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -266,3 +267,20 @@ def cell(value: Any, characters_max: int | None = None) -> str:
     if characters_max is not None and len(text) > characters_max:
         text = text[: characters_max - 3] + "..."
     return text if text.isprintable() else repr(text)[1:-1]
+
+
+def size_text(size_bytes: int) -> str:
+    """Renders a size such as "512 B" or "19.1 MiB"."""
+    for unit, unit_bytes in (("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
+        if size_bytes >= unit_bytes:
+            return f"{size_bytes / unit_bytes:.1f} {unit}"
+    return f"{size_bytes} B"
+
+
+def ago(time_s: float) -> str:
+    """Renders seconds since 1970 as an age, such as "3 min ago". The time may come from a clock that is ahead."""
+    age_s = max(0, int(time.time() - time_s))
+    for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if age_s >= 2 * unit_s:
+            return f"{age_s // unit_s} {unit} ago"
+    return f"{age_s} s ago"

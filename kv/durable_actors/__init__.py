@@ -1,11 +1,12 @@
 """Durable actors: classes whose attributes are committed with each call (docs/internals/adr/0041 and 0053).
 
-This folder runs in the user's actor, and uses only the store's public calls.
+This folder runs in the user's actor, where it uses only the store's public calls.
 
 The files at the top are what users or stored data depend on:
 
 - decorator.py: `durable`, the decorators of methods, `atomic` and `enqueue`. settings.py: their arguments.
-- table.py: `Table`. inspection.py: listing, reading and deleting a state from outside. errors.py: the errors.
+- table.py: `Table`. errors.py: the errors.
+- listing.py: the list of a store's actors. inspection.py: reading and deleting a state from outside.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.
 - probing.py: the hook of `kv.testing.assert_survives_crashes`.
 - measuring.py: the times and sizes of calls and commits. recording.py: their rows in a recorded run.
@@ -15,6 +16,7 @@ Each folder imports only from the folders below it in this list:
 
 - calls: the path of a call, from the method's wrapper to the answer.
 - start: building the object from `__init__` and the stored state.
+- monitoring: what the actor tells its operator: restarts, warnings and metrics.
 - commit: from changed bytes to the store.
 - scheduling: whose code runs when.
 - state: from objects to bytes, and back.

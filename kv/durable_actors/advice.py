@@ -1,11 +1,16 @@
 """`warn_once`, through which every warning about a durable class goes: what is wrong with the class, and the cure.
 
-An event that may recur, such as an outage or a restore, is logged directly instead.
+`log_error` is for work that was lost or has stopped. `raft-kv doctor` repeats both (monitoring/notes.py). Other events,
+such as an outage or a restore, are logged directly.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
+import threading
+import time
+import zlib
 from typing import Final
 
 LOG: Final = logging.getLogger("raft_actors.kv")
@@ -30,6 +35,10 @@ RESUME_A_LOOP: Final = (
 
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
 """The arguments of this process's warnings, by message and subject."""
+LOGGED: Final[dict[str, tuple[float, str, bool]]] = {}
+"""This process's warnings, and its latest error of each kind, as the fields of `layout.LoggedWarning`."""
+HAS_NEWS: Final = threading.Event()
+"""Wakes the thread that stores `LOGGED`."""
 
 
 def warn_once(message: str, subject: str, *details: object) -> None:
@@ -39,3 +48,16 @@ def warn_once(message: str, subject: str, *details: object) -> None:
     arguments = (subject, *details)
     if len(GIVEN) < WARNINGS_MAX and GIVEN.setdefault((message, subject), arguments) is arguments:
         LOG.warning(message, *arguments)
+        _keep(message + subject, message % arguments, is_event=False)
+
+
+def log_error(message: str, *details: object) -> None:
+    """Logs `message % details` as an error. `message` is a constant. Thread-safe."""
+    LOG.error(message, *details)
+    with contextlib.suppress(Exception):  # the `__str__` of a user's exception may raise
+        _keep(message, message % details, is_event=True)
+
+
+def _keep(kind: str, text: str, *, is_event: bool) -> None:
+    LOGGED[f"{zlib.crc32(kind.encode(errors='replace')):08x}"] = time.time(), text, is_event
+    HAS_NEWS.set()

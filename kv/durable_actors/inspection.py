@@ -1,8 +1,7 @@
-"""The state of durable actors from outside: list, read, delete. None of this needs the actor or its class."""
+"""The state of durable actors from outside: read and delete. Neither needs the actor or its class."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
@@ -10,45 +9,12 @@ from raft_actors.errors import NotFound
 from raft_actors.kv import discovery
 from raft_actors.kv.client import Client
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, apply_changes
-from raft_actors.kv.durable_actors.layout import INDEX, KEYS_AT_ONCE, MANIFESTS, ActorKeys, ActorManifest
+from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, ActorKeys, ActorManifest
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
-from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots, read_index
+from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
 from raft_actors.kv.durable_actors.state.unpickling import readable_attributes
 from raft_actors.kv.errors import InvalidArgument
 from raft_actors.kv.protocol.conditions import MISSING, version_of
-
-
-@dataclass(frozen=True, slots=True)
-class DurableState:
-    """Describes the stored state of one durable actor. `read_durable` returns the values of its attributes."""
-
-    key: str
-    """The actor's "namespace/name", its name, the `key` that was passed to `durable`, or ".unnamed/" and its id."""
-    class_name: str
-    """The name of the class that most recently started with this state."""
-    version: int
-    """The version of that class."""
-    fields: tuple[str, ...]
-    """The names of the saved attributes."""
-
-
-def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
-    """Lists the durable actors that have a state in the store, running or not, sorted by key.
-
-    Args:
-        store: A client of the store.
-        prefix: Lists only the actors whose key begins with this prefix.
-    """
-    states = []
-    for name, value in store.scan_iter(MANIFESTS + _checked(prefix)):
-        key, manifest = name.removeprefix(MANIFESTS), ActorManifest.decode(value)
-        states.append(DurableState(key, manifest.class_name, manifest.version, _names(store, ActorKeys(key), manifest)))
-    return states
-
-
-def _names(store: Client, keys: ActorKeys, manifest: ActorManifest) -> tuple[str, ...]:
-    index = store.get(keys.prefix(manifest.fields_generation) + INDEX, None)
-    return tuple(sorted(read_index(index)[0] if isinstance(index, bytes) else manifest.initial))
 
 
 def read_durable(store: Client, key: str) -> dict[str, Any]:
@@ -65,18 +31,26 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     Raises:
         NotFound: The store has no state with this key.
     """
-    keys = ActorKeys(_checked(key))
+    return read_with_sizes(store, key)[0]
+
+
+def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
+    """Like `read_durable`, but also returns the stored bytes of each attribute."""
+    keys = ActorKeys(checked_key(key))
     while (manifest := _read_manifest(store, keys)) is not None:
         if (stored := read_generation(store, keys, manifest)) is not None:
             return _opened(manifest, stored, allow_pickle=store._requests.allow_pickle)
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
 
 
-def _opened(manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool) -> dict[str, Any]:
+def _opened(
+    manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool
+) -> tuple[dict[str, Any], dict[str, int]]:
     snapshots = ObjectSnapshots(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
     attributes = readable_attributes(snapshots, allow_pickle=allow_pickle)
     tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
-    return {name: tables.get(id(value), value) for name, value in attributes.items()}
+    values = {name: tables.get(id(value), value) for name, value in attributes.items()}
+    return values, snapshots.bytes_by_attribute(stored)
 
 
 def read_generation(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:
@@ -112,7 +86,7 @@ def delete_durable(store: Client, key: str) -> bool:
     Returns:
         Whether the store had a state with this key.
     """
-    keys = ActorKeys(_checked(key))
+    keys = ActorKeys(checked_key(key))
     existed = bool(store.commit(then={keys.manifest: MISSING, keys.head: MISSING}).versions[keys.manifest])
     with discovery.connect(store.group, allow_pickle=False) as reader:  # the values' classes need not be here
         while page := [each for each, _ in islice(reader.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
@@ -121,7 +95,7 @@ def delete_durable(store: Client, key: str) -> bool:
     return existed
 
 
-def _checked(key: str) -> str:
+def checked_key(key: str) -> str:
     if not isinstance(key, str):
         raise InvalidArgument(f"the key of a durable actor is a str, not {type(key).__name__}: see kv.list_durable")
     return key

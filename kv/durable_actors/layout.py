@@ -31,6 +31,7 @@ KEYS_AT_ONCE: Final = 2000
 REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 NO_ACTOR: Final = "-" * 32
+SERIALS: Final = 2**32
 
 # A *path* is a key within a generation. These are the paths of the attributes' generation:
 INDEX: Final = "index"
@@ -57,6 +58,7 @@ class ActorKeys:
         self.head: Final = f".durable/heads/{key}"
         self.data: Final = f".durable/data/{quote(key, safe='', errors='surrogatepass')}/"
         """The prefix of all generations. The quoting keeps the keys of actor "a/b" out of the prefix of actor "a"."""
+        self.notes: Final = self.data + "notes"
 
     def prefix(self, generation: str) -> str:
         return f"{self.data}{generation}/"
@@ -75,17 +77,20 @@ class ActorHead(NamedTuple):
     began: int
     """The version of the instance's first write of the head; 0 in that write."""
     serial: int
-    """Counts the instance's writes of the head."""
+    """Counts the instance's writes of the head, modulo `SERIALS`."""
+    committed_s: int = 0
+    """The time of the last commit, in seconds since 1970; 0: unknown. Only listings read it."""
 
     def encode(self) -> str:
-        return f"{self.instance} {self.actor} {self.began:016x} {self.serial:016x}"
+        return f"{self.instance} {self.actor} {self.began:016x} {self.committed_s % SERIALS:08x}{self.serial:08x}"
 
     @staticmethod
     def decode(found: Versioned[Any]) -> ActorHead:
         """Raises `ValueUnreadable`."""
         try:
-            instance, actor, began, serial, *_ = found.value.split(" ")
-            return ActorHead(instance, actor, int(began, 16) or found.version, int(serial, 16))
+            instance, actor, began, last_word, *_ = found.value.split(" ")
+            committed_s, serial = divmod(int(last_word, 16), SERIALS)
+            return ActorHead(instance, actor, int(began, 16) or found.version, serial, committed_s)
         except (AttributeError, TypeError, ValueError):
             raise damaged("head") from None
 
@@ -225,6 +230,41 @@ class CallsRecord(NamedTuple):
                 case _:
                     pass
         raise damaged("records")
+
+
+class LoggedWarning(NamedTuple):
+    """A line of an actor's log."""
+
+    time_s: float
+    """Seconds since 1970."""
+    text: str
+    is_event: bool
+    """True: an error that has happened. False: something that is wrong with the class."""
+
+
+class ActorNotes(NamedTuple):
+    """The value of the notes key: what one Ray actor tells the command line (monitoring/notes.py)."""
+
+    unsaved: dict[str, str]
+    """Why each attribute that is not saved is left out."""
+    warnings: dict[str, LoggedWarning]
+    """By a name that the same warning has in every process."""
+
+    def encode(self, actor: str) -> list[Any]:
+        return [actor, self.unsaved, {name: list(warning) for name, warning in self.warnings.items()}]
+
+    @staticmethod
+    def of_actor(actor: str | None, value: Any) -> ActorNotes:
+        """Returns empty notes if the value is another actor's, missing or damaged: notes must never fail a start."""
+        with contextlib.suppress(TypeError, ValueError, AttributeError):
+            writer, unsaved, stored, *_ = value
+            if writer == actor:
+                warnings = {
+                    name: LoggedWarning(float(time_s), str(text), bool(is_event))
+                    for name, (time_s, text, is_event, *_) in stored.items()
+                }
+                return ActorNotes(dict(unsaved), warnings)
+        return ActorNotes({}, {})
 
 
 def damaged(part: str) -> ValueUnreadable:

@@ -116,6 +116,8 @@ class Opcode(IntEnum):
     CONFIGURE = 76
     FORGET = 77
     NAMES = 78
+    MEASURE = 79
+    """Only a query. It has the fields of a scan, and returns the page's size instead of the page."""
 
 
 class ConditionKind(IntEnum):
@@ -356,6 +358,12 @@ def encode_scan(
         raise InvalidArgument(f"limit={limit!r} must be a whole number from 1 to {SCAN_LIMIT_MAX}: scan page by page")
     after = None if start_after is None else _text("start_after", start_after, limits)
     return _SCAN + pack(_text("prefix", prefix, limits), after, limit)
+
+
+def encode_measure(prefix: str, start_after: str | None, *, limits: Limits) -> bytes:
+    """The size of one page of a scan. Raises `InvalidArgument`."""
+    scan = encode_scan(prefix, start_after=start_after, limit=SCAN_LIMIT_MAX, limits=limits)
+    return bytes((Opcode.MEASURE,)) + scan[1:]
 
 
 def _key(key: str, limits: Limits) -> bytes:

@@ -244,6 +244,10 @@ class Requests:
         query = commands.encode_count(plain(prefix), limits=self.limits)
         return StoreRequest("count", query, results.decode_number, consistency, partial(dict, consistency=consistency))
 
+    def measure_page(self, prefix: str, start_after: str | None) -> StoreRequest[results.PageSize]:
+        query = commands.encode_measure(prefix, start_after, limits=self.limits)
+        return StoreRequest("measure", query, results.decode_page_size, self._chosen(None))
+
     def contains(self, key: str, consistency: Consistency | None) -> StoreRequest[bool]:
         """Request to compare the key's version with 0, so that its value does not travel."""
         ask = self.commit_encoded([(ConditionKind.VERSION_IS, plain(key), 0)], {}, {}, {}, {})

@@ -298,6 +298,23 @@ def decode_quota(result: bytes) -> Quota:
             raise malformed()
 
 
+class PageSize(NamedTuple):
+    """The size of some consecutive keys."""
+
+    value_bytes: int
+    quota_bytes: int
+    last: bytes | None
+    """The key after which the next page begins; None: this is the last page."""
+
+
+def decode_page_size(result: bytes) -> PageSize:
+    match fields_of(result):
+        case [int(value_bytes), int(quota_bytes), None | bytes() as last]:
+            return PageSize(value_bytes, quota_bytes, last)
+        case _:
+            raise malformed()
+
+
 def decode_prefix_deleted(result: bytes) -> PrefixDeleted:
     match fields_of(result):
         case [int(removed_count), int(newest), None | bytes() as last]:

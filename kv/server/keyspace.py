@@ -119,6 +119,15 @@ class Keyspace:
         _, _, expires_ms, body_bytes = read_numbers(record)
         return after - counted_bytes(len(key), body_bytes, expires=expires_ms > 0)
 
+    def measure(self, keys: Iterable[bytes]) -> tuple[int, int]:
+        """Returns the bytes of these existing keys' values, and what the keys count towards the quota."""
+        value_bytes = quota_bytes = 0
+        for key in keys:
+            _, _, expires_ms, body_bytes = read_numbers(self.records[key])
+            value_bytes += body_bytes
+            quota_bytes += counted_bytes(len(key), body_bytes, expires=expires_ms > 0)
+        return value_bytes, quota_bytes
+
     def require_capacity(self, growth_bytes: int) -> None:
         """Raises `StoreFull` if a command with this net effect would grow the state beyond the quota."""
         if growth_bytes > 0 and self.size_bytes + growth_bytes > self.size_bytes_max:

@@ -470,6 +470,13 @@ class KVMachine:
             self._limits.check_key(prefix)
         return results.encode_number(self._keys.count(prefix))
 
+    def _measure(self, query: bytes) -> bytes:
+        prefix, after, limit = commands.decode_scan(query)
+        if prefix >= INTERNAL:
+            raise COMMAND_MALFORMED.of()
+        keys = list(islice(self._keys.walk(prefix, after), limit))
+        return results.encode_fields((*self._keys.measure(keys), keys[-1] if len(keys) == limit else None))
+
     def _compare(self, query: bytes) -> bytes:
         """Evaluates a commit's conditions, and changes nothing."""
         conditions, _, _ = commands.decode_commit(query)
@@ -787,6 +794,7 @@ _DISPATCH: Final[dict[Opcode, tuple[_Handler, _Handler]]] = {
     Opcode.EXPIRING: (KVMachine._expiring, _reject),
     Opcode.DELETE_PREFIX: (KVMachine._delete_prefix, _reject),
     Opcode.COUNT: (_reject, KVMachine._count),
+    Opcode.MEASURE: (_reject, KVMachine._measure),
     Opcode.QUOTA: (KVMachine._set_quota, KVMachine._quota),
     Opcode.GET: (_reject, KVMachine._get),
     Opcode.GET_MANY: (_reject, KVMachine._get_many),

@@ -1,4 +1,4 @@
-"""The dashboard and the alerts in docs/monitoring use only metrics and labels that the keeper exports.
+"""The dashboard and the alerts in docs/monitoring use only metrics and labels that are exported.
 
 tests/integration/libraries/test_metrics.py runs the queries against a real Prometheus.
 """
@@ -13,6 +13,7 @@ import pytest
 import yaml
 
 from raft_actors.cluster.keeper.metrics import METRICS
+from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS
 from tests.support.cluster.metrics import labels_by_name
 
 MONITORING = Path(__file__).resolve().parents[2] / "docs" / "monitoring"
@@ -31,14 +32,15 @@ def expressions() -> list[str]:
 def test_a_query_uses_existing_metrics_and_labels(expression: str) -> None:
     names = re.findall(r"ray_(raft_\w+)", expression)
     assert names
-    labels = set.intersection(*(labels_by_name()[name] for name in names))
+    known = labels_by_name() | {name: {"group", "class_name", *more} for name, (_, more) in ACTOR_METRICS.items()}
+    labels = set.intersection(*(known[name] for name in names))
     asked = re.findall(r"by \(([^)]*)\)", expression) + re.findall(r"(\w+)!?=\"", expression)
     assert {label.strip() for each in asked for label in each.split(",")} <= labels
 
 
 def test_every_metric_is_documented() -> None:
     text = PAGE.read_text()
-    for name in METRICS:
+    for name in (*METRICS, *ACTOR_METRICS):
         assert f"`ray_{name}`" in text, name
 
 

@@ -14,6 +14,7 @@ import logging
 import threading
 from typing import Final
 
+from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
@@ -152,5 +153,5 @@ def _deadly(name: str, *, has_progress: bool) -> DurableActorError:
         f"and {'only its earlier progress is' if has_progress else 'none of its changes are'} saved: remove the cause, "
         "such as a lack of memory, and make a new call"
     )
-    LOG.error("%s", message)
+    log_error("%s", message)
     return Interrupted(message) if has_progress else DurableActorError(message, outcome="not_done")

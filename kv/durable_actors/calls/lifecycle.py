@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from raft_actors import cpython
 from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
+from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -23,6 +24,7 @@ from raft_actors.kv.durable_actors.commit.owner import OUTAGES
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
+from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, own_copy
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
@@ -57,6 +59,8 @@ class ObjectLifecycle:
         self._is_async = construction.is_async
         self._crashes = CrashHistory(host, self._class_name)
         self._builder = ObjectBuilder(construction, settings, host)
+        self._given_key = construction.key
+        self._monitor = ActorMonitor(settings, host, self._class_name, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         self._outage: tuple[float, Exception] | None = None
         """When a build last failed because the store was down, and how."""
@@ -68,6 +72,8 @@ class ObjectLifecycle:
     async def start(self, waiter: CallWaiter) -> None:
         """Builds the first object. Ray would never restart an actor whose constructor has raised, so only the class's
         own failure is raised here, as by the plain class. Any other is left for the calls to meet."""
+        if self._crashes.is_restarted:
+            self._monitor.report_restart(self._given_key)
         await self._crashes.before_start(waiter)
         try:
             await self._build(waiter, waits=True)
@@ -189,6 +195,7 @@ class ObjectLifecycle:
             cleanup.delete_with(self, current.store, current.key)
         self._on_built(self.live.actor)
         watchdog.watch(self.live)
+        self._monitor.follow(self.live)
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
             LOG.warning(
@@ -220,6 +227,6 @@ def _build_later(instance: weakref.ref[ObjectLifecycle], loop: asyncio.AbstractE
             if alive._is_worth_waiting(failure):
                 _build_later(instance, loop)
             else:
-                LOG.error("the background work of %s has stopped: %s", alive._class_name, failure)
+                log_error("the background work of %s has stopped: %s", alive._class_name, failure)
 
     run_later(loop, REBUILD_S, build)

@@ -9,7 +9,6 @@ leaves the queue without a commit, all later ones do too, and the committer is c
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from itertools import islice
 from typing import Final
 
 from raft_actors.errors import OperationError, UnknownGroup
+from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
 from raft_actors.kv.durable_actors.commit.records import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
@@ -28,8 +28,6 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.sharing import SharedSnapshot
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all
 from raft_actors.kv.errors import StoreFull
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 CALLS_AT_ONCE: Final = 1000
 """The most checkpoints that share a commit."""
@@ -73,7 +71,7 @@ class StateCheckpoint:
         Calls that have shared a snapshot get no error. Each runs again alone, which shows the cause."""
         calls = [author for author in self.authors if not author.is_background]
         if len(calls) < len(self.authors):
-            LOG.error("the changes of a durable actor's background work were undone: %s", failure)
+            log_error("the changes of a durable actor's background work were undone: %s", failure)
         for call in calls or filter(None, [self.call]):
             if not call.has_shared:
                 call.failure = failure
@@ -284,6 +282,7 @@ class Committer:
         def write_with(update: RecordsUpdate) -> RecordsUpdate:
             records = {self._records_prefix + path: value for path, value in update.changes.items()}
             began_s = time.monotonic()
+            self.current.committed_s = int(time.time())
             write_atomically(self.current, self._area, changes | records, items)
             if self.current.meter.observers:
                 self.current.meter.committed(

@@ -124,6 +124,11 @@ class LiveObject:
         self.scheduler.cancel_all(self.constructor)
 
     @property
+    def saved_names(self) -> list[str]:
+        """The attributes in the last snapshot. Any thread may ask."""
+        return self._snapshots.names
+
+    @property
     def has_background_work(self) -> bool:
         return self.scheduler.has_tasks or self.has_threads()
 

@@ -26,7 +26,7 @@ from raft_actors.errors import (
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.layout import ActorHead, ActorKeys
+from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys
 from raft_actors.kv.durable_actors.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
@@ -96,7 +96,10 @@ class CurrentInstance:
         self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
         """Leaves pickles unopened: only the call that takes a value opens it."""
         self._encoder = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
-        self._head = ActorHead(os.urandom(8).hex(), host.actor_id, began=0, serial=0)
+        self.instance_id: Final = os.urandom(8).hex()
+        self.committed_s = 0
+        """The time of the last commit, as the next write of the head gives it."""
+        self._head = ActorHead(self.instance_id, host.actor_id, began=0, serial=0)
         """What this instance has sent last."""
         self._written = Versioned("", 0)
         """The head after this instance's last write that was applied."""
@@ -144,7 +147,9 @@ class CurrentInstance:
 
     def _holds_last_write(self, head: ActorHead | None) -> bool:
         last = ActorHead.decode(self._written)
-        return head is not None and head.instance == last.instance and head.serial >= last.serial
+        return (
+            head is not None and head.instance == last.instance and (head.serial - last.serial) % SERIALS < SERIALS // 2
+        )
 
     def note_attempt(self, version: int) -> None:
         """A start has failed in its trial, or has lost its answer. Its further tries must not supersede an actor that
@@ -189,8 +194,8 @@ class CurrentInstance:
         self._head = self._head._replace(began=self._head.began or self._written.version)
 
     def _next_head(self) -> str:
-        instance, actor, began, serial = self._head
-        self._head = ActorHead(instance, actor, began, serial + 1)
+        instance, actor, began, serial, _ = self._head
+        self._head = ActorHead(instance, actor, began, (serial + 1) % SERIALS, self.committed_s)
         return self._head.encode()
 
     def _commit_if(self, conditions: list[Condition], head: str, changes: Mapping[str, Any]) -> None:

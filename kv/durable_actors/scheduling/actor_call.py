@@ -22,7 +22,6 @@ import asyncio
 import contextlib
 import copy
 import io
-import logging
 import pickle
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
@@ -31,7 +30,7 @@ from types import FunctionType
 from typing import Any, Final
 
 from raft_actors.errors import OperationError
-from raft_actors.kv.durable_actors.advice import RESUME, warn_once
+from raft_actors.kv.durable_actors.advice import RESUME, log_error, warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.measuring import RUN, CallMeasurement
@@ -44,8 +43,6 @@ from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
 from raft_actors.kv.errors import Conflict, InvalidArgument
 from raft_actors.kv.protocol import classes, pickles
 from raft_actors.kv.protocol.type_rules import reducers_of
-
-LOG: Final = logging.getLogger("raft_actors.kv")
 
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
@@ -174,7 +171,7 @@ class ActorCall:
 
     def log_final_error(self, error: Exception) -> None:
         if self.is_resumable:  # often nobody waits for the result of a loop
-            LOG.error("%s has ended, and does not resume: %s", self.name, error)
+            log_error("%s has ended, and does not resume: %s", self.name, error)
 
     def next_run(self) -> ActorCall:
         """Returns a new run of this call, for the object that was rebuilt from the store."""

@@ -8,6 +8,7 @@ Each step is safe to repeat, and every write compares the head. So after any fai
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any
@@ -25,6 +26,7 @@ from raft_actors.kv.durable_actors.layout import (
     ActorHead,
     ActorKeys,
     ActorManifest,
+    ActorNotes,
     new_generation,
 )
 from raft_actors.kv.durable_actors.settings import DurableSettings
@@ -57,6 +59,8 @@ class _Admission:
     head_version: int | None
     predecessor: str | None
     """The other Ray actor that the head names."""
+    committed_s: int
+    """The head's time of the last commit, which a start keeps."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +80,12 @@ class Loader:
         manifest = None if found is None else ActorManifest.decode(found.value)
         head = self.current.store.get_versioned(self.current.keys.head)
         owner = None if head is None else ActorHead.decode(head)
+        committed_s = int(time.time()) if owner is None or manifest is None else owner.committed_s
         if owner is not None and owner.actor == self.host.actor_id:
             owner = None
         if owner is not None and not self.current.has_begun:
             self._require_successor(owner, manifest)
-        admission = _Admission(found, manifest, head_version, owner and owner.actor)
+        admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s)
         if manifest is not None:
             self._check(
                 admission, lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key)
@@ -152,6 +157,7 @@ class Loader:
         manifest = replace(manifest, replaced=(*replaced, NO_ACTOR)[:REPLACED_MAX])
         if found is not None and old is not None and manifest.replaced != old.replaced:
             found = replace(found, value=found.value | {"replaced": manifest.replaced})
+        self.current.committed_s = admission.committed_s
         self.current.take(admission.head_version, found)
         return StoredState(manifest, old is not None, admission.predecessor is not None, {}, {})
 
@@ -169,7 +175,7 @@ class Loader:
                 state.attributes[path] = value
             elif generation == manifest.records_generation:
                 state.records[path] = value
-            else:
+            elif key != keys.notes or not any(ActorNotes.of_actor(self.host.actor_id, value)):
                 leftovers.append((key, MISSING))
         for step in in_steps(leftovers):
             self.current.write(step)

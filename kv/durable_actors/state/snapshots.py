@@ -17,11 +17,10 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, CHUNKS, INDEX, TABLES, Changes, damaged
-from raft_actors.kv.durable_actors.measuring import stored_bytes
+from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
 from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
-from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
@@ -120,12 +119,19 @@ class ObjectSnapshots:
         `is_readable`: whether `find` has found a value's classes. Raises whatever the objects' own methods raise."""
         loaded: list[Any] = []
         data = b"".join(piece for pieces in self._pickles.values() for piece in pieces)
+        order = list(self._pickles)
+
+        def table_of(number: int) -> Table[Any, Any]:
+            entries = self._stored_table(number)
+            entries.attribute = entries.attribute or f"{self._class_name}.{order[len(loaded)]}"
+            return entries.table
+
         try:
             self.has_new_fields, _ = self._codec.load(
                 data,
                 len(self._pickles),
                 loaded,
-                lambda number: self._stored_table(number).table,
+                table_of,
                 find=find,
                 in_place=in_place,
             )
@@ -144,18 +150,14 @@ class ObjectSnapshots:
         return list(self._tables.values())
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
-        """Divides the bytes of the last snapshot's changes. A chunk precedes the path that lists it."""
+        """Divides the bytes of the last snapshot's changes, or of the stored keys that were just loaded."""
         tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
-        written, size_bytes = defaultdict[str, int](int), 0
-        for path, value in changes.items():
-            size_bytes += stored_bytes((value,))
-            if path.startswith(CHUNKS):
-                continue
-            if size_bytes and path.startswith(TABLES):
+        written = defaultdict[str, int](int)
+        for path, size_bytes in sizes_by_path(changes).items():
+            if path.startswith(TABLES):
                 written[tables[int(path.split("/")[1], 16)]] += size_bytes
-            elif size_bytes and path != INDEX:
+            elif path != INDEX:
                 written[path.removeprefix(ATTRIBUTES)] += size_bytes
-            size_bytes = 0
         return written
 
     # -- comparing ----------------------------------------------------------------------------------------------------

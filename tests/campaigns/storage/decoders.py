@@ -215,6 +215,7 @@ _EXPIRING: Final = commands.encode_expiring(60_000, _COMMANDS[4])
 _DELETE_PREFIX: Final = commands.encode_delete_prefix("key", b"key 1", 2**40, limits=_LIMITS)
 _QUOTA: Final = commands.encode_quota(2**20)
 _QUERIES: Final = (
+    commands.encode_measure("k", None, limits=_LIMITS),
     commands.encode_count("k", limits=_LIMITS),
     commands.encode_get("k", limits=_LIMITS),
     commands.encode_get_many(["k", "l", "key 3"], limits=_LIMITS),
@@ -609,6 +610,7 @@ _STORE: Final = (
     _result_decoder("number", results.decode_number),
     _result_decoder("removed", results.decode_removed),
     _result_decoder("quota", results.decode_quota),
+    _result_decoder("page size", results.decode_page_size),
     _result_decoder("prefix deleted", results.decode_prefix_deleted),
     _result_decoder("committed", lambda data: results.decode_committed(data, ["k", "l"], ["m"])),
     _result_decoder("point read", transactions.decode_point_read),

@@ -19,8 +19,11 @@ import ray
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
+from raft_actors.kv.cli import doctor
+from raft_actors.kv.cli.actor_findings import crash_loops, logged_warnings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import ray_host
+from raft_actors.network import restarts
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
@@ -239,3 +242,45 @@ def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     assert kv.start(group_name, data_dir=f"{data_dir}-2", take_over=True, **options).began == "restored"
     assert (get(counter.add.remote()), get(counter.pid.remote())) == (9, pid)
     assert get(actor_class.remote().add.remote()) == 10
+
+
+def test_an_operator_sees_an_actor_that_is_busy_or_dead(
+    store: kv.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    @ray.remote(num_cpus=0)
+    @kv.durable(STORE, key="watched")
+    class Watched:
+        def __init__(self) -> None:
+            if not (tmp_path / "died").exists():
+                (tmp_path / "died").touch()
+                os._exit(1)
+
+        def block(self) -> None:
+            threading.Event().wait()
+
+    def status() -> list[tuple[str, int | None]]:
+        return [(each.status, each.restarts) for each in kv.list_durable(store, "watched")]
+
+    def own(sentences: list[str]) -> str:
+        return " ".join(each for each in sentences if "'watched'" in each)
+
+    monkeypatch.setattr(restarts, "LOOP_RESTARTS", 1)
+    factory: Any = Watched
+    actor = factory.options(max_restarts=1).remote()
+    actor.block.remote()
+    eventually(lambda: status() == [("running", 1)] and own(logged_warnings(STORE, PATIENCE_S)))
+    found = doctor.examine(STORE, 4 * PATIENCE_S)
+    assert "is in a crash loop" in own(found.problems)
+    assert "remove max_restarts" in own(found.risks)
+
+    ray.kill(actor)
+    eventually(lambda: status() == [("dead", 1)])
+    assert [bool(own(each)) for each in (*crash_loops(STORE), logged_warnings(STORE, PATIENCE_S))] == [
+        False,
+        True,
+        True,
+    ]
+
+    cured = factory.remote()
+    get(cured.__ray_ready__.remote())
+    assert (status(), own(logged_warnings(STORE, PATIENCE_S))) == ([("running", 0)], "")

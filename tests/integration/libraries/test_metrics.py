@@ -67,11 +67,20 @@ def test_every_query_of_the_board_finds_data(whole_ray: None, tmp_path: Path) ->
     missing = {target["expr"] for panel in board["panels"] for target in panel["targets"]}
     stop = threading.Event()
 
+    @kv.durable("running")
+    class Counter:
+        count = 0
+
+        def add(self) -> None:
+            self.count += 1
+
     def work() -> None:
+        counter: Any = ray.remote(Counter).remote()
         with kv.connect("running", timeout_s=60) as store:
             while not stop.wait(0.05):
                 store.put("a", 1)
                 store.get("a")
+                ray.get(counter.add.remote())
 
     at_work = threading.Thread(target=work)
     at_work.start()

@@ -35,5 +35,10 @@ def labels_by_name() -> dict[str, set[str]]:
     full = answers(0, "leader", stall_ms_max=5, **disk, **archive, **dict.fromkeys(metrics._OF_PEER.values(), 7))
     state = KeeperState(options=options_of(1, archive=ArchiveOptions(storage_path="/a"), open_storage=FileStorage.open))
     return {
-        name: {"group", *labels} for name, labels, _ in (*keeper_samples(state, {"move": 1}, 0.0), *samples([full]))
+        name: {"group", *labels}
+        for name, labels, _ in (
+            *keeper_samples(state, {"move": 1}, 0.0),
+            *metrics.restart_samples([]),
+            *samples([full]),
+        )
     }

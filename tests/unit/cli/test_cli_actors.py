@@ -31,9 +31,13 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
         result = CliRunner().invoke(cli, words)
         return result.exit_code, result.stdout
 
-    assert invoke("actors", "app/")[1].split()[4:] == ["app/tracker", "Tracker", "3", "finished", "tasks"]
+    assert invoke("actors", "app/")[1].split()[8:13] == ["app/tracker", "Tracker", "3", "unknown", "-"]
     assert json.loads(invoke("actors", "--format=json")[1])[0]["fields"] == ["finished", "tasks"]
-    fields = json.loads(invoke("actor", "app/tracker")[1])
+    *_, larger, smaller = map(str.split, invoke("actor", "app/tracker")[1].splitlines())
+    assert (larger[0], larger[-1], smaller) == ("tasks", "<pickle>}", ["finished", "5", "B", "1"])
+    assert json.loads(invoke("actor", "app/tracker", "--format=json")[1])["attribute_bytes"]["finished"] == 5
+    assert invoke("actor", "app/track")[0] == 1
+    fields = json.loads(invoke("actor", "app/tracker", "--values")[1])
     assert (fields["finished"], list(fields["tasks"]["a"])) == (1, ["kv:pickle"])
     assert "Fraction(1, 2)" in invoke("actor", "app/tracker", "--allow-pickle")[1]
     codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]

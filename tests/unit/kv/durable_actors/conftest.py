@@ -20,6 +20,7 @@ from tests.support.kv.watched import WatchedServers
 def forget_warnings() -> None:
     """A process logs each warning once, and many tests use the same class names."""
     advice.GIVEN.clear()
+    advice.LOGGED.clear()
 
 
 @pytest.fixture

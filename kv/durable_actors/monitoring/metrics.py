@@ -1,0 +1,90 @@
+"""The Prometheus metrics that a durable actor exports itself. The keeper exports those of restarts.
+
+A call only adds to plain numbers, and a thread hands their growth to Ray every few seconds. No label holds an actor's
+key or a call's argument, so the program's classes and methods bound the number of label values.
+
+Ray's histograms accept only single observations, so the histogram of commits is a counter with the label `le`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from itertools import accumulate
+from typing import Final
+
+from ray.util.metrics import Counter, Gauge
+
+from raft_actors.kv.durable_actors.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement, CommitMeasurement
+from raft_actors.process import BOUNDS_S, RequestTimes
+
+UNSAVED_AGE: Final = "raft_durable_unsaved_age_seconds"
+ACTOR_METRICS: Final = {
+    "raft_durable_calls_total": ("Calls that have ended.", ("method", "outcome")),
+    "raft_durable_call_seconds_total": ("Time that calls have spent in the actor.", ("method", "phase")),
+    "raft_durable_commits_total": ("Commits that have written something.", ()),
+    "raft_durable_commit_seconds_total": ("Total time of those commits.", ()),
+    "raft_durable_commit_seconds_bucket_total": ("Commits that took at most `le` seconds.", ("le",)),
+    "raft_durable_written_bytes_total": ("Bytes of attributes and results that commits have written.", ()),
+    UNSAVED_AGE: ("Age of the oldest change that a write-behind actor has answered and not yet committed.", ()),
+}
+"""Each metric's description, and its labels after `group` and `class_name`."""
+_PHASES: Final = {WAIT: "wait", RUN: "run", PICKLE: "pickle", COMMIT: "commit"}
+_COUNT: Final = len(_PHASES)
+
+
+class ActorMetrics:
+    """An `ActorObserver` that adds up the measurements since the last export. Thread-safe."""
+
+    def __init__(self, group: str, class_name: str) -> None:
+        self._labels = {"group": group, "class_name": class_name}
+        self._lock = threading.Lock()
+        self._calls: dict[tuple[str, str], list[float]] = {}
+        """By method and outcome: the seconds of each phase, and then the number of calls."""
+        self._commits = RequestTimes()
+        self._written_bytes = 0
+        self._exported: dict[str, Counter | Gauge] = {}
+
+    def call_ended(self, call: CallMeasurement) -> None:
+        key, seconds = (call.method, call.outcome), call.seconds
+        with self._lock:
+            if (sums := self._calls.get(key)) is None:
+                self._calls[key] = [*seconds, 1]
+                return
+            for phase in _PHASES:
+                sums[phase] += seconds[phase]
+            sums[_COUNT] += 1
+
+    def committed(self, commit: CommitMeasurement) -> None:
+        with self._lock:
+            self._commits.add(commit.took_s, 1)
+            self._written_bytes += commit.state_bytes + commit.result_bytes
+
+    def loaded(self, took_s: float, is_first: bool) -> None:
+        """Counts nothing: a process in a crash loop does not live until the next export."""
+
+    def export(self, unsaved_age_s: float) -> None:
+        """Hands the numbers to Ray. Only one thread calls this."""
+        for name, label_values, value in (*self._take_growth(), (UNSAVED_AGE, (), unsaved_age_s)):
+            description, label_names = ACTOR_METRICS[name]
+            tags = self._labels | dict(zip(label_names, label_values, strict=True))
+            if name not in self._exported:
+                self._exported[name] = (Gauge if name == UNSAVED_AGE else Counter)(name, description, tuple(tags))
+            if isinstance(metric := self._exported[name], Gauge):
+                metric.set(value, tags)
+            elif value > 0:
+                metric.inc(value, tags)
+
+    def _take_growth(self) -> Iterator[tuple[str, tuple[str, ...], float]]:
+        with self._lock:
+            calls, commits, written_bytes = self._calls, self._commits, self._written_bytes
+            self._calls, self._commits, self._written_bytes = {}, RequestTimes(), 0
+        for (method, outcome), sums in calls.items():
+            yield "raft_durable_calls_total", (method, outcome), sums[_COUNT]
+            for phase, phase_name in _PHASES.items():
+                yield "raft_durable_call_seconds_total", (method, phase_name), sums[phase]
+        yield "raft_durable_commits_total", (), commits.operations
+        yield "raft_durable_commit_seconds_total", (), commits.seconds
+        yield "raft_durable_written_bytes_total", (), written_bytes
+        for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), accumulate(commits.counts), strict=True):
+            yield "raft_durable_commit_seconds_bucket_total", (bound,), count

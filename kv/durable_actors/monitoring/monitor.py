@@ -1,0 +1,108 @@
+"""Reports the restart of a durable actor, and runs the threads that keep its notes and export its metrics.
+
+The threads end with the actor's process. Each duty has its own thread, so that an outage of the store, in which a write
+of the notes waits, does not freeze the metrics.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.util
+import logging
+import random
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from raft_actors.kv import stand_ins
+from raft_actors.kv.durable_actors import advice
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.hosts.host import Host
+from raft_actors.kv.durable_actors.measuring import ActorMeter
+from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
+from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
+from raft_actors.kv.durable_actors.settings import DurableSettings
+from raft_actors.network.actors import head_timeout
+from raft_actors.network.restarts import add_restart
+
+LOG: Final = logging.getLogger("raft_actors.kv")
+
+PERIOD_S: Final = 5.0
+"""Ray drops a gauge 20 s after its last `set`."""
+NOTES_GAP_S: Final = 0.2
+"""The least time between two writes of the notes."""
+HEAD_TIMEOUT_S: Final = 2.0
+REPEAT_PAUSES_S: Final = (0.1, 1.0, 5.0, 20.0)
+"""The longest pause before each check that no other actor has overwritten the report of a restart."""
+
+
+class ActorMonitor:
+    """Monitors one process of an actor. Does nothing outside Ray, or with a test's store."""
+
+    def __init__(self, settings: DurableSettings, host: Host, class_name: str, meter: ActorMeter) -> None:
+        self._settings = settings
+        self._host = host
+        self._class_name = class_name
+        self._is_on = host.has_own_process and not stand_ins.is_replaced(settings.store)
+        self._live: LiveObject | None = None
+        self._metrics: ActorMetrics | None = None
+        if self._is_on and importlib.util.find_spec("prometheus_client"):  # only `ray[default]` serves metrics
+            self._metrics = ActorMetrics(settings.store, class_name)
+            meter.observers.append(self._metrics)
+            _in_thread("metrics", self._export_metrics)
+
+    def report_restart(self, key: str | None) -> None:
+        """Returns when Ray's head has the report, since `__init__` may kill the process. `key`: None is the default."""
+        if self._is_on:
+            with _logging_errors("report its restart"), head_timeout(HEAD_TIMEOUT_S):
+                actor = self._host.actor_id, key or self._host.default_key(), self._class_name
+                report = partial(add_restart, self._settings.store, *actor, round(time.time(), 3))
+                _in_thread("restart", partial(_repeat, report))
+                report()
+
+    def follow(self, live: LiveObject) -> None:
+        """Takes each new object of the user's class."""
+        if self._is_on:
+            earlier, self._live = self._live, live
+            advice.HAS_NEWS.set()
+            if earlier is None:
+                _in_thread("notes", self._keep_notes)
+
+    def _keep_notes(self) -> None:
+        writer = NotesWriter(self._settings.transient)
+        while self._live is not None:
+            advice.HAS_NEWS.wait(PERIOD_S)
+            advice.HAS_NEWS.clear()
+            with _logging_errors("store its warnings"):
+                if not writer.update(self._live):
+                    continue
+            time.sleep(NOTES_GAP_S)
+
+    def _export_metrics(self) -> None:
+        while self._metrics is not None:
+            time.sleep(PERIOD_S)
+            with _logging_errors("export its metrics"):
+                self._metrics.export(0.0 if self._live is None else self._live.unsaved_age_s)
+
+
+def _repeat(report: Callable[[], None]) -> None:
+    for pause_s in REPEAT_PAUSES_S:
+        time.sleep(random.SystemRandom().uniform(0, pause_s))  # the user may have seeded the global generator
+        with _logging_errors("report its restart"):
+            report()
+
+
+def _in_thread(name: str, job: Callable[[], None]) -> None:
+    with _logging_errors("start a thread"):
+        threading.Thread(target=job, name=f"kv-durable-{name}", daemon=True).start()
+
+
+@contextlib.contextmanager
+def _logging_errors(what: str) -> Iterator[None]:
+    """The usual causes, a store that is full or down and a lost head, already reach the user in other ways."""
+    try:
+        yield
+    except Exception:
+        LOG.debug("a durable actor could not %s", what, exc_info=True)

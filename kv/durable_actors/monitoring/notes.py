@@ -1,0 +1,74 @@
+"""An actor's *notes*: its warnings, and the names of its unsaved attributes, in one key of the store.
+
+`raft-kv doctor` and `raft-kv actor` read the notes, also when the actor is busy or dead. A restart keeps the notes, and
+the start of a new Ray actor deletes them (start/loading.py), so the warnings about a corrected class go away.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Collection
+from itertools import islice
+from typing import Final
+
+from raft_actors.kv.durable_actors import advice
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
+from raft_actors.kv.durable_actors.layout import ActorHead, ActorNotes, LoggedWarning
+from raft_actors.kv.durable_actors.state.attributes import WHOLE, all_attributes
+from raft_actors.kv.protocol.conditions import version_of
+
+WARNINGS_KEPT: Final = 20
+TEXT_CHARACTERS_MAX: Final = 1000
+UNSAVED_KEPT: Final = 200
+
+
+class NotesWriter:
+    """Writes the notes of one process when they have changed. One thread uses it, without the actor's mutex."""
+
+    def __init__(self, transient: Collection[str]) -> None:
+        self._transient = transient
+        self._written: tuple[object, ...] = ()
+
+    def update(self, live: LiveObject) -> bool:
+        """Returns whether there was anything to write. Raises the store's errors, and the next call tries again."""
+        unsaved, logged = self._unsaved(live), advice.LOGGED.copy()
+        present = weakref.ref(live), unsaved, logged  # a new object follows a deletion or a restore of the notes
+        if present == self._written or not (self._written or unsaved or logged):
+            return False
+        warnings = {
+            name: LoggedWarning(time_s, _storable(text), is_event) for name, (time_s, text, is_event) in logged.items()
+        }
+        _write(live.current, unsaved, warnings)
+        self._written = present
+        return True
+
+    def _unsaved(self, live: LiveObject) -> dict[str, str]:
+        saved, reasons = set(live.saved_names), {}
+        has_getstate = type(live.actor).__getstate__ is not object.__getstate__
+        for name in () if WHOLE in saved else sorted(all_attributes(live.actor).keys() - saved):
+            if name in self._transient:
+                reasons[name] = "listed in transient="
+            elif name in live.made_again.names:
+                reasons[name] = "a resource, which __init__ makes again"
+            elif has_getstate:  # otherwise a running call has just created the attribute
+                reasons[name] = "left out by __getstate__"
+        return dict(islice(reasons.items(), UNSAVED_KEPT))
+
+
+def _storable(text: str) -> str:
+    return text[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
+
+
+def _write(current: CurrentInstance, unsaved: dict[str, str], warnings: dict[str, LoggedWarning]) -> None:
+    """Writes nothing if the state is no longer this process's. The head changes with every call, so the write compares
+    the manifest instead, which each start changes. Each deletion begins by removing the head."""
+    store, keys = current.store, current.keys
+    manifest, found = store.get_versioned(keys.manifest), store.get_versioned(keys.head)
+    if manifest is None or found is None or (head := ActorHead.decode(found)).instance != current.instance_id:
+        return
+    stored = ActorNotes.of_actor(head.actor, store.get(keys.notes, None))
+    latest = sorted((stored.warnings | warnings).items(), key=lambda item: item[1].time_s)[-WARNINGS_KEPT:]
+    if (notes := ActorNotes(unsaved, dict(latest))) != stored:
+        conditions = [version_of(keys.manifest) == manifest.version, version_of(keys.head) > 0]
+        store.commit(compare=conditions, then={keys.notes: notes.encode(head.actor)})

@@ -1,0 +1,241 @@
+"""What an operator sees of durable actors: the listing, the notes, crash loops and metrics (ADR 66), without Ray.
+
+A second object of a class plays a restart, or a new actor after `rig.actor` has changed (tests/support/kv/durable.py).
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from collections import Counter, deque
+from datetime import UTC, datetime
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+import ray.util.metrics
+
+from raft_actors import kv
+from raft_actors.cluster.keeper.metrics import restart_samples
+from raft_actors.errors import HeadUnreachable
+from raft_actors.kv.cli import actor_findings
+from raft_actors.kv.cli.actor_findings import crash_loops, logged_warnings
+from raft_actors.kv.durable_actors import advice, listing
+from raft_actors.kv.durable_actors.inspection import read_with_sizes
+from raft_actors.kv.durable_actors.layout import SERIALS, ActorKeys
+from raft_actors.kv.durable_actors.monitoring import notes
+from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
+from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
+from raft_actors.kv.protocol import commands
+from raft_actors.network import ray_internals, restarts
+from tests.support.kv.durable import DurableRig, PlayedHost, after, down, full, live
+from tests.support.kv.waiters import LONG_S
+
+KEYS = ActorKeys("it")
+
+
+@kv.durable(transient=["token"])
+class Shelf:
+    def __init__(self) -> None:
+        self.token, self.local, self.cache, self.count = "secret", threading.local(), 0, 0
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "cache"}
+
+    def set(self, **attributes: Any) -> None:
+        vars(self).update(attributes)
+
+    def fail(self) -> None:
+        raise ValueError
+
+
+def repeated() -> list[str]:
+    return [sentence.partition(" ago: ")[2] for sentence in logged_warnings("default", LONG_S)]
+
+
+class TestTheListing:
+    def test_each_attribute_has_its_bytes_however_they_are_stored(
+        self, store: kv.Client, rig: DurableRig, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        random = np.random.default_rng(0)
+        Shelf().set(
+            arrays=deque(random.random(1250) for _ in range(30)),
+            flat={random.bytes(20).hex(): None for _ in range(12_000)},
+            nested=SimpleNamespace(table=kv.Table({"a": random.bytes(100_000), "b": random.bytes(1000)})),
+            table=kv.Table({"a": random.bytes(20_000)}),
+        )
+        reader = kv.connect(allow_pickle=False)
+        sizes = read_with_sizes(reader, "it")[1]
+        expected = {"arrays": 300_000, "flat": 540_000, "nested": 101_000, "table": 20_000, "count": 5}
+        assert sizes == pytest.approx(expected, rel=0.1)
+
+        monkeypatch.setattr(commands, "SCAN_LIMIT_MAX", 3)
+        assert listing._measure(store, "")[1] == store.quota().state_bytes
+        monkeypatch.setattr(commands, "SCAN_LIMIT_MAX", 10_000)
+        rig.sent.clear()
+        [state] = kv.list_durable(reader)
+        assert state.quota_bytes > state.size_bytes == pytest.approx(sum(sizes.values()), rel=0.01)
+        assert [each.op for each in rig.sent if KEYS.data.encode() in each.data] == [
+            "get_many",
+            "get",
+            *["measure"] * 2,
+        ]
+
+    def test_only_a_committed_change_moves_the_last_commit(self, store: kv.Client, rig: DurableRig) -> None:
+        shelf = Shelf()
+        with mock.patch("time.time", return_value=1e9):
+            shelf.set(count=1)
+        rig.writes.append(full)
+        with pytest.raises(kv.StoreFull):
+            shelf.set(count=2)
+        shelf.set()
+        Shelf().set()
+        assert kv.list_durable(store)[0].last_commit == datetime.fromtimestamp(1e9, UTC)
+
+    def test_the_head_keeps_the_size_that_it_had_in_release_1_0_0(self, store: kv.Client) -> None:
+        stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
+        store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+        [state], old_head = kv.list_durable(store), store.get(KEYS.head)
+        assert (state.class_name, state.last_commit, state.size_bytes > 2000) == ("Released", None, True)
+        assert read_with_sizes(kv.connect(allow_pickle=False), "it")[1].keys() == set(state.fields)
+        kv.delete_durable(store, "it")
+        current = live(shelf := Shelf()).current
+        current._head = current._head._replace(serial=SERIALS - 1)
+        shelf.set(count=1)
+        assert len(store.get(KEYS.head)) == len(old_head)
+
+    @pytest.mark.parametrize(
+        ("answer", "expected"),
+        [
+            (SimpleNamespace(state="RESTARTING", restarts=3), ("restarting", 3)),
+            (None, ("dead", None)),
+            (HeadUnreachable("silent"), ("unknown", None)),
+        ],
+    )
+    def test_the_status_is_rays(self, store: kv.Client, answer: object, expected: object) -> None:
+        with mock.patch.object(PlayedHost, "cluster", "earlier"):
+            Shelf()
+        with mock.patch.object(ray_internals, "actor_row", side_effect=[answer]):
+            state = listing._describe(store, next(listing.listed_actors(store)), listing._ask_ray([f"{1:032x}"]))
+        assert (state.status, state.restarts) == expected
+
+
+class TestNotes:
+    def test_they_say_why_an_attribute_is_not_saved_and_are_written_once(self, store: kv.Client) -> None:
+        writer, shelf = NotesWriter(["token"]), Shelf()
+        assert [writer.update(live(shelf)) for _ in range(2)] == [True, False]
+        assert next(listing.listed_actors(store)).notes.unsaved == {
+            "cache": "left out by __getstate__",
+            "local": "a resource, which __init__ makes again",
+            "token": "listed in transient=",
+        }
+
+    def test_a_restart_keeps_a_warning_and_a_new_actor_drops_it(self, store: kv.Client, rig: DurableRig) -> None:
+        for subject in ("a", "b", "b"):
+            advice.GIVEN.clear()
+            advice.LOGGED.clear()
+            advice.warn_once("%s is slow", subject)
+            NotesWriter(()).update(live(old := Shelf()))
+        assert repeated() == ["a is slow", "b is slow"]
+        rig.actor = 2
+        Shelf()
+        NotesWriter(()).update(live(old))
+        assert (repeated(), KEYS.notes in store) == ([], False)
+
+    @pytest.mark.parametrize("key", [KEYS.head, KEYS.manifest])
+    def test_a_write_that_a_deletion_overtakes_leaves_nothing(
+        self, store: kv.Client, rig: DurableRig, key: str
+    ) -> None:
+        shelf = Shelf()
+        rig.writes.append(after(lambda: store.delete(key)))
+        NotesWriter(()).update(live(shelf))
+        assert (list(rig.writes), KEYS.notes in store) == ([], False)
+
+    def test_a_full_store_allows_a_restart_and_takes_the_notes_later(self, store: kv.Client) -> None:
+        Shelf()
+        store.set_quota(1)
+        writer, shelf = NotesWriter(()), Shelf()
+        shelf.set()
+        for number in range(50):
+            advice.warn_once("%s", f"{number}\udc80" * 1000)
+        with pytest.raises(kv.StoreFull):
+            writer.update(live(shelf))
+        store.set_quota(10**6)
+        writer.update(live(shelf))
+        assert list(map(len, repeated())) == [notes.TEXT_CHARACTERS_MAX] * notes.WARNINGS_KEPT
+
+    def test_an_error_passes_with_time(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+        advice.warn_once("%s is slow", "a")
+        advice.log_error("%s has stopped", "b")
+        NotesWriter(()).update(live(Shelf()))
+        assert repeated() == ["a is slow", "b has stopped"]
+        monkeypatch.setattr(actor_findings, "EVENT_S", 0)
+        assert repeated() == ["a is slow"]
+
+    def test_a_pool_gets_one_sentence(self, rig: DurableRig) -> None:
+        advice.warn_once("%s is slow", "Shelf")
+        for key in "abcde":
+            with mock.patch.object(PlayedHost, "default_key", return_value=key):
+                NotesWriter(()).update(live(Shelf()))
+        [sentence] = logged_warnings("default", LONG_S)
+        assert sentence.startswith("durable actors 'a', 'b', 'c' and 2 more logged")
+        rig.reads.append(down)
+        assert "could not be read" in logged_warnings("default", LONG_S)[0]
+
+    @pytest.mark.parametrize("value", [1, "abc", [f"{1:032x}", {}, {"a": 1}], [f"{1:032x}", {}, 1]])
+    def test_damaged_notes_fail_no_start(self, store: kv.Client, value: object) -> None:
+        store.put(KEYS.notes, value)
+        Shelf().set()
+        assert KEYS.notes not in store
+
+
+def test_a_crash_loop_is_five_recent_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
+    head: dict[str, str] = {}
+    row, now_s = SimpleNamespace(state="RESTARTING"), time.time()
+    monkeypatch.setattr(ray_internals, "read_from_head", head.get)
+    monkeypatch.setattr(ray_internals, "write_to_head", head.__setitem__)
+    monkeypatch.setattr(ray_internals, "actor_row", lambda _: row)
+    monkeypatch.setattr(restarts, "ACTORS_MAX", 2)
+
+    def seen() -> list[float]:
+        """The doctor's problems and risks, and the metrics of restarts and of loops."""
+        return [*map(len, crash_loops("g")), *(value for *_, value in restart_samples(restarts.recent_restarts("g")))]
+
+    for age_s in (700, 450, 360, 270, 180, 180):  # the last report is a repeat
+        restarts.add_restart("g", "1", "it", "Shelf", now_s - age_s)
+    assert seen() == [0, 0, 4, 0]
+    for actor_id in "1234":
+        restarts.add_restart("g", actor_id, "it", "Shelf", now_s)
+    assert seen() == [1, 0, 6, 1]
+    row.state = "DEAD"
+    assert seen() == [0, 1, 6, 0]
+    monkeypatch.setattr(restarts, "WINDOW_S", 400)
+    assert seen() == [0, 0, 5, 0]
+
+
+def test_metrics_count_each_call_and_commit_once(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    totals = Counter[tuple[str, ...]]()
+
+    def record(metric: ray.util.metrics.Metric, value: int, tags: dict[str, str]) -> None:
+        totals[metric.info["name"], *list(tags.values())[2:]] += value
+
+    monkeypatch.setattr(ray.util.metrics.Metric, "_record", record)
+    shelf, metrics = Shelf(), ActorMetrics("default", "Shelf")
+    live(shelf).current.meter.observers.append(metrics)
+    for count in (1, 1, b"x" * 5000):
+        shelf.set(count=count)
+    with pytest.raises(ValueError, match=r"^$"):
+        shelf.fail()
+    assert not totals
+    metrics.export(1.5)
+    metrics.export(0)
+    assert {name for name, *_ in totals} == ACTOR_METRICS.keys()
+    assert totals["raft_durable_calls_total", "set", "returned"] == 3
+    assert totals["raft_durable_calls_total", "fail", "raised"] == 1
+    assert totals["raft_durable_commits_total",] == totals["raft_durable_commit_seconds_bucket_total", "+Inf"] == 2
+    assert 5000 < totals["raft_durable_written_bytes_total",] < 5100
+    assert totals["raft_durable_unsaved_age_seconds",] == 1.5
