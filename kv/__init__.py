@@ -104,6 +104,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.config import Config as Config
     from raft_actors.kv.config import Limits as Limits
     from raft_actors.kv.discovery import connect as connect
+    from raft_actors.kv.durable_actors.confirmation import committed as committed
     from raft_actors.kv.durable_actors.decorator import atomic as atomic
     from raft_actors.kv.durable_actors.decorator import durable as durable
     from raft_actors.kv.durable_actors.decorator import enqueue as enqueue
@@ -112,6 +113,7 @@ if TYPE_CHECKING:
     from raft_actors.kv.durable_actors.decorator import resumable as resumable
     from raft_actors.kv.durable_actors.decorator import stale as stale
     from raft_actors.kv.durable_actors.errors import ActorReplaced as ActorReplaced
+    from raft_actors.kv.durable_actors.errors import ChangesLost as ChangesLost
     from raft_actors.kv.durable_actors.errors import DurableActorError as DurableActorError
     from raft_actors.kv.durable_actors.errors import Interrupted as Interrupted
     from raft_actors.kv.durable_actors.inspection import delete_durable as delete_durable

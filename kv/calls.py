@@ -226,7 +226,7 @@ class Calls(Requester):
 
     def require_thread(self) -> None:
         """Raises `UseAio` if the current thread must not block."""
-        if _in_event_loop() or self.shared.get().is_own_thread:
+        if would_stall_loop() or self.shared.get().is_own_thread:
             raise UseAio(
                 "a blocking call to the store was made in an event loop or in the client's own thread, which must "
                 "not block, and nothing was sent: in a coroutine, await the same method of store.aio, as in `await "
@@ -274,7 +274,7 @@ class Calls(Requester):
             yield key, self.requests.decode_one_of(value)
 
 
-def _in_event_loop() -> bool:
+def would_stall_loop() -> bool:
     """Whether blocking here would stall an event loop. Notebook cells also run in a loop, but may block."""
     if cpython.running_loop() is None:
         return False

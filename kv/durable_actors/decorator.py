@@ -54,6 +54,7 @@ def durable(
     allow_pickle: bool = ...,
     types: Sequence[TypeRule] = ...,
     consistency: ActorConsistency = ...,
+    write_behind_s: float | None = ...,
     keep_calls: int = ...,
     keep_large_calls: int = ...,
     keep_bytes: int = ...,
@@ -70,6 +71,7 @@ def durable(
     allow_pickle: bool = True,
     types: Sequence[TypeRule] = (),
     consistency: ActorConsistency = "linearizable",
+    write_behind_s: float | None = None,
     keep_calls: int = 10_000,
     keep_large_calls: int = 100_000,
     keep_bytes: int = 16 * 1024 * 1024,
@@ -111,6 +113,9 @@ def durable(
         consistency: How a call that changes nothing confirms that no later actor has taken the state. "linearizable"
             takes a round of the store's members. "lease" asks only the leader, and is as correct while the clocks of
             the members run at nearly the same rate; see `kv.connect`. Calls that change something are not affected.
+        write_behind_s: If given, a call answers at once, and is committed about this many seconds later. **A crash then
+            loses the latest answered calls**, while Ray retries the later ones. A caller that must be sure uses
+            `committed`. Calls that use `once` or `enqueue` still wait for their commit.
         keep_calls: The number of recent calls that are remembered, so that a retry does not run them again. This covers
             calls that changed something, and calls of `once` methods.
         keep_large_calls: The number of such calls with a result above 50 KiB that are remembered in addition, at 8
@@ -148,6 +153,7 @@ def durable(
         allow_pickle=allow_pickle,
         types=checked_rules(types),
         consistency=consistency,
+        write_behind_s=write_behind_s,
         keep_calls=keep_calls,
         keep_large_calls=keep_large_calls,
         keep_bytes=keep_bytes,

@@ -36,6 +36,25 @@ class Interrupted(DurableActorError):
     default_outcome: ClassVar[Outcome] = "unknown"
 
 
+class ChangesLost(DurableActorError):
+    """An actor with `write_behind_s` may have lost calls that it had already answered.
+
+    At the end of a `committed` block, any of the block's calls may be lost, and the others are saved. If a call or the
+    entry of a block raises this error, an earlier commit has failed, and that call or block was not run.
+
+    What to do: Read the actor's state, and repeat the calls that are missing.
+    """
+
+    default_outcome: ClassVar[Outcome] = "unknown"
+
+
+def block_not_committed(cause: str) -> ChangesLost:
+    return ChangesLost(
+        "some calls of this kv.committed block may be lost, and others saved: read the actor's state, and repeat what "
+        f"is missing. The cause: {cause}"
+    )
+
+
 # -- not public: cases that only our own code tells apart. A caller catches the base class -----------------------------
 
 

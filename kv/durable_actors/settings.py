@@ -35,6 +35,7 @@ class DurableSettings:
     keep_after_start_s: float
     types: tuple[TypeRule, ...] = ()
     keep_large_calls: int = 100_000
+    write_behind_s: float | None = None
 
     def __post_init__(self) -> None:
         if not isinstance(self.store, str):
@@ -59,6 +60,11 @@ class DurableSettings:
                 raise ConfigError(f"kv.durable: {name}={value!r:.80} must be a whole number above 0")
         if type(value := self.keep_after_start_s) not in (int, float) or not 0 <= value < math.inf:
             raise ConfigError(f"kv.durable: keep_after_start_s={value!r:.80} must be seconds, finite and at least 0")
+        if (value := self.write_behind_s) is not None and (type(value) not in (int, float) or not 0 < value <= 86_400):
+            raise ConfigError(
+                f"kv.durable: write_behind_s={value!r:.80} must be seconds, above 0 and at most a day, or None to "
+                "commit each call before its answer"
+            )
 
 
 def checked_names(transient: Any) -> frozenset[str]:

@@ -1,7 +1,9 @@
 """The path of a durable actor's call, from the method's wrapper to the answer.
 
 - wrappers.py: how a class becomes durable. methods.py: how a method becomes a call.
+- ray_methods.py: the methods of a Ray actor that the user has not written.
 - instance.py: runs one call, waits for its commit, and runs the call again if the commit was undone.
+- answering_early.py: what write-behind adds to that path, and the actor's side of `kv.committed`.
 - lifecycle.py: builds the object for the calls, at the start and after a failed commit.
 - crashes.py: stops a call that keeps killing its process, and slows other crash loops down.
 - nested.py: methods and blocks that run inside a call, or as background work.

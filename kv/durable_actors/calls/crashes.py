@@ -4,6 +4,8 @@ Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and re
 process too. So a retried call is noted before its body begins, and the next process counts a death against it. At three
 deaths the call raises instead. Any other series of crashes only slows down (docs/internals/adr/0057, rules 4 and 5).
 
+With write-behind, the history also says why answered calls were lost, until a caller has been told.
+
 The host keeps the history outside the store, and may lose it. No state depends on it.
 """
 
@@ -15,7 +17,7 @@ import threading
 from typing import Final
 
 from raft_actors.kv.durable_actors.advice import log_error
-from raft_actors.kv.durable_actors.errors import DurableActorError, Interrupted
+from raft_actors.kv.durable_actors.errors import ChangesLost, DurableActorError, Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
@@ -24,6 +26,7 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEATHS_MAX: Final = 3
 COUNTED_CALLS_MAX: Final = 256
+CAUSE_LENGTH_MAX: Final = 2000
 QUICK_RESTARTS: Final = 4
 """So many restarts in a row have no pause."""
 PAUSE_S_MIN: Final = 1.0
@@ -44,6 +47,8 @@ class CrashHistory:
         self._was_planned: bool = found.get("is_planned", False)
         """Whether the previous process has exited on purpose."""
         self._is_planned = False
+        self.loss: str | None = found.get("loss")
+        """Why answered calls could not be committed. None: there were none, or a caller has been told."""
         self._restarts: int = found.get("restarts", 0) + self.is_restarted
         """The length of the present series."""
         suspects = {} if self._was_planned else found.get("suspects", {})
@@ -132,6 +137,29 @@ class CrashHistory:
                 self._restarts = min(self._restarts, QUICK_RESTARTS)
                 self._save()
 
+    def note_loss(self, cause: str) -> None:
+        with self._lock:
+            self.loss = cause[:CAUSE_LENGTH_MAX]
+            self._save()
+
+    def take_loss(self) -> str | None:
+        """Returns the cause of a loss to one caller only."""
+        with self._lock:
+            cause, self.loss = self.loss, None
+            if cause is not None:
+                self._save()
+        return cause
+
+    def raise_loss(self, rejected: str, *, is_in_doubt: bool = False) -> None:
+        """Raises `ChangesLost` if no caller has been told of a loss. `rejected`: what is then not run."""
+        if (cause := self.take_loss()) is not None:
+            raise ChangesLost(
+                f"{self._class_name} could not commit calls that it had already answered, and is back at its saved "
+                f"state, so {rejected} was not run: remove the cause, read the actor's state, and repeat what is "
+                f"missing. The cause: {cause}",
+                outcome="unknown" if is_in_doubt else "not_done",
+            )
+
     def _clear_ended_suspects(self) -> bool:
         """Returns whether there were any."""
         earlier, self._suspects = self._suspects, {call: x for call, x in self._suspects.items() if call.is_open}
@@ -143,6 +171,7 @@ class CrashHistory:
             "is_planned": self._is_planned,
             "suspects": dict(self._suspects.values()),
             "deaths": self._deaths,
+            "loss": self.loss,
         }
         self._host.write_history(json.dumps(history))
 

@@ -20,8 +20,9 @@ from raft_actors.kv.durable_actors.calls.hints import ConcurrencyHint
 from raft_actors.kv.durable_actors.calls.lifecycle import NO_STORE, ObjectLifecycle
 from raft_actors.kv.durable_actors.calls.progress import ObjectDiscarded
 from raft_actors.kv.durable_actors.calls.streams import StreamBody
-from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
+from raft_actors.kv.durable_actors.commit.committer import ANSWER_NOW, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
 from raft_actors.kv.durable_actors.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement
@@ -129,13 +130,11 @@ class DurableInstance(ObjectLifecycle):
             self._builder.meter.call_began(measured, call.id, method.once_by is not None)
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
-            given, spare = spare, spare and copy_arguments(spare, may_pickle=method.is_resumable)
-            if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
-                call.may_share = self._sharing.allows(method, spare)
+            given, spare = spare, self._prepare(live, method, call, spare)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
             if measured is not None:
                 measured.enter(COMMIT)
-            if await self._wait_for_commit(waiter, live, checkpoint):
+            if checkpoint is ANSWER_NOW or await self._wait_for_commit(waiter, live, checkpoint):
                 _note_raised(live, call, ending)
                 self._crashes.note_answer(call)
                 return ending
@@ -155,10 +154,18 @@ class DurableInstance(ObjectLifecycle):
                 measured.enter(WAIT)
                 measured.outcome, measured.checkpoint = "failed", None
 
+    def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
+        """Decides whether the call may share a snapshot. Returns the arguments for another run, if there can be one."""
+        spare = given and copy_arguments(given, may_pickle=method.is_resumable)
+        if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
+            call.may_share = self._sharing.allows(method, spare)
+        return spare
+
     async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
         began_s = time.monotonic()
         try:
             if checkpoint.shared is not None:
+                assert isinstance(live, SharingObject)
                 await live.queue_shared(waiter, checkpoint.shared)
         except _STOPS:  # the call's changes are committed all the same
             run_later(live.scheduler.loop, 0, lambda other: self._wait_for_commit(other, live, checkpoint))
@@ -199,6 +206,8 @@ class DurableInstance(ObjectLifecycle):
                     if call.measured is not None:
                         call.measured.outcome = "replayed"
                     return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
+                if self._crashes.loss is not None and recorded is None and method.name:
+                    self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.may_have_committed_part)
                 _require_runnable(call, arguments)
                 assert arguments is not None
                 if self._counts_deaths and (
@@ -253,6 +262,19 @@ class DurableInstance(ObjectLifecycle):
                 measured.enter(PICKLE)
                 measured.outcome, measured.checkpoint = "returned", live.current.meter.next_checkpoint
         return BodyEnding(result).copy()
+
+    # -- for write-behind (answering_early.py). Without it, every answered call is committed already -------------------
+
+    async def confirm(self, waiter: CallWaiter, object_id: str | None) -> str | None:
+        """Serves `kv.committed`. The entry passes None, and gets the id of the object. The exit passes that id. Raises
+        `ChangesLost`."""
+        return None
+
+    async def commit_answered(self, waiter: CallWaiter) -> None:
+        """Returns when no answered call awaits its snapshot or its commit."""
+
+    def before_exit(self) -> None:
+        """Commits the answered calls, within `timeout_s`. Later calls wait for their commit."""
 
 
 _STOPS: Final = (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit)

@@ -21,6 +21,7 @@ from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES
+from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
@@ -47,6 +48,8 @@ MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committ
 class ObjectLifecycle:
     """Provides an object that matches the store. `DurableInstance` adds the calls. Thread-safe."""
 
+    _object_class: type[LiveObject] = SharingObject
+
     def __init__(
         self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]
     ) -> None:
@@ -54,11 +57,12 @@ class ObjectLifecycle:
         self.live: LiveObject | None = None
         """The latest object, which may be discarded; None: none could be built yet."""
         self._class_name = construction.cls.__name__
+        self._settings = settings
         self._host = host
         self._on_built = on_built
         self._is_async = construction.is_async
         self._crashes = CrashHistory(host, self._class_name)
-        self._builder = ObjectBuilder(construction, settings, host)
+        self._builder = ObjectBuilder(self._object_class, construction, settings, host)
         self._given_key = construction.key
         self._monitor = ActorMonitor(settings, host, self._class_name, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
@@ -186,11 +190,16 @@ class ObjectLifecycle:
         await waiter.wait(Latch(), max(EXIT_AFTER_S, self._crashes.pause_s))
         self._crashes.exit_as_planned()
 
+    def _adopt(self, live: LiveObject) -> None:
+        """From now on, calls run on this object."""
+        self.live = live
+
     async def _build(self, waiter: CallWaiter, *, waits: bool) -> LiveObject:
         old, instance = self.live, weakref.ref(self)
-        self.live = await self._builder.build(
-            waiter, lambda live: _discard(live, instance), self._before_init, waits=waits
+        self._adopt(
+            await self._builder.build(waiter, lambda live: _discard(live, instance), self._before_init, waits=waits)
         )
+        assert self.live is not None
         if old is None and (current := self.live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
         self._on_built(self.live.actor)

@@ -91,6 +91,7 @@ async def _run_once(
         while method.is_async and call_id in live.running_once:  # another task of the same hold
             await live.running_once[call_id].wait()
         if (recorded := live.find(call_id)[0]) is not None:
+            live.require_commit()  # the first run may not be committed yet
             return replay(recorded, live.codec, method.name, arguments)
         _has_changed(live)  # what has changed so far is not this method's doing
         scope, unsent = live.scheduler.scope, live.unsent

@@ -71,11 +71,12 @@ class StreamBody:
         live.snapshot(call)
         if compares := not self._method.is_stale and time.monotonic() >= self._compare_at_s:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
-        checkpoint, reply = live.checkpoint(call, is_stale=not compares), None
+        checkpoint = None if live.may_send_uncommitted(call) else live.checkpoint(call, is_stale=not compares)
+        reply = None
         async with letting_others_run(live, self._waiter, call):
             with call.in_phase(COMMIT):
-                is_committed = await live.committer.wait(self._waiter, checkpoint)
-            if is_committed:
+                may_send = checkpoint is None or await live.committer.wait(self._waiter, checkpoint)
+            if may_send:
                 self._items.sent += 1
                 with call.in_phase(WAIT):
                     reply = await emit(item)

@@ -24,6 +24,7 @@ from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance
 from raft_actors.kv.durable_actors.calls.methods import INSTANCES, WRAPPED, is_async_function, is_generator, wrap
+from raft_actors.kv.durable_actors.calls.ray_methods import add_ray_methods
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import creation, libraries, ray_host
 from raft_actors.kv.durable_actors.hosts.host import Host, LocalHost
@@ -97,7 +98,7 @@ def _adapt_subclass(cls: Any) -> None:
         cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
     if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
         cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
-    ray_internals.wrap_function_calls(cls, lambda method: _committing(method, is_async=_is_async(cls)))
+    add_ray_methods(cls, getattr(cls, SETTINGS), is_async=_is_async(cls))
     if _is_async(cls):
         # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
         methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}
@@ -303,8 +304,17 @@ async def _start(
         with contextlib.suppress(AttributeError, TypeError):  # there is no `__dict__`, or no facade any more
             object.__setattr__(reference(), "__dict__", vars(actor))
 
-    instance = INSTANCES[id(facade)] = DurableInstance(construction, settings, host, share_attributes)
+    instance = INSTANCES[id(facade)] = _instance_class(settings)(construction, settings, host, share_attributes)
     await instance.start(waiter)
+
+
+def _instance_class(settings: DurableSettings) -> type[DurableInstance]:
+    """A crash test turns write-behind off: lost calls would hide every other difference."""
+    if settings.write_behind_s is None or probing.probe is not None:
+        return DurableInstance
+    from raft_actors.kv.durable_actors.calls.answering_early import WriteBehindInstance  # noqa: PLC0415
+
+    return WriteBehindInstance
 
 
 def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
@@ -319,30 +329,3 @@ def _finalizer(function: Callable[[Any], None]) -> Callable[[Any], None]:
 
     setattr(finalize, WRAPPED, None)
     return finalize
-
-
-def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
-    """Wraps `__ray_call__`. Its function may change attributes directly, which are then committed before it returns. It
-    is no call of its own, because a compiled graph sends an endless loop of calls that way."""
-
-    @functools.wraps(ray_call)
-    def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return ray_call(self, *args, **kwargs)
-        finally:
-            run(commit_direct_changes(self, Blocking()))
-
-    @functools.wraps(ray_call)
-    async def call_async(self: Any, /, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return ray_call(self, *args, **kwargs)
-        finally:
-            await commit_direct_changes(self, Suspending())
-
-    return call_async if is_async else call
-
-
-async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
-    instance = instance_of(facade)
-    if instance is not None and instance.live is not None and not instance.live.is_discarded:
-        await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})

@@ -57,6 +57,8 @@ class StateCheckpoint:
     """None: it is in the queue."""
     decided: Latch = field(default_factory=Latch)
     """Opens when the checkpoint has left the queue."""
+    answered_s: float | None = None
+    """With write-behind: when the first of its calls was answered, by the monotonic clock."""
     number: int = 0
     """Counts the checkpoints of this process, so that a recorded call finds its commit."""
     cost: SnapshotCost | None = None
@@ -64,6 +66,11 @@ class StateCheckpoint:
     @property
     def writes(self) -> bool:
         return bool(self.changes or self.items or self.endings)
+
+    @property
+    def is_awaited_read(self) -> bool:
+        """Whether nothing is lost if this checkpoint is not committed."""
+        return not self.writes and self.answered_s is None
 
     def blame(self, failure: Exception) -> None:
         """Gives the error to the calls that have caused it. If only background work has, the waiting call gets it.
@@ -75,6 +82,10 @@ class StateCheckpoint:
         for call in calls or filter(None, [self.call]):
             if not call.has_shared:
                 call.failure = failure
+
+
+ANSWER_NOW: Final = StateCheckpoint()
+"""Stands for the checkpoint of a write-behind call, which does not wait for it."""
 
 
 def _wake(checkpoints: Collection[StateCheckpoint]) -> None:
@@ -98,6 +109,12 @@ class Committer:
         self.is_closed = False
         self.has_head_changed = False
         """Whether that is why it is closed."""
+        self.on_loss: Callable[[Exception], None] = lambda _: None
+        """Called with the cause, before `on_close`, if calls that were answered cannot be committed."""
+        self.answered_s: float | None = None
+        """When the oldest call was answered that is in no checkpoint of the queue."""
+        self._is_store_full = False
+        """Whether the last records went into the reserve, which has room for few calls."""
         self._fields_prefix = current.keys.prefix(manifest.fields_generation)
         self._records_prefix = current.keys.prefix(manifest.records_generation)
         self._area = StagingArea(current.keys, manifest.fields_generation)
@@ -121,6 +138,22 @@ class Committer:
     def is_busy(self) -> bool:
         return bool(self._queue)
 
+    def expects_rejection(self) -> bool:
+        """Whether a full queue or a full store may well reject a commit, and so undo the calls that end now."""
+        return self._is_store_full or (bool(self._queue) and any(each.items for each in self._queue.copy()))
+
+    def unsaved_age_s(self) -> float:
+        """Returns the seconds since the oldest answer that awaits its commit; 0 if there is none."""
+        with self._lock:
+            since_s = self._oldest_answer_s()
+        return 0.0 if since_s is None else time.monotonic() - since_s
+
+    def _oldest_answer_s(self) -> float | None:
+        for checkpoint in self._queue:
+            if checkpoint.answered_s is not None:
+                return checkpoint.answered_s
+        return self.answered_s
+
     # -- for the holder of the mutex ----------------------------------------------------------------------------------
 
     def find(self, call_id: str) -> tuple[RecordedEnding | None, bool]:
@@ -131,13 +164,24 @@ class Committer:
             found = self._remembered.find(call_id)
             return found, found is not None
 
+    def admit_answer(self, age_s_max: float) -> bool:
+        """Returns whether a call may answer before its commit, and if so counts it as part of the next checkpoint."""
+        now_s = time.monotonic()
+        with self._lock:
+            if self.is_closed or now_s - (self._oldest_answer_s() or now_s) > age_s_max:
+                return False
+            if self.answered_s is None:
+                self.answered_s = now_s
+            return True
+
     def add(self, checkpoint: StateCheckpoint, *, is_stale: bool = False) -> None:
         """Puts the checkpoint into the queue, unless its outcome is known already. `is_stale`: it needs no comparison
         of the head."""
         with self._lock:
+            checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
                 checkpoint.is_committed = False
-            elif is_stale and not any(each.writes for each in (checkpoint, *self._queue)):
+            elif is_stale and all(each.is_awaited_read for each in (checkpoint, *self._queue)):
                 checkpoint.is_committed = True
             else:
                 self._queue.append(checkpoint)
@@ -146,10 +190,14 @@ class Committer:
                 if len(self._queue) == self._callers:
                     self._gathered.notify()
 
-    def close(self) -> None:
-        """Accepts no further checkpoint. Those in the queue are still committed."""
+    def close(self, cause: Exception | None = None, *, with_queue: bool = False) -> None:
+        """Accepts no further checkpoint. Those in the queue are still committed, unless `with_queue` says that the
+        caller undoes them. `cause`: None for a crash."""
         with self._lock:
             was_closed, self.is_closed = self.is_closed, True
+            lost_s, self.answered_s = self._oldest_answer_s() if with_queue else self.answered_s, None
+        if lost_s is not None and cause is not None:
+            self.on_loss(cause)
         if not was_closed:
             self._on_close()
 
@@ -186,6 +234,13 @@ class Committer:
         return bool(checkpoint.is_committed)
 
     # -- committing ---------------------------------------------------------------------------------------------------
+
+    def commit_in_background(self) -> None:
+        """Has the queue committed although no call waits for it."""
+        with self._lock:
+            was_committing, self._is_committing = self._is_committing, True
+        if not was_committing:
+            self._hand_over()
 
     def _hand_over(self) -> None:
         """Leaves the checkpoints in the queue, if any, to the background thread."""
@@ -233,17 +288,17 @@ class Committer:
                 checkpoints = checkpoints[: len(checkpoints) // 2]
             if rejection is not None:
                 checkpoints[0].blame(rejection)
-                self._undo_all()
+                self._undo_all(rejection)
             self._gap_s = min(time.monotonic() - began_s, GATHER_GAP_S_MAX)
         except HeadChanged as changed:
             self.has_head_changed = True
-            self._undo_all(in_doubt=checkpoints if changed.is_in_doubt else ())
+            self._undo_all(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
         except (*OUTAGES, UnknownGroup) as outage:
             self._fail_all(outage)
         except BaseException as failure:  # Ctrl-C, or a bug of ours: only another load can find out what was applied
             for checkpoint in checkpoints if isinstance(failure, Exception) else ():
                 checkpoint.blame(failure)  # type: ignore[arg-type]
-            self._undo_all(in_doubt=checkpoints)
+            self._undo_all(failure if isinstance(failure, Exception) else None, in_doubt=checkpoints)
             if not isinstance(failure, Exception):
                 raise
 
@@ -263,6 +318,8 @@ class Committer:
             return rejection
         with self._lock:
             self._remembered.apply(update)
+            if update.endings:
+                self._is_store_full = update.reserve is not None
             self._callers = min(len(self._queue), CALLS_AT_ONCE)
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
@@ -308,7 +365,7 @@ class Committer:
         """Fails every checkpoint in the queue, for a reason that none of them has caused."""
         with self._lock:
             checkpoints = list(self._queue)
-            only_reads = not any(checkpoint.writes for checkpoint in checkpoints)
+            only_reads = all(checkpoint.is_awaited_read for checkpoint in checkpoints)
             for checkpoint in checkpoints:
                 assert checkpoint.call is not None
                 for call in (checkpoint.call, *checkpoint.sharers):
@@ -318,13 +375,13 @@ class Committer:
         if only_reads:
             _wake(checkpoints)
         else:
-            self._undo_all()
+            self._undo_all(failure)
 
-    def _undo_all(self, in_doubt: Collection[StateCheckpoint] = ()) -> None:
+    def _undo_all(self, cause: Exception | None, in_doubt: Collection[StateCheckpoint] = ()) -> None:
         for checkpoint in in_doubt:
             for author in checkpoint.authors:
                 author.is_in_doubt = True
-        self.close()
+        self.close(cause, with_queue=True)
         with self._lock:
             checkpoints = list(self._queue)
             self._queue.clear()

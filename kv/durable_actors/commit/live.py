@@ -6,7 +6,8 @@ snapshot, and hands a *checkpoint* to the committer: all changes since the last 
 author. So no commit holds a change without the record that keeps its call from running twice.
 
 If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store.
-The safety argument is in docs/internals/adr/0053, rules 6 to 10.
+The safety argument is in docs/internals/adr/0053, rules 6 to 10. Two subclasses let several calls share one snapshot:
+shared.py has the default one, and write_behind.py the one whose calls answer before their commit.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheck
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.measuring import SnapshotCost
-from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
@@ -83,8 +83,8 @@ class LiveObject:
         self._deferred: Changes = {}
         self._author: ActorCall | None = None
         """The call whose steps have run since the last snapshot."""
-        self._shared: sharing.SharedSnapshot | None = None
-        """The snapshot that calls have left for later, until `unsent` becomes a checkpoint."""
+        self._ended_authors: Collection[ActorCall] | None = None
+        """The calls that have ended and left their snapshot for later. None: no snapshot is shared."""
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
         self._threads = ActorThreads(self.actor)
@@ -132,6 +132,16 @@ class LiveObject:
     def has_background_work(self) -> bool:
         return self.scheduler.has_tasks or self.has_threads()
 
+    @property
+    def is_costly_to_pickle(self) -> bool:
+        """Whether calls that wait for one commit gain from sharing a snapshot."""
+        return False
+
+    @property
+    def unsaved_age_s(self) -> float:
+        """Seconds since the oldest answer that is not committed; 0 if there is none. Any thread may ask."""
+        return self.committer.unsaved_age_s()
+
     @cached_property
     def has_resources(self) -> bool:
         """Whether the successor of this discarded object needs a new process. The first use walks the attributes."""
@@ -158,8 +168,6 @@ class LiveObject:
 
     def before_step(self, call: ActorCall) -> None:
         """Takes a snapshot if other code has run since the last one, so that each change has its author."""
-        if self._shared is not None:
-            self._join_or_take(self._shared, call)
         if call is not self._author:
             if self._author is not None or self._unscheduled:
                 self.snapshot(call)
@@ -203,7 +211,7 @@ class LiveObject:
             return self.try_snapshot()
         except Exception as failure:  # `__getstate__` may raise anything
             StateCheckpoint(authors=self._authors(), call=waiting).blame(failure)
-            self.committer.close()
+            self.committer.close(failure)
             return False
 
     def try_snapshot(self) -> bool:
@@ -230,10 +238,10 @@ class LiveObject:
             self._deferred = {}
             for author in authors | self._authors():
                 self._note_change(author)
-            if self._author is None and had_threads and not self._only_signals(changes):
+            if had_threads and not (self._author or self._ended_authors) and not self._only_signals(changes):
                 self._warn_of_threads()
-        if self._shared is not None:
-            self._record_sharers(self._shared, authors)
+        if self._ended_authors is not None:
+            self._after_shared_snapshot(authors, has_changes=bool(changes))
         if self.codec.references.met or self._is_poll_due:
             self._save_ready_references()
         return bool(changes)
@@ -283,11 +291,10 @@ class LiveObject:
         return None if self.constructor.is_open else self._author
 
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
-        if not (earlier or self._unscheduled or self._shared):
+        if not (earlier or self._unscheduled or self._ended_authors):
             return set() if self._author is None else {self._author}
         authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
-        if self._shared is not None:
-            authors.update(self._shared.endings)
+        authors.update(self._ended_authors or ())
         return authors if self._author is None else authors | {self._author}
 
     def _note_change(self, author: ActorCall) -> None:
@@ -308,9 +315,15 @@ class LiveObject:
 
     def _note_own_change(self) -> None:
         """Notes a change of the running code that no snapshot shows."""
-        for call in (self.scheduler.call, *self._callers.get(threading.get_ident(), ())):
-            if call.is_open:
-                self._note_change(call)
+        for call in self.require_commit():
+            self._note_change(call)
+
+    def require_commit(self) -> list[ActorCall]:
+        """Makes the calls of the running code wait for their commit even with write-behind, and returns them."""
+        calls = [x for x in (self.scheduler.call, *self._callers.get(threading.get_ident(), ())) if x.is_open]
+        for call in calls:
+            call.needs_commit = True
+        return calls
 
     def _warn_of_threads(self) -> None:
         warn_once(
@@ -341,13 +354,15 @@ class LiveObject:
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
         """Returns the checkpoint after which the ending may leave. `is_recorded`: even if the call changed nothing."""
         call.is_open = False
-        if not is_recorded and self._should_share(call, ending):
-            return self._leave_snapshot(call, ending)
         self.snapshot(call)
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
         return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)  # an item has compared the head
+
+    def may_send_uncommitted(self, stream: ActorCall) -> bool:
+        """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot."""
+        return False
 
     def close_call(self, call: ActorCall) -> None:
         """From now on the call's tasks are background work."""
@@ -365,80 +380,16 @@ class LiveObject:
         for author in checkpoint.authors:
             if author.is_open and not self.is_discarded:
                 author.note_partial_checkpoint()
-        shared, self._shared = self._shared, None
         self.committer.add(checkpoint, is_stale=is_stale)
-        if shared is not None:
-            shared.queued.open()
         return checkpoint
 
-    # -- calls that share a snapshot (docs/internals/adr/0054) --------------------------------------------------------
-
-    @property
-    def is_costly_to_pickle(self) -> bool:
-        return self._snapshots.pickled_bytes >= sharing.STATE_BYTES_MIN
-
-    def _should_share(self, call: ActorCall, ending: BodyEnding) -> bool:
-        if not call.may_share or self._unscheduled or not sharing.is_cheap_to_record(ending):
-            return False
-        if self._shared is not None:
-            return not self._shared.is_due
-        # An open call with a change in the same checkpoint would be blamed for a rejection of the sharers.
-        return self.committer.is_busy and self.unsent.authors <= {call}
-
-    def _leave_snapshot(self, call: ActorCall, ending: BodyEnding) -> StateCheckpoint:
-        """Ends the call without a snapshot. Returns its checkpoint, which `queue_shared` has yet to queue."""
-        shared = self._shared = self._shared or sharing.SharedSnapshot()
-        shared.endings[call] = ending.record(self.codec, call.arguments)
-        if call.id is not None:
-            shared.ids.add(call.id)
-        self.unsent.sharers.append(call)
-        self.unsent.shared = shared
-        return self.unsent
-
-    def _join_or_take(self, shared: sharing.SharedSnapshot, call: ActorCall) -> None:
-        """Lets the call run before the shared snapshot, or else takes that snapshot now. A repeat never joins: it has
-        to find the record of its first run, and must not become an author."""
-        is_repeat = call.id is not None and (call.id in shared.ids or self.find(call.id)[0] is not None)
-        if call.may_share and not is_repeat and not self._unscheduled:
-            call.has_shared = self.unsent.sharers[-1].has_shared = True
-        else:
-            self.take_shared()
-
     def take_shared(self) -> None:
-        """Takes the snapshot that calls have left for later, if any, and queues their checkpoint."""
-        if self._shared is not None:
-            first = self.unsent.sharers[0]
-            self.snapshot(first)
-            self.checkpoint(first)
+        """Takes the snapshot that ended calls have left for later, if any, and queues their checkpoint."""
+        raise NotImplementedError
 
-    def _record_sharers(self, shared: sharing.SharedSnapshot, authors: set[ActorCall]) -> None:
-        """After a snapshot, gives final records to those of its authors that had ended before it."""
-        for call in authors:
-            if call.has_shared:  # even if the bytes are the same: one call may have put what another has popped
-                self._note_change(call)
-        for call, recorded in shared.endings.items():
-            if call.id is not None and call.has_changed:
-                self.unsent.authors.add(call)
-                self.unsent.endings[call.id] = recorded
-        shared.endings.clear()
-
-    async def queue_shared(self, waiter: CallWaiter, shared: sharing.SharedSnapshot) -> None:
-        """Waits for the commit in flight, and returns when the shared snapshot is in the committer's queue."""
-        if not shared.queued.is_open and (drained := self.committer.drained()) is not None:
-            await waiter.wait(drained, sharing.DELAY_S_MAX)
-        shared.is_due = True
-        while not shared.queued.is_open:
-            # A place in the mutex's queue could be behind a long body. Whoever has the mutex takes a due snapshot too.
-            if not self.scheduler.mutex.try_acquire("a shared snapshot"):
-                self.scheduler.mutex.check_holder()
-                await waiter.wait(shared.queued, sharing.DELAY_S_MAX)
-                continue
-            try:
-                if self._shared is shared:
-                    with self.scheduler.as_holder():
-                        self.take_shared()
-            finally:
-                self.scheduler.mutex.release()
+    def _after_shared_snapshot(self, authors: set[ActorCall], *, has_changes: bool) -> None:
+        """Completes the records of the calls that have left this snapshot for later."""
+        raise NotImplementedError
 
     # -- background work ----------------------------------------------------------------------------------------------
 

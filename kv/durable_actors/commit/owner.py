@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from raft_actors.client.records import LAST_OP_ID
@@ -107,6 +107,8 @@ class CurrentInstance:
         """In a recorded run, the operation that carried the changes of the last `write`."""
         self.has_gone_back = False
         """Whether a load has found that the store no longer holds that write."""
+        self.has_unsaved_answers: Callable[[], object] = bool
+        """Whether giving up in an outage would lose calls that write-behind has answered."""
         self._tried_at = 0
         """The argument of the first `note_attempt`; 0: there was none."""
         self._replaced: str | None = None
@@ -211,12 +213,28 @@ class CurrentInstance:
 
         Only a call's answer may rest on the leader's lease. What is loaded or written never depends on clocks."""
         consistency = self._settings.consistency if is_for_a_call else "linearizable"
-        if self.store.get_versioned(self.keys.head, consistency=consistency) != self._written:
+        outage = None
+        while True:
+            try:
+                found = self.store.get_versioned(self.keys.head, consistency=consistency)
+                break
+            except OperationError as failure:
+                outage = self._pause_or_raise(failure, outage)
+        if found != self._written:
             raise HeadChanged
+
+    def _pause_or_raise(self, failure: OperationError, outage: OutageWait | None) -> OutageWait:
+        """Pauses before another attempt if answered calls depend on it. Otherwise raises the failure."""
+        if not (isinstance(failure, ServiceUnavailable) and self.has_unsaved_answers()):
+            raise failure
+        self.require_store()
+        (outage := outage or OutageWait(self._settings.store)).pause(failure)
+        return outage
 
     def write(self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = ()) -> None:
         """Commits the changes and the items, provided that the state is still this instance's. Once they may have been
         sent, it waits through any outage. Raises `HeadChanged`, or an `OperationError` that is definite."""
+        outage = None
         while True:
             head = self._next_head()
             try:
@@ -228,7 +246,8 @@ class CurrentInstance:
             except OperationError as failure:
                 self.last_op_id = LAST_OP_ID.get()
                 if failure.outcome == "not_done":
-                    raise
+                    outage = self._pause_or_raise(failure, outage)
+                    continue
                 if not self._settle(head):
                     continue
             return

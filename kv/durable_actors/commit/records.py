@@ -10,6 +10,7 @@ in which the actor was down does not count.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -30,6 +31,10 @@ RESULT_TTL_S_MIN: Final = 60.0
 RECORD_CALLS_MAX: Final = 200
 FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so a backlog shrinks."""
+EARLY_KEEP_S: Final = 60.0
+EARLY_KEEP_FACTOR: Final = 10
+"""With write-behind, `keep_calls` calls may take only two seconds, and Ray can retry later than that. So up to this
+many times as many calls are kept while they are younger than `EARLY_KEEP_S`."""
 RESERVE_CALLS: Final = 1024
 EMPTY_RESERVE: Final = bytes(RESERVE_CALLS * HASH_BYTES)
 
@@ -65,14 +70,29 @@ class _Records:
         record, _ = self._records.popleft()
         self.call_count -= len(record.endings)
 
-    def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
-        """Yields the oldest records whose time is over, while those that are left have so many calls."""
+    def surplus(self, age_ms: int, keep_calls: int, calls_max: float = math.inf) -> Iterator[CallsRecord]:
+        """Yields the oldest records whose time is over, while those that are left have `keep_calls` calls. Beyond
+        `calls_max` calls, the time does not count."""
         call_count = self.call_count
         for record, until_ms in self._records:
             call_count -= len(record.endings)
-            if age_ms < until_ms or call_count < keep_calls:
+            if (age_ms < until_ms and call_count < calls_max) or call_count < keep_calls:
                 return
             yield record
+
+
+class _Series:
+    """Records that count towards one `keep_calls`."""
+
+    def __init__(self) -> None:
+        self.found = _Records()
+        """The loaded records. Their repeats may still be on their way."""
+        self.own = _Records()
+        """The later ones."""
+
+    def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
+        yield from self.found.surplus(age_ms, keep_calls - self.own.call_count)
+        yield from self.own.surplus(age_ms, keep_calls, EARLY_KEEP_FACTOR * keep_calls)
 
 
 class RememberedCalls:
@@ -101,14 +121,13 @@ class RememberedCalls:
         """A result up to this size is surely not in Ray's object store, although Ray encodes it in another way."""
         self._unlisted = deque(self._reserve, maxlen=settings.keep_large_calls)
         """The hashes of the calls that may be large, and that a full store has kept out of `_large_calls`."""
-        self._found = _Records()
-        """The loaded records. Their repeats may still be on their way."""
-        self._own = _Records()
-        """The later ones."""
+        self._series = [_Series() for _ in range(1 if settings.write_behind_s is None else 2)]
+        """With write-behind, even reads have records. The `once` calls then form a second series, or a few seconds of
+        reads would push their ids out."""
         # The time runs from the first start that found a record, or frequent restarts would keep it for ever.
         next_start_ms = dict(pairwise([*dict.fromkeys(record.start_ms for record in found), self._start_ms]))
         for record in found:
-            self._found.append(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
+            self._queue_of(record).append(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
             self._remember(record)
         used = {path for ending in self._large for path in ending.paths}
         self.repairs: Final[Changes] = {
@@ -130,9 +149,7 @@ class RememberedCalls:
     def prepare(self, endings: Mapping[str, RecordedEnding], now_s: float) -> RecordsUpdate:
         """Returns the update that records these endings, and keeps the records within their bounds."""
         age_ms, keep_calls = self._age_ms(now_s), self._settings.keep_calls
-        surplus = chain(
-            self._found.surplus(age_ms, keep_calls - self._own.call_count), self._own.surplus(age_ms, keep_calls)
-        )
+        surplus = chain(*[series.surplus(age_ms, keep_calls) for series in reversed(self._series)])
         expired = list(islice(surplus, FORGOTTEN_AT_ONCE * (1 + len(endings) // RECORD_CALLS_MAX)))
         still_open = {
             each: replace(self._open[each]) for record in expired for each in record.endings if each in self._open
@@ -141,8 +158,8 @@ class RememberedCalls:
         for record in expired:
             update.changes[record.name] = MISSING
             update.dropped += [ending for ending in record.endings.values() if ending.paths]
-        free_bytes, pending = self._settings.keep_bytes, iter({**still_open, **endings}.items())
-        while batch := dict(islice(pending, RECORD_CALLS_MAX)):
+        free_bytes = self._settings.keep_bytes
+        for batch in self._batches({**still_open, **endings}):
             record = CallsRecord(self._number + 1 + len(update.added), age_ms, self._start_ms, batch)
             free_bytes = self._move_large_results(record, free_bytes, update.changes)
             update.changes[record.name] = record.encode()
@@ -152,6 +169,19 @@ class RememberedCalls:
             update.large_calls = self._large_calls.prepare(hashes)
             update.changes |= update.large_calls
         return update
+
+    def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
+        """Yields the endings of each new record. A record belongs to one series."""
+        once_ids = [each for each, x in endings.items() if x.arguments is not None] if len(self._series) > 1 else []
+        for group in ({each: endings.pop(each) for each in once_ids}, endings) if once_ids else (endings,):
+            pending = iter(group.items())
+            while batch := dict(islice(pending, RECORD_CALLS_MAX)):
+                yield batch
+
+    def _queue_of(self, record: CallsRecord) -> _Records:
+        is_apart = len(self._series) > 1 and any(x.arguments is not None for x in record.endings.values())
+        series = self._series[is_apart]
+        return series.own if record.start_ms == self._start_ms else series.found
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
         """The items of a stream, and a result that could not be encoded, may have any size."""
@@ -181,12 +211,15 @@ class RememberedCalls:
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
         """Drops the oldest results until the others fit into `free_bytes`."""
         size_bytes = self._large_bytes - sum(self._large[ending] for ending in update.dropped)
-        for ending, result_bytes in self._large.items():
+        expired, candidates = set(update.dropped), iter(self._large)
+        if size_bytes > free_bytes and len(self._series) > 1:  # the results of `once` calls go last
+            candidates = iter(sorted(candidates, key=lambda ending: ending.arguments is not None))
+        for ending in candidates:
             if size_bytes <= free_bytes:
                 break
-            if ending not in update.dropped:
+            if ending not in expired:
                 update.dropped.append(ending)
-                size_bytes -= result_bytes
+                size_bytes -= self._large[ending]
         update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
 
     def prepare_in_reserve(self, endings: Mapping[str, RecordedEnding]) -> RecordsUpdate | None:
@@ -211,13 +244,14 @@ class RememberedCalls:
             self._large_bytes -= self._large.pop(ending)
             ending.data, ending.paths = None, ()
         for record in update.expired:
-            (self._own if record.start_ms == self._start_ms else self._found).drop_oldest()
+            self._queue_of(record).drop_oldest()
             for call_id, ending in record.endings.items():
                 if self._endings.get(call_id) is ending:
                     del self._endings[call_id]
         for record in update.added:
             self._number = record.number
-            self._own.append(record, 0)
+            until_ms = 0 if self._settings.write_behind_s is None else record.age_ms + 1000 * EARLY_KEEP_S
+            self._queue_of(record).append(record, until_ms)
             self._remember(record)
         if update.reserve is not None:
             self._reserve = update.reserve

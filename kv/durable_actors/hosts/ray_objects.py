@@ -9,7 +9,7 @@ from functools import lru_cache
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import ray
-from ray.exceptions import ActorDiedError, GetTimeoutError, RayError, RayTaskError
+from ray.exceptions import ActorDiedError, AsyncioActorExit, GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.kv.durable_actors.errors import DurableActorError
 from raft_actors.network import ray_internals
@@ -21,6 +21,8 @@ REGISTRATION_S: Final = 10.0
 ReferenceOutcome: TypeAlias = tuple[Literal["value", "raised", "lost"], Any]
 """What `ray.get` gives: a value; a task's exception and Ray's text for it; or the reason why nothing was saved. Ray's
 own errors, such as `ActorDiedError`, count as values, because `ray.get` raises any value of those classes."""
+ACTOR_EXITS: Final = (SystemExit, AsyncioActorExit)
+"""What `ray.actor.exit_actor` raises in a sync and in an async actor."""
 
 
 def cluster_name() -> str | None:

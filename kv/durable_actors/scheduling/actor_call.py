@@ -111,6 +111,8 @@ class ActorCall:
     """Whether one snapshot may cover both this call and others (sharing.py). Never true for a rerun."""
     has_shared: bool = False
     """Whether no snapshot divides the call's changes from those of another call."""
+    needs_commit: bool = False
+    """Whether the call has used `kv.enqueue` or a nested `once` method, so that write-behind does not apply."""
     is_rerun: bool = False
     had_committed_part: bool = False
     """Whether a commit has held a part of an earlier run."""

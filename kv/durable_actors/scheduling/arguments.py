@@ -50,12 +50,16 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
     return call_id, fingerprint(list(bound.arguments.values()))
 
 
+def are_scalars(arguments: Arguments) -> bool:
+    args, kwargs = arguments
+    return SCALARS.issuperset(map(type, (*args, *kwargs.values())))
+
+
 def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Arguments | None:
     """Returns a copy that the body cannot change; None if an argument may change and is no plain container. Such an
     object may be large, or mean something else as a copy. `may_pickle`: for a resumable method, which expects to start
     again with copies, as in Ray's retry."""
-    args, kwargs = arguments
-    if SCALARS.issuperset(map(type, (*args, *kwargs.values()))):
+    if are_scalars(arguments):
         return arguments
     try:
         copied: Arguments = _copy_containers(arguments, {})

@@ -6,7 +6,7 @@ A snapshot of 2,000 dataclasses takes longer than all the rest of a call. But a 
 flight has to wait for the next commit anyway. So such a call leaves its snapshot for later, and one snapshot serves all
 calls that have ended by then.
 
-The rules here only decide where sharing pays. Safety does not depend on them (live.py).
+The rules here only decide where sharing pays. Safety does not depend on them (commit/shared.py).
 """
 
 from __future__ import annotations

@@ -81,7 +81,10 @@ class ClassFailed(Exception):
 class ObjectBuilder:
     """Builds the objects of one instance, one at a time."""
 
-    def __init__(self, construction: Construction, settings: DurableSettings, host: Host) -> None:
+    def __init__(
+        self, object_class: type[LiveObject], construction: Construction, settings: DurableSettings, host: Host
+    ) -> None:
+        self._object_class = object_class
         self._construction = construction
         self._class_name = construction.cls.__name__
         self._settings = settings
@@ -110,7 +113,7 @@ class ObjectBuilder:
             await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
             await before_init(waiter)
             assert self.current is not None
-            live = LiveObject(
+            live = self._object_class(
                 self._construction.cls, self._settings, self.current, is_async=self._construction.is_async
             )
             with live.scheduler.scoped(Scope(live.constructor)):

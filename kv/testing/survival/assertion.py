@@ -45,6 +45,7 @@ def assert_survives_crashes(
 
     The scenario runs on the plain class, then on the durable class, and then once for each crash point: before and
     after each commit, and at the end of each call that commits nothing. Ray restarts the actor in a new process.
+    A class with `write_behind_s` is tested with write-behind off.
 
     Each run is a Ray job with its own process and namespace, in which every store name means an empty test store. The
     function uses the Ray cluster that this process is connected to, or else starts a local one. It removes the store
@@ -101,6 +102,11 @@ def assert_survives_crashes(
     options = {name: value for name, value in given.items() if name not in ("namespace", "lifetime")}
     case = _pickled(CrashTestCase(cls=cls, scenario=scenario, args=args, kwargs=kwargs or {}, options=options))
     on_progress = on_progress or partial(print, file=sys.stderr, flush=True)
+    if getattr(cls, SETTINGS).write_behind_s is not None:
+        on_progress(
+            f"{cls.__name__}: write-behind is off in this test. With it, a crash also loses the latest answered calls, "
+            "unless a kv.committed block has covered them"
+        )
     on_progress(f"{cls.__name__}: starting a store for the test")
     with scenario_runner(config) as runner:
         test = CrashTest(cls, partial(runner.run, case, *limits_s), on_progress, allow_interrupted=allow_interrupted)

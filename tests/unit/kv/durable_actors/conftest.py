@@ -10,9 +10,9 @@ from raft_actors import kv
 from raft_actors.kv import stand_ins
 from raft_actors.kv.calls import Calls
 from raft_actors.kv.durable_actors import advice
-from raft_actors.kv.durable_actors.calls import wrappers
+from raft_actors.kv.durable_actors.calls import crashes, lifecycle, wrappers
 from raft_actors.kv.protocol import type_rules
-from tests.support.kv.durable import DurableRig
+from tests.support.kv.durable import DurableRig, PlayedHost
 from tests.support.kv.watched import WatchedServers
 
 
@@ -33,6 +33,20 @@ def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Du
     for sender in rig.senders:
         sender.close()
     servers.pass_time()
+
+
+@pytest.fixture
+def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each object has its own process and a crash history, and every call after a restart is a retry."""
+    history: list[str | None] = [None]
+    monkeypatch.setattr(PlayedHost, "has_own_process", True)
+    monkeypatch.setattr(PlayedHost, "is_retry", PlayedHost.is_restarted)
+    monkeypatch.setattr(PlayedHost, "read_history", lambda _: history[-1])
+    monkeypatch.setattr(PlayedHost, "write_history", history.append)
+    monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
+    monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
+    monkeypatch.setattr(crashes.CrashHistory, "after_start", lambda _: None)  # its timer would outlast the test
+    monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)
 
 
 @pytest.fixture

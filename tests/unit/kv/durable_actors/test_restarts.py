@@ -28,20 +28,6 @@ from tests.support.kv.durable import DurableRig, Exited, PlayedHost, call, die, 
 from tests.support.kv.waiters import until
 
 
-@pytest.fixture
-def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each object has its own process and a crash history, and every call after a restart is a retry."""
-    history: list[str | None] = [None]
-    monkeypatch.setattr(PlayedHost, "has_own_process", True)
-    monkeypatch.setattr(PlayedHost, "is_retry", PlayedHost.is_restarted)
-    monkeypatch.setattr(PlayedHost, "read_history", lambda _: history[-1])
-    monkeypatch.setattr(PlayedHost, "write_history", history.append)
-    monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
-    monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
-    monkeypatch.setattr(crashes.CrashHistory, "after_start", lambda _: None)  # its timer would outlast the test
-    monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)
-
-
 @kv.durable
 class Worker:
     def __init__(self, *, dies: bool = False, has_resource: bool = False) -> None:

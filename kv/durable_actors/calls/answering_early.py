@@ -1,0 +1,108 @@
+"""What write-behind adds to the path of a call (instance.py), and the actor's side of `kv.committed`.
+
+Here calls wait if too much is unsaved, a loss is noted for the next caller, and the process commits before it exits
+(docs/internals/adr/0062, rules 6 to 9). commit/write_behind.py decides which calls answer early, and commits them.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from functools import partial
+from typing import Final
+
+from raft_actors.client.timeouts import finite_s
+from raft_actors.errors import Timeout
+from raft_actors.kv.calls import run
+from raft_actors.kv.durable_actors.advice import log_error
+from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
+from raft_actors.kv.durable_actors.calls.instance import DurableInstance
+from raft_actors.kv.durable_actors.commit.live import LiveObject
+from raft_actors.kv.durable_actors.commit.owner import HeadChanged
+from raft_actors.kv.durable_actors.commit.write_behind import WriteBehindObject
+from raft_actors.kv.durable_actors.errors import block_not_committed
+from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, are_scalars
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
+from raft_actors.kv.durable_actors.settings import Method
+
+
+CAUTION_S: Final = 10.0
+"""Seconds for which calls wait for their commit after a failed one. A call that repeats the cause then gets the error
+itself, and takes no answered call with it."""
+
+
+class WriteBehindInstance(DurableInstance):
+    """The instance of a class with `write_behind_s`."""
+
+    live: WriteBehindObject | None
+    _object_class = WriteBehindObject
+
+    def _adopt(self, live: LiveObject) -> None:
+        live.committer.on_loss = partial(_note_loss, self._crashes, self._class_name)
+        live.current.has_unsaved_answers = live.committer.unsaved_age_s
+        assert isinstance(live, WriteBehindObject)
+        if self.live is not None or self._crashes.loss is not None:
+            live.pause_until_s = time.monotonic() + CAUTION_S
+        super()._adopt(live)
+
+    def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
+        assert isinstance(live, WriteBehindObject)
+        if call.is_rerun or not live.may_share(method):
+            return super()._prepare(live, method, call, given)
+        call.may_share = True
+        # Such a call hardly ever runs again, and a copy of its arguments can cost more than the call.
+        return given if given and are_scalars(given) else None
+
+    async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
+        """Also waits while the oldest unsaved answer is too old. Raises `Timeout`."""
+        if (live := self.live) is not None and live.committer.is_busy and live.unsaved_age_s > live.age_s_max:
+            await self._wait_for_store(waiter, live, call)
+        return await super().ready(waiter, call)
+
+    async def _wait_for_store(self, waiter: CallWaiter, live: WriteBehindObject, call: ActorCall) -> None:
+        until_s = time.monotonic() + self._settings.timeout_s
+        while live.unsaved_age_s > live.age_s_max and (drained := live.committer.drained()) is not None:
+            if (left_s := until_s - time.monotonic()) <= 0:
+                is_repeat = call.may_have_committed_part or (call.id is not None and live.find(call.id)[0] is not None)
+                raise Timeout(
+                    f"{call.name} was not run, because the store {self._settings.store!r} has not committed the "
+                    f"actor's earlier calls for {live.unsaved_age_s:.0f} s. The actor keeps trying to commit them: "
+                    "check the store with `raft-kv status`, and call again",
+                    outcome="unknown" if is_repeat else "not_done",
+                )
+            await waiter.wait(drained, finite_s(left_s))
+
+    async def confirm(self, waiter: CallWaiter, object_id: str | None) -> str | None:
+        if object_id is None:
+            ready = await super().ready(waiter, ActorCall("kv.committed"))
+            assert isinstance(ready, WriteBehindObject)
+            self._crashes.raise_loss("the kv.committed block")
+            return ready.id
+        if (live := self.live) is None or live.id != object_id or not await live.commit_answered(waiter, compares=True):
+            cause = self._crashes.take_loss() or "the actor has restarted, or has loaded its state again"
+            raise block_not_committed(cause)
+        return object_id
+
+    async def commit_answered(self, waiter: CallWaiter) -> None:
+        if self.live is not None:
+            await self.live.commit_answered(waiter)
+
+    def before_exit(self) -> None:
+        if (live := self.live) is None:
+            return
+        live.pause_until_s = math.inf
+        # A commit waits through any outage, and an exit must not.
+        thread = threading.Thread(target=run, args=[live.commit_answered(Blocking())], daemon=True)
+        thread.start()
+        thread.join(finite_s(self._settings.timeout_s))
+        if thread.is_alive():
+            log_error("%s exits before its latest calls are committed, so they may be lost", self._class_name)
+
+
+def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception) -> None:
+    is_replaced = isinstance(failure, HeadChanged)
+    cause = "the state was restored, deleted or taken over" if is_replaced else f"{type(failure).__name__}: {failure}"
+    log_error("%s may have lost calls that it had answered before their commit: %s", class_name, cause)
+    crashes.note_loss(cause)
