@@ -16,6 +16,7 @@ from raft_actors.serve import AdapterConfig
 
 UNLIMITED_BY_DEFAULT = re.compile(
     r"(Async)?(Client\.(lock|semaphore|barrier)|Queue\.((put|get)(_async)?|join)|RateLimiter\.take)"
+    r"|committed\.__init__"
 )
 """The calls that wait without a limit if the argument is omitted."""
 

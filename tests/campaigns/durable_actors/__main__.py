@@ -3,7 +3,8 @@
     python -m tests.campaigns.durable_actors
 
 The store and the callers are on the head node. The actors are on another node, which is killed and replaced. The case
-`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots.
+`leases` adds reading calls, and a threaded and an async counter whose calls share snapshots. The cases `large` and
+`write-behind` have files of their own.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from tests.campaigns.durable_actors.subjects import (
     make_calls,
     sharer_classes,
 )
+from tests.campaigns.durable_actors.write_behind import run_write_behind
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import all_running, eventually, kill_process
 
@@ -50,6 +52,7 @@ CASES: Final[dict[str, dict[str, Any] | None]] = {
     "undecorated": None,
     "each-line": {},
     "large": {},
+    "write-behind": {},
 }
 """The settings of `kv.durable` in each case."""
 
@@ -197,6 +200,8 @@ def run_case(case: str, stage: Stage, root: Path, options: argparse.Namespace, r
     print(f"{case}:", flush=True)
     if case == "large":
         return run_large(rng)
+    if case == "write-behind":
+        return run_write_behind(root, options.kills, rng)
     began_s, is_plain = time.monotonic(), CASES[case] is None
     if case == "each-line":
         files = [root / "counter.lines", root / "ledger.lines"]
@@ -233,6 +238,7 @@ def main() -> int:
     parser.add_argument("--case", action="append", choices=CASES, help="only this one; may be repeated")
     parser.add_argument("--calls", type=int, default=10_000, help="of each case with random faults")
     parser.add_argument("--every", type=int, default=1, help="each-line kills at only one of so many lines")
+    parser.add_argument("--kills", type=int, default=200, help="of the case write-behind")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     rng = random.Random(options.seed)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.campaigns.durable_actors.subjects import Answers, TimedCall
+from tests.campaigns.durable_actors.write_behind import KillReport
 
 RIGHT: dict[str, Any] = {"count": 2, "ledger": (1, {"a": -5, "b": 5}), "jobs": [1]}
 
@@ -44,3 +45,13 @@ def test_a_read_below_an_earlier_answer_is_a_fault(sent_s: float, count: int, fa
 def test_a_sharer_that_miscounts_or_never_shares_is_a_fault(state: tuple[int, int], faults: int) -> None:
     answers = Answers([2, 1], [1], Counter(a=-5, b=5), [TimedCall("threaded sharer", False, 0, 1, 1)])
     assert len(list(answers.faults(**RIGHT, sharers=[state]))) == faults
+
+
+@pytest.mark.parametrize(
+    ("applied", "loaded", "fault"),
+    [([1, 0], "a", None), ([0, 1], "a", "are lost"), ([1, 2], "a", "more than once"), ([1, 1], "b", "never had")],
+)
+def test_write_behind_may_lose_only_unconfirmed_calls(applied: list[int], loaded: str, fault: str | None) -> None:
+    journal = ["had a", "had b", "loaded a", f"loaded {loaded}"]
+    faults = KillReport(confirmed=[0], unconfirmed=[1]).faults(bytes(applied), journal)
+    assert [str(fault) in each for each in faults] == ([] if fault is None else [True])

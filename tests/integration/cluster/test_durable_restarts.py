@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import os
 import re
 import signal
@@ -248,3 +249,76 @@ def test_rays_subclass_is_an_ordinary_object_in_a_driver_and_in_another_actor(st
     other = ray.remote(type("Other", (), {})).remote()
     assert use(None) == get(other.__ray_call__.remote(use)) == [1, 1, 2]
     eventually(lambda: not kv.list_durable(store, ".unnamed/object-"))
+
+
+# -- write-behind (ADR 62) --------------------------------------------------------------------------------------------
+
+SLOW = pytest.mark.slow_cluster
+
+
+def write_behind_actor(kind: str, key: str, farewell: Path | None = None) -> Any:
+    """The actor's timer never fires during a test."""
+
+    @kv.durable(STORE, key=key, write_behind_s=3600)
+    class Words:
+        def __init__(self) -> None:
+            self.words: list[str] = []
+
+        def add(self, word: str) -> list[str]:
+            self.words.append(word)
+            return self.words
+
+        def leave(self) -> None:
+            ray.actor.exit_actor()
+
+        def __ray_shutdown__(self) -> None:
+            self.words.clear()
+            if farewell is not None:
+                farewell.touch()
+
+    class AsyncWords(Words):
+        async def idle(self) -> None:
+            """Makes Ray use an event loop."""
+
+    remote: Any = ray.remote(num_cpus=0, max_concurrency=1 if kind == "sync" else 4)
+    return remote(AsyncWords if kind == "async" else Words).remote()
+
+
+@pytest.mark.parametrize("kind", ["sync", pytest.param("threaded", marks=SLOW), "async"])
+def test_a_block_raises_after_a_kill_and_a_dropped_handle_commits(store: kv.Client, kind: str, tmp_path: Path) -> None:
+    actor = write_behind_actor(kind, kind, tmp_path / "farewell")
+
+    async def add_safely(actor: Any) -> None:
+        async with kv.committed(actor):
+            await actor.add.remote("safe")
+
+    def add_across_a_kill(actor: Any) -> None:
+        get(actor.add.remote("lost"))
+        os.kill(pid, signal.SIGKILL)
+        assert get(actor.add.remote("retried")) == ["safe", "retried"]
+
+    pid = pid_of(actor)
+    asyncio.run(add_safely(actor))
+    with pytest.raises(kv.ChangesLost, match="has restarted"), kv.committed(actor):
+        add_across_a_kill(actor)
+    assert kv.read_durable(store, kind) == {"words": ["safe"]}
+    del actor
+    gc.collect()  # the traceback refers to the handle
+    eventually((tmp_path / "farewell").exists)
+    assert kv.read_durable(store, kind) == {"words": ["safe", "retried"]}
+
+
+@SLOW
+@pytest.mark.parametrize("kind", ["sync", "threaded", "async"])
+@pytest.mark.parametrize("method", ["leave", "__ray_terminate__"])
+def test_exit_actor_commits_the_answered_calls(store: kv.Client, kind: str, method: str) -> None:
+    actor = write_behind_actor(kind, kind + method)
+
+    def add_and_exit() -> None:
+        get(actor.add.remote("a"))
+        with contextlib.suppress(RayActorError):
+            get(getattr(actor, method).remote())
+
+    with pytest.raises(kv.ChangesLost, match="has died"), kv.committed(actor):
+        add_and_exit()
+    eventually(lambda: kv.read_durable(store, kind + method) == {"words": ["a"]})

@@ -178,3 +178,23 @@ def test_the_runs_get_the_runtime_environment_of_the_tests_job(tmp_path: Path) -
     (tmp_path / "app" / "note.txt").write_text("sent")
     variables = {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
     subprocess.run([sys.executable, "-c", WITH_RUNTIME_ENV], cwd=tmp_path, env=variables, check=True)
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("forked_drivers")
+def test_write_behind_is_turned_off_and_the_test_says_so() -> None:
+    @kv.durable(write_behind_s=3600)
+    class Steps:
+        count = 0
+
+        def step(self) -> int:
+            self.count += 1
+            return self.count
+
+    def scenario(steps: Any) -> Any:
+        with kv.committed(steps):
+            return three_steps(steps)
+
+    lines: list[str] = []
+    assert survives(Steps, scenario, max_crashes=1, seed=1, on_progress=lines.append) == ["after commit 2, in step()"]
+    assert "write-behind is off" in lines[0]
