@@ -27,7 +27,6 @@ from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, are_sc
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 
-
 CAUTION_S: Final = 10.0
 """Seconds for which calls wait for their commit after a failed one. A call that repeats the cause then gets the error
 itself, and takes no answered call with it."""
