@@ -63,7 +63,12 @@ def memo_of(pickler: pickle.Pickler) -> dict[int, tuple[int, Any]]:
 
 def written_among(pickler: pickle.Pickler, ids: set[int]) -> set[int]:
     """Returns those of the ids whose objects the pickler has written. Several times as fast as `memo_of`."""
-    return ids.intersection(map(id, referents(pickler)) if _MEMO_IS_VISIBLE else memo_of(pickler))
+    return ids.intersection(map(id, written_by(pickler)))
+
+
+def written_by(pickler: pickle.Pickler) -> list[Any]:
+    """Returns the objects that the pickler has written, except numbers, and possibly a few of the pickler's own."""
+    return referents(pickler) if _MEMO_IS_VISIBLE else [each for _, each in memo_of(pickler).values()]
 
 
 def _is_memo_visible() -> bool:
@@ -77,7 +82,7 @@ _MEMO_IS_VISIBLE: Final = _is_memo_visible()
 
 
 def skip_objects(pickler: pickle.Pickler, objects: Iterable[Any]) -> None:
-    """Makes a new pickler treat the objects as already written. Its output can then not be loaded."""
+    """Makes a new pickler treat the objects as already written. A load must start with as many in its memo."""
     pickler.memo = {id(each): (number, each) for number, each in enumerate(objects)}
 
 

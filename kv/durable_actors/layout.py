@@ -39,6 +39,8 @@ ATTRIBUTES: Final = "a/"
 ALIASES: Final = "__table_aliases__"
 """Stored like an attribute, as the last pickle: the entries of tables that the attributes hold."""
 TABLES: Final = "t/"
+CONTAINERS: Final = "d/"
+"""The large containers that are saved as diffs. The index names an attribute for each."""
 CHUNKS: Final = "c/"
 # And these, beside the records, are the paths of the records' generation:
 RESULTS: Final = "r/"
@@ -62,6 +64,11 @@ class ActorKeys:
 
     def prefix(self, generation: str) -> str:
         return f"{self.data}{generation}/"
+
+
+def attribute_of(path: str, holders: Mapping[str, str]) -> str:
+    """Returns the attribute for a path under `ATTRIBUTES` or `CONTAINERS`. `holders`: from the index."""
+    return holders["/".join(path.split("/")[:2])] if path.startswith(CONTAINERS) else path.removeprefix(ATTRIBUTES)
 
 
 def new_generation() -> str:

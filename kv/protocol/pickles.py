@@ -49,6 +49,8 @@ FORWARDED_MAX: Final = 1000
 IN_DEFINITION: Final = ContextVar("in the definition of a class", default=False)
 """Tells a `Reducer` that an object belongs to the program, such as a global variable that a method uses."""
 
+_MEMOIZE_NEXT: Final = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
+"""Opcodes that put the result of `persistent_load` into the memo. Assigning a dict to `memo` has no effect."""
 _FORWARDED: Final[deque[type]] = deque()
 _DEFINITIONS: Final[weakref.WeakKeyDictionary[type, dict[Any, tuple[ClassName, bytes]]]] = weakref.WeakKeyDictionary()
 """The name and definition of each class, as of its first pickle, by copy of cloudpickle and reducer."""
@@ -263,19 +265,24 @@ def load_each(
     *,
     is_trial: bool = False,
     defined: ClassName | None = None,
+    initial_memo: Callable[[], list[Any]] = list,
 ) -> Outdated:
     """Opens `count` dumps of one `pickler`, and puts their values into `values`. After a failure, `values` has those
     before the dump that failed. Runs the writer's code, unless `find` replaces every class and function.
 
     `is_trial`: the writer checks that a new process could load the data.
-    `defined`: the class whose definition the data is."""
+    `defined`: the class whose definition the data is.
+    `initial_memo`: makes the objects for those that the pickler has skipped (`cpython.skip_objects`)."""
     names = {} if defined is None else {defined.tracker_id: defined}
     needs_defaults_early = False
     while True:  # each round but the last adds a class of the pickle to `names`, or sets the flag
         values.clear()
-        load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(data)
+        memo = initial_memo()  # anew, because a `__setstate__` of the last round may have changed the objects
+        load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(_MEMOIZE_NEXT * len(memo) + data)
         unpickler: Any = cpython.ObservedUnpickler(file, load.on_state) if needs_defaults_early else _Unpickler(file)
         unpickler.find_class = load.find_class
+        if memo:
+            unpickler.persistent_load = partial(next, iter(memo))
         try:
             values.extend(unpickler.load() for _ in range(count))
         except WrongClassMatched:

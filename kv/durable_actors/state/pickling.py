@@ -10,13 +10,14 @@ from __future__ import annotations
 import contextlib
 import pickle
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum
 from types import FunctionType
 from typing import Any, Final
 
+from raft_actors import cpython
 from raft_actors.kv.durable_actors.state import ended, resources
 from raft_actors.kv.durable_actors.state.attributes import all_attributes
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer, is_due_to_placeholder, reduce_to_placeholder
@@ -62,6 +63,7 @@ class Pickled:
     """The pieces of each value's pickle."""
     classes: set[type] = field(default_factory=set)
     """The classes of the objects that were pickled by Python's own rules."""
+    initial_memo: Sequence[Any] = ()
 
 
 @dataclass(slots=True)
@@ -119,13 +121,18 @@ class StateCodec:
         has_placeholders: bool = False,
         after: Pickled | None = None,
         earlier: Iterable[Pieces] = (),
+        initial_memo: Sequence[Any] = (),
     ) -> Pickled:
         """Pickles the objects with one pickler, so that they may share parts. `after`: a dump to continue.
         `has_placeholders`: for the objects with a finalizer. `earlier`: the last pickles of the objects; what has not
-        changed in their large arrays is not copied again. Raises `Unsaveable`."""
+        changed in their large arrays is not copied again. `initial_memo`: containers that are stored apart, and get
+        only a reference (diffs/tracking.py). Raises `Unsaveable`."""
         file = PieceFile()
         file.earlier = earlier
         pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file)  # type: ignore[arg-type]
+        if initial_memo:
+            cpython.skip_objects(pickled.pickler, initial_memo)
+            pickled.initial_memo = initial_memo
         token = _WRITING.set(_Writing(self, pickled, number_of, is_state, has_placeholders))
         try:
             for each in objects:
@@ -243,7 +250,14 @@ class StateCodec:
         loaded: list[Any] = []
         try:
             data = b"".join(piece for pieces in pickled.values for piece in pieces)
-            self.load(data, len(pickled.values), loaded, lambda _: Table(), is_trial=True)
+            self.load(
+                data,
+                len(pickled.values),
+                loaded,
+                lambda _: Table(),
+                is_trial=True,
+                initial_memo=lambda: [each.copy() for each in pickled.initial_memo],
+            )
         except Exception as failure:  # an object's own methods may raise anything
             reason = Rejected(f"its pickle cannot be loaded again, {type(failure).__name__}: {failure!s:.200}")
             raise Unsaveable(len(loaded), reason) from failure
@@ -275,13 +289,14 @@ class StateCodec:
         find: pickles.Finder | None = None,
         is_trial: bool = False,
         in_place: InPlaceLoad | None = None,
+        initial_memo: Callable[[], list[Any]] = list,
     ) -> pickles.Outdated:
         """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
         resolve = None if in_place is None else in_place.resolve
         token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial, self.references.load, resolve))
         try:
             find = find or (None if self.allow_pickle else find_only_tables)
-            return pickles.load_each(data, count, loaded, find, is_trial=is_trial)
+            return pickles.load_each(data, count, loaded, find, is_trial=is_trial, initial_memo=initial_memo)
         finally:
             LOAD_CONTEXT.reset(token)
 

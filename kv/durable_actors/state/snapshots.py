@@ -4,7 +4,8 @@ A *snapshot* pickles the actor's state to find what has changed; it is unrelated
 
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
 pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
-first, so that a change of a small one does not shift these numbers in a large one.
+first, so that a change of a small one does not shift these numbers in a large one. Tables (entries.py) and large flat
+containers (diffs/) are stored apart, and the pickles only refer to them.
 """
 
 from __future__ import annotations
@@ -17,10 +18,11 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any, Final, TypeAlias
 
 from raft_actors.kv.durable_actors.advice import warn_once
-from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, damaged
+from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TABLES, Changes, attribute_of, damaged
 from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
+from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
@@ -46,13 +48,14 @@ _NUMBERS: Final = frozenset({type(None), bool, int, float})
 _Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
 
 
-def read_index(data: bytes) -> tuple[list[str], list[str]]:
-    """Returns the names of the attributes in the object's order, and in the order of their pickles."""
+def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
+    """Returns the names of the attributes in the object's order, the names in the order of their pickles, and an
+    attribute for the path of each container that is saved as diffs."""
     try:
-        names, order, *_ = json.loads(data)
+        names, order, holders, *_ = *json.loads(data), {}
+        return names, order, dict(holders)
     except (TypeError, ValueError):
         raise damaged("index") from None
-    return names, order
 
 
 class ObjectSnapshots:
@@ -65,12 +68,13 @@ class ObjectSnapshots:
         self._chunks = ChunkedValues()
         values = self._chunks.read(stored)
         self._index = b"".join(values.get(INDEX, ())) if values else None
-        self.names, order = read_index(self._index) if self._index is not None else ([], [])
+        self.names, order, holders = read_index(self._index) if self._index is not None else ([], [], {})
         """The attributes, in the object's order."""
         if not all(ATTRIBUTES + name in values for name in order):
             raise damaged("attributes")
         self._pickles = {name: values[ATTRIBUTES + name] for name in order}
         """The pieces of each attribute's pickle, in the order of the pickles."""
+        self._containers = TrackedContainers(codec, self._chunks, values, holders)
         self._is_restart = bool(values)
         """Whether the last snapshot is one that was read from the store."""
         self._tables: dict[int, TableEntries] = {}
@@ -83,7 +87,7 @@ class ObjectSnapshots:
         self._references: list[SavedReference] = []
         """Keeps the outcomes of the attributes' `ObjectRef`s."""
         self.pickled_bytes = 0
-        """How much the last snapshot had to pickle outside tables."""
+        """How much the last snapshot had to pickle or compare outside tables."""
         self._slow_count = 0
         self._loss_check = LossCheck()
         self.has_new_fields = False
@@ -134,7 +138,9 @@ class ObjectSnapshots:
                 table_of,
                 find=find,
                 in_place=in_place,
+                initial_memo=lambda: self._containers.load(find),
             )
+            self.has_new_fields |= self._containers.has_new_fields
         finally:
             found = dict(zip(self._pickles, loaded, strict=False))
             attributes.update({name: found[name] for name in self.names if name in found})
@@ -157,7 +163,7 @@ class ObjectSnapshots:
             if path.startswith(TABLES):
                 written[tables[int(path.split("/")[1], 16)]] += size_bytes
             elif path != INDEX:
-                written[path.removeprefix(ATTRIBUTES)] += size_bytes
+                written[attribute_of(path, self._containers.holders)] += size_bytes
         return written
 
     # -- comparing ----------------------------------------------------------------------------------------------------
@@ -181,7 +187,8 @@ class ObjectSnapshots:
 
         changes: Changes = {}
         self._note_attributes(pickles, list(attributes), changes)
-        if pickled.classes and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
+        may_lose = pickled.classes or self._containers.holders
+        if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         for key in self._tables.keys() - tables.keys():
@@ -204,16 +211,29 @@ class ObjectSnapshots:
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
         order += [name for name in attributes if name not in self._pickles]
-        pickled, tables = self._dump(attributes, order)
-        self._warn_if_slow(clock() - began_s)
-        self.pickled_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
-        pickles = dict(zip(order, pickled.values, strict=True))
-        if pickled.values == (earlier := [self._pickles.get(name, []) for name in order]):
-            return pickled, dict(zip(order, earlier, strict=True)), tables  # the same objects compare at no cost
-        if len(order) > 1 and order != (order := sorted(order, key=lambda name: -_size_class(pickles[name]))):
+        containers, tables, may_search, may_sort = self._containers, None, not self._is_restart, len(order) > 1
+        containers.begin()
+        while True:  # a further round follows a change of the order, or of which containers are saved as diffs
             pickled, tables = self._dump(attributes, order, tables)
-            pickles = dict(zip(order, pickled.values, strict=True))
-        self._require_loadable(pickled, attributes, order)
+            earlier = [self._pickles.get(name, []) for name in order]
+            has_changed = pickled.values != earlier
+            # The same objects compare at no cost later.
+            pickles = dict(zip(order, pickled.values if has_changed else earlier, strict=True))
+            size_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
+            if has_changed and may_search:
+                may_search = False
+                if containers.search(pickled, size_bytes, self._pickles):
+                    continue
+            if has_changed and may_sort and order != (order := sorted(order, key=lambda x: -_size_class(pickles[x]))):
+                may_sort = False
+            elif containers.compare(attributes, pickles, pickled, tables.values()):
+                break
+            else:
+                may_sort = True
+        self._warn_if_slow(clock() - began_s)
+        self.pickled_bytes = size_bytes + containers.size_bytes()
+        if has_changed:
+            self._require_loadable(pickled, attributes, order)
         return pickled, pickles, tables
 
     def _new_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
@@ -264,7 +284,8 @@ class ObjectSnapshots:
             return entries.number
 
         try:
-            return self._codec.dump(each_value(), number_of, earlier=self._pickles.values()), found
+            memo = self._containers.initial_memo()
+            return self._codec.dump(each_value(), number_of, earlier=self._pickles.values(), initial_memo=memo), found
         except Unsaveable as failure:
             raise self._error(attributes, order[failure.position], failure) from None
 
@@ -303,8 +324,9 @@ class ObjectSnapshots:
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
         for name in self._pickles.keys() - pickles.keys():
             self._chunks.remove(ATTRIBUTES + name, changes)
-        if self._index is None or names != self.names or list(pickles) != list(self._pickles):
-            self._index = json.dumps([names, list(pickles)]).encode()
+        has_new_holders, holders = self._containers.save(changes), self._containers.holders
+        if has_new_holders or self._index is None or names != self.names or list(pickles) != list(self._pickles):
+            self._index = json.dumps([names, list(pickles), *([holders] if holders else [])]).encode()
             self._chunks.put(INDEX, [self._index], changes)
         self._pickles, self.names = pickles, names
 
@@ -313,10 +335,13 @@ class ObjectSnapshots:
             return
         self._slow_count = self._slow_count + 1 if seconds > SLOW_S else 0
         if self._slow_count == SLOW_COUNT:
-            size_bytes, name = max((sum(map(len, pieces)), name) for name, pieces in self._pickles.items())
+            size_bytes, name = max(
+                (sum(map(len, pieces)) + self._containers.size_bytes(name), name)
+                for name, pieces in self._pickles.items()
+            )
             warn_once(
-                "each call of %s spends %.0f ms on pickling its attributes, of which %s is the largest (%s bytes): "
-                "keep a large collection in a kv.Table, and list in transient= only what no call changes",
+                "each call of %s spends %.0f ms on pickling and comparing its attributes, of which %s is the largest "
+                "(%s bytes): keep a large collection in a kv.Table, and list in transient= only what no call changes",
                 self._class_name,
                 1000 * seconds,
                 name,

@@ -70,6 +70,54 @@ class Aliases:
         return self.by_name.get(key) is self.latest
 
 
+class Window:
+    """Flat containers, nested and shared. With the limits of tests/support/kv/diffs.py they are saved as diffs."""
+
+    def __init__(self, table):
+        self.serial = 40
+        self.recent = {f"k{n}": n for n in range(40)}
+        self.names = self.recent.keys()
+        self.numbers = list(range(40))
+        self.nested = {"numbers": self.numbers, "seen": set(range(40))}
+        self.pairs = deque([(n, str(n)) for n in range(40)], maxlen=40)
+        self.chosen, self.shelf = None, table()
+
+    def slide(self, number):
+        self.serial += 1
+        del self.recent[next(iter(self.names))]
+        self.recent[f"k{self.serial}"] = number
+        self.pairs.append((self.serial, number))
+        self.nested["seen"] ^= {self.serial, self.serial - 40}
+
+    def assign(self, n, number):
+        self.nested["numbers"][n] = number
+        return self.numbers[:4]
+
+    def push(self, item):
+        self.numbers.append(item)
+        return self.numbers.pop(0)
+
+    def change_last(self):
+        if isinstance(self.numbers[-1], list):
+            self.numbers[-1].append(0)
+
+    def repeat(self, n):
+        self.pairs.append(self.pairs[-n])
+        return len(set(map(id, self.pairs)))
+
+    def choose(self, n):
+        was_held = any(each is self.chosen for each in self.pairs)
+        self.chosen = self.pairs[-1] if n == 1 else None
+        return was_held
+
+    def shelve(self, key):
+        self.shelf.clear()
+        self.shelf[key] = self.numbers
+
+    def split(self):
+        self.numbers = self.numbers[::-1]
+
+
 class Node:
     def __init__(self, name, parent):
         self.name, self.parent, self.children = name, parent, []

@@ -123,6 +123,7 @@ SUBJECTS: Final = {
         Subject(classes.Registry),
         Subject(classes.TwoTables),
         Subject(values.Board, (values.HASHABLE,), transient=("cache",)),
+        Subject(classes.Window),
         Subject(classes.Blobs, is_large=True),
         Subject(classes.Bulk, is_large=True),
         Subject(classes.RayQueue, (2,)),

@@ -16,9 +16,11 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
+from raft_actors.kv.durable_actors.commit import staging
 from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.state import entries
-from tests.support.kv.differential.driver import Send, Step, history_of, scripts
+from tests.support.kv import diffs
+from tests.support.kv.differential.driver import FAULTS, Fault, Send, Step, history_of, scripts
 from tests.support.kv.differential.fingerprint import fingerprint
 from tests.support.kv.differential.oracle import INTERRUPTED, NOT_DONE, Call, Epoch, Idle, Tick, check, returned
 from tests.support.kv.differential.subjects import SUBJECTS, Subject
@@ -64,6 +66,41 @@ def test_the_plain_class_explains_every_history(subject: Subject) -> None:
 def test_values_of_any_class_are_saved_through_any_alias(cls: type, script: list[Step]) -> None:
     subject = replace(SUBJECTS["Board"], arguments=(cls,))
     check(subject, history_of(subject, script, Counter()))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", sorted(x for x in SUBJECTS if not SUBJECTS[x].is_large) if LONG_RUN else ["Window"])
+def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    subject, saved = SUBJECTS[name], diffs.lower_limits(monkeypatch, items_min=20 if name == "Window" else 2)
+
+    @settings(
+        max_examples=LONG_RUN or 15,
+        derandomize=not LONG_RUN,
+        database=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    @given(scripts(subject, 30 if name == "Window" else 20))
+    def explained(script: list[Step]) -> None:
+        check(subject, history_of(subject, script, Counter()))
+
+    explained()
+    assert name != "Window" or (saved["diff"] and saved["compaction"])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("fault", FAULTS if LONG_RUN else FAULTS[1:3])
+def test_a_fault_at_each_write_of_a_staged_compaction(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    subject, saved = SUBJECTS["Window"], diffs.lower_limits(monkeypatch, items_min=20)
+    monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 3)
+    monkeypatch.setattr(staging, "KEYS_AT_ONCE", 3)
+    before, compacting = [Send("push", (n,)) for n in range(diffs.SHIFTS_MAX // 2)], Send("push", ("last",))
+    for script, compactions in ((before, 0), ([*before, compacting], 1)):
+        history_of(subject, script, Counter())
+        assert saved["compaction"] == compactions
+    for skip in range(2 if fault == "rejected" else 5):  # two writes up to the marker, two moves, and the clean-up
+        seen: Counter[str] = Counter()
+        check(subject, history_of(subject, [*before, Fault(fault, skip), compacting], seen))
+        assert seen[f"{fault}, at a write"] == 1
 
 
 # -- the test can fail ------------------------------------------------------------------------------------------------

@@ -1,0 +1,130 @@
+"""Checks that a container's items are constant at every depth, and counts what they consist of.
+
+Unlike `kinds.is_constant`, this handles all items of one class at once, which is much faster. It also rejects
+functions, classes, `ObjectRef`s and actor handles: their pickle can change while they stay the same object.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from enum import Enum
+from itertools import chain, repeat
+from types import MemberDescriptorType
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.state.diffs.edits import are_identical
+from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
+from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
+
+DEPTH_MAX: Final = 16
+PARTS_PER_ITEM_MAX: Final = 100
+"""A part is visited once for each item that holds it. These limits end the visit of a cycle or a huge shared tuple."""
+OBJECT_BYTES: Final = 16
+"""An estimate of the pickle of an object that is no scalar, without its parts."""
+
+
+class NotDiffable(Exception):
+    """The container has to be pickled with its attribute."""
+
+
+@dataclass(slots=True)
+class Census:
+    """What some items consist of, at all depths."""
+
+    scalars: list[Any] = field(default_factory=list)
+    object_count: int = 0
+    """Of all that is no scalar."""
+    identities: Counter[int] = field(default_factory=Counter)
+    """The ids of the tuples, frozensets and records. A program may compare those with `is`."""
+    names: Counter[str] = field(default_factory=Counter)
+    """The classes, with their fields, and the enum members that a load would have to find."""
+    dataclasses: list[list[Any]] = field(default_factory=list)
+    """Each list has objects of one class."""
+
+    def size_bytes(self) -> int:
+        """Estimates the size of the items' pickle."""
+        return len(pickle.dumps(self.scalars)) + OBJECT_BYTES * self.object_count
+
+
+def take_census(columns: list[list[Any]]) -> Census:
+    """Raises `NotDiffable` if an item is not constant."""
+    census, parts_max = Census(), PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
+    for _ in range(DEPTH_MAX):
+        groups = [group for column in columns if column for group in _by_class(column)]
+        if not (columns := [column for group in groups for column in _count(group, census, parts_max)]):
+            return census
+        if (parts_max := parts_max - sum(map(len, columns))) < 0:
+            break
+    raise NotDiffable
+
+
+def _by_class(items: list[Any]) -> list[list[Any]]:
+    """Scalars of several classes may stay together."""
+    if len(classes := set(map(type, items))) == 1 or classes <= SCALARS:
+        return [items]
+    groups = defaultdict[type, list[Any]](list)
+    for each in items:
+        groups[type(each)].append(each)
+    return list(groups.values())
+
+
+def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
+    """Adds items of one class to the census, and returns their parts."""
+    cls, kind = type(items[0]), kind_of(items[0])
+    if kind is TypeKind.SCALAR:
+        census.scalars += items
+        return []
+    # A removed item stays alive until the next compaction, which would delay its finalizer.
+    if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD) or has_finalizer(cls):
+        raise NotDiffable
+    census.object_count += len(items)
+    name = f"{cls.__module__}.{cls.__qualname__}"
+    if issubclass(cls, Enum):
+        census.names.update({f"{name}.{member}": n for member, n in Counter(x._name_ for x in items).items()})
+    elif kind is TypeKind.RECORD:
+        fields = items[0]._fields if issubclass(cls, tuple) else items[0].__dataclass_fields__
+        census.names[f"{name}({','.join(fields)})"] += len(items)
+    elif name.partition(".")[0] not in sys.stdlib_module_names:
+        census.names[name] += len(items)
+    if kind is TypeKind.CONSTANT:
+        return []
+    census.identities.update(map(id, items))
+    del census.identities[id(())]
+    if not issubclass(cls, tuple | frozenset):
+        census.dataclasses.append(items)
+        return _fields_of(items)
+    base: Any = frozenset if cls is frozenset else tuple  # a named tuple may have an `__iter__` of its own
+    if sum(map(base.__len__, items)) > parts_max:
+        raise NotDiffable
+    return [list(chain.from_iterable(map(base.__iter__, items)))]
+
+
+def _fields_of(records: list[Any]) -> list[list[Any]]:
+    """Returns one list for each slot of these objects of one class, and one for the values of all their `__dict__`s."""
+    cls = type(records[0])
+    slots = [name for base in cls.__mro__ for name, x in vars(base).items() if type(x) is MemberDescriptorType]
+    columns = [list(map(getattr, records, repeat(name), repeat(None))) for name in slots]
+    if cls.__dictoffset__:
+        columns.append(list(chain.from_iterable(map(dict.values, map(vars, records)))))
+    return columns
+
+
+class FrozenFields:
+    """Notices when `object.__setattr__` changes a frozen dataclass."""
+
+    def __init__(self) -> None:
+        self._by_class: dict[type, list[list[Any]]] = {}
+        """The objects, and then their fields."""
+
+    def watch(self, census: Census) -> None:
+        for records in census.dataclasses:
+            columns = [records, *_fields_of(records)]
+            known = self._by_class.setdefault(type(records[0]), [[] for _ in columns])
+            for column, added in zip(known, columns, strict=True):
+                column.extend(added)
+
+    def have_changed(self) -> bool:
+        return not all(all(map(are_identical, old, _fields_of(records))) for records, *old in self._by_class.values())

@@ -1,0 +1,273 @@
+"""One large container of constant items, stored as a *base* and a journal of the diffs since that base.
+
+The container is compared with a shallow copy, its *columns*: the list of its items, or for a dict the lists of its keys
+and of its values. A *compaction* writes the columns as a new base.
+
+One pickler writes the base and the following diffs. So a diff refers to the classes and the items that are stored
+already, and an item that the container holds twice is one object after a load.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+from collections import Counter, deque
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.layout import Changes, damaged
+from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.diffs.census import Census, FrozenFields, NotDiffable, take_census
+from raft_actors.kv.durable_actors.state.diffs.edits import (
+    Edit,
+    apply_edits,
+    are_identical,
+    count_shifts,
+    find_edits,
+)
+from raft_actors.kv.durable_actors.state.diffs.journal import DiffJournal, page_path
+from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.table import Table
+from raft_actors.kv.protocol.pickles import Finder
+
+SHIFTS_MAX: Final = 8192
+"""The insertions and removals in one journal. This bounds the time of a load."""
+CHANGED_SHARE: Final = 16
+"""If more than one of this many items has changed, a compaction is cheaper than a diff."""
+COMPACTION_DEBT: Final = 8
+DEBT_MAX: Final = 2 * COMPACTION_DEBT
+"""Each compaction adds to a debt, and each diff pays off 1. Beyond this debt, diffs are not worth their cost."""
+
+
+@dataclass(slots=True)
+class ContainerUpdate:
+    """What a snapshot has found in one container. With neither a base nor a diff, nothing has to be written."""
+
+    container: TrackedContainer
+    columns: list[list[Any]]
+    added: Census = field(default_factory=Census)
+    """With a base: of all items."""
+    removed: Census = field(default_factory=Census)
+    pickled: Pickled | None = None
+    base: list[bytes] | None = None
+    diff: bytes | None = None
+    has_new_pickler: bool = False
+    growth_bytes: int = 0
+    shifts: int = 0
+
+    @property
+    def has_identities(self) -> bool:
+        return bool(self.added.identities or self.container.identities)
+
+    def holds_any(self, ids: Collection[int]) -> bool:
+        """Whether the container now has a tuple or a record with one of these ids."""
+        earlier = {} if self.base else self.container.identities
+        stays = any(earlier[key] > self.removed.identities[key] for key in filter(earlier.__contains__, ids))
+        return stays or not self.added.identities.keys().isdisjoint(ids)
+
+
+class TrackedContainer:
+    """The last snapshot of one container."""
+
+    def __init__(self, path: str, codec: StateCodec, chunks: ChunkedValues, live: Any = None) -> None:
+        self.live = live
+        self.path: Final = path
+        self._codec, self._chunks = codec, chunks
+        self.journal = DiffJournal(path)
+        self._stored_base = b""
+        """Until the first snapshot after a load."""
+        self._shape = _shape_of(live)
+        self._columns: list[list[Any]] = []
+        self.identities = Counter[int]()
+        self._names = Counter[str]()
+        self._frozen = FrozenFields()
+        self._pickled: Pickled | None = None
+        self._has_base_pickler = False
+        """Whether `_pickled` has written all items."""
+        self._is_base_due = True
+        self._has_stored_order = True
+        """Whether positions in the columns are those that a load would see."""
+        self._was_unchanged = False
+        self._shifts = self._debt = self.snapshot_count = 0
+
+    # -- loading ------------------------------------------------------------------------------------------------------
+
+    def read(self, values: Mapping[str, list[bytes]]) -> None:
+        """`values`: the pieces of the stored values, by path. Raises `ValueUnreadable`."""
+        page_count = sum(path.startswith(self.path + "/") for path in values)
+        pages = [page_path(self.path, page) for page in range(max(page_count, 1))]
+        if not all(path in values for path in (self.path, *pages)):
+            raise damaged("diffs")
+        self._stored_base = b"".join(values[self.path])
+        data = b"".join(piece for page in pages for piece in values[page])
+        self.journal = DiffJournal(self.path, len(self._stored_base), data)
+
+    def load(self, find: Finder | None) -> bool:
+        """Builds `live`. Returns whether an item has got the default of a new field. Raises whatever the items' own
+        methods raise."""
+        by_pickler = [[self._stored_base]]
+        for diff, has_new_pickler in self.journal.diffs():
+            if has_new_pickler:
+                by_pickler.append([])
+            by_pickler[-1].append(diff)
+        loaded: list[list[Any]] = [[] for _ in by_pickler]
+        outdated = [
+            self._codec.load(b"".join(pickles), len(pickles), values, lambda _: Table(), find=find)
+            for pickles, values in zip(by_pickler, loaded, strict=True)
+        ]
+        (_, self._shape, columns), *diffs = chain.from_iterable(loaded)
+        self._shifts = 0
+        for _, *edits_by_column in diffs:
+            for column, edits in zip(columns, edits_by_column, strict=True):
+                apply_edits(column, edits)
+                self._shifts += count_shifts(edits)
+        self.live = _build(self._shape, columns)
+        # A set has another order in each process, and keys that were distinct may be equal in a later release.
+        self._has_stored_order = type(self.live) is not set and len(self.live) == len(columns[0])
+        self._columns = columns if self._has_stored_order else _columns_of(self.live)
+        try:
+            self._note_census(take_census(self._columns))
+            self._is_base_due = any(map(any, outdated)) or loaded[-1][-1][0] != _digest(self._names)
+        except NotDiffable:  # a class is missing, or no longer frozen
+            self._is_base_due = True
+        return any(each.lacks_fields for each in outdated)
+
+    # -- comparing ----------------------------------------------------------------------------------------------------
+
+    def compare(self) -> ContainerUpdate:
+        """The snapshot may still fail afterwards. Raises `NotDiffable`, `Unsaveable` and `RuntimeError`."""
+        if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
+            return self._compaction(_columns_of(self.live))
+        if self._was_unchanged and type(self.live) is list and are_identical(self._columns[0], self.live):
+            return ContainerUpdate(self, self._columns)  # with a copy, a list of numbers would be faster to pickle
+        columns = _columns_of(self.live)
+        cost_max = len(columns[0]) // CHANGED_SHARE + 100
+        edits, removed = [], []
+        for old, new in zip(self._columns, columns, strict=True):
+            if (found := find_edits(old, new, cost_max)) is None:
+                return self._compaction(columns)
+            edits.append(found[0])
+            removed.append(found[1])
+        return self._diff(columns, edits, removed) if any(edits) else ContainerUpdate(self, self._columns)
+
+    def _diff(self, columns: list[list[Any]], edits: list[list[Edit]], old: list[list[Any]]) -> ContainerUpdate:
+        """`edits` and `old`, the removed items: by column. Returns a compaction if no diff will do."""
+        new = [[item for _, _, inserted in each for item in inserted] for each in edits]
+        added, removed, shifts = take_census(new), take_census(old), sum(map(count_shifts, edits))
+        if not (shifts or added.object_count or removed.object_count) and pickle.dumps(new) == pickle.dumps(old):
+            return ContainerUpdate(self, columns)  # assigning the same value again is no change
+        names = self._names + added.names - removed.names
+        growth_bytes = added.size_bytes() - removed.size_bytes()
+        # If this snapshot fails, the pickler must not be used again: it would refer to items that were never stored.
+        earlier, self._pickled = self._pickled, None
+        self._has_base_pickler &= earlier is not None
+        if (
+            not self._has_stored_order
+            or self._shifts + shifts > SHIFTS_MAX
+            or self._names.keys() - names.keys()  # the next release may remove a class that no item has
+            or not (self._has_base_pickler or self.identities.keys().isdisjoint(added.identities))
+        ):
+            return self._compaction(columns, growth_bytes)
+        if added.object_count:
+            self._codec.encode(new)  # for the trial load, which the diff alone would not pass
+        pickled = self._codec.dump([(_digest(names), *edits)], after=earlier)
+        diff = b"".join(pickled.values.pop())
+        if not self.journal.has_space(diff, growth_bytes := min(growth_bytes, len(diff))):
+            return self._compaction(columns, growth_bytes)
+        return ContainerUpdate(
+            self,
+            columns,
+            added,
+            removed,
+            pickled,
+            diff=diff,
+            has_new_pickler=earlier is None,
+            growth_bytes=growth_bytes,
+            shifts=shifts,
+        )
+
+    def _compaction(self, columns: list[list[Any]], growth_bytes: int = 0) -> ContainerUpdate:
+        if self._debt + COMPACTION_DEBT > DEBT_MAX:
+            raise NotDiffable
+        census = take_census(columns)
+        base = _digest(census.names), _shape_of(self.live), columns
+        pickled = self._codec.dump([base])
+        self._codec.require_loadable(pickled, [base], is_whole=True)
+        pieces = pickled.values.pop()
+        return ContainerUpdate(self, columns, census, pickled=pickled, base=pieces, growth_bytes=growth_bytes)
+
+    # -- saving -------------------------------------------------------------------------------------------------------
+
+    def save(self, update: ContainerUpdate, changes: Changes) -> None:
+        """Makes the update the last snapshot, and adds what has to be written."""
+        self.snapshot_count += 1
+        self._was_unchanged = update.columns is self._columns
+        self._columns, self._stored_base, self._pickled = update.columns, b"", update.pickled or self._pickled
+        if update.base is not None:
+            is_first = not self.journal.base_bytes
+            self._chunks.put(self.path, update.base, changes)
+            self.journal.reset(sum(map(len, update.base)), changes, may_grow=is_first or update.growth_bytes > 0)
+            self._note_census(update.added)
+            self._shape, self._shifts = _shape_of(self.live), 0
+            self._is_base_due, self._has_base_pickler, self._has_stored_order = False, True, True
+            self._debt += COMPACTION_DEBT
+        elif update.diff is not None:
+            self.journal.append(update.diff, update.growth_bytes, changes, has_new_pickler=update.has_new_pickler)
+            _recount(self.identities, update.added.identities, update.removed.identities)
+            _recount(self._names, update.added.names, update.removed.names)
+            self._frozen.watch(update.added)
+            self._shifts += update.shifts
+            self._debt = max(self._debt - 1, 0)
+
+    def remove(self, changes: Changes) -> None:
+        self._chunks.remove(self.path, changes)
+        self.journal.remove(changes)
+
+    def _note_census(self, census: Census) -> None:
+        self.identities, self._names, self._frozen = census.identities, census.names, FrozenFields()
+        self._frozen.watch(census)
+
+
+def _shape_of(container: Any) -> tuple[str, int | None]:
+    return type(container).__name__, getattr(container, "maxlen", None)
+
+
+def _columns_of(container: Any) -> list[list[Any]]:
+    """Raises `RuntimeError` if a thread resizes a dict just now."""
+    if type(container) is not dict:
+        return [list(container)]
+    columns: list[list[Any]] = [[], []]
+    # No bytecode and no garbage collection runs between the two copies, so no thread changes the dict there.
+    any(map(list.extend, columns, (iter(container), iter(container.values()))))
+    return columns
+
+
+def _build(shape: tuple[str, int | None], columns: list[list[Any]]) -> Any:
+    match shape, columns:
+        case ("dict", _), [keys, values]:
+            return dict(zip(keys, values, strict=True))
+        case ("list", _), [items]:
+            return list(items)
+        case ("set", _), [items]:
+            return set(items)
+        case ("deque", maxlen), [items]:
+            return deque(items, maxlen)
+        case _:
+            raise damaged("diffs")
+
+
+def _digest(names: Iterable[str]) -> bytes | None:
+    """A load compares this, to notice that an item's class, fields or enum member now have other names."""
+    text = " ".join(sorted(names))
+    return hashlib.sha256(text.encode(errors="surrogatepass")).digest()[:8] if text else None
+
+
+def _recount(counts: Counter[Any], added: Counter[Any], removed: Counter[Any]) -> None:
+    """Unlike `+=` and `-=`, this does not visit all counts."""
+    counts.update(added)
+    counts.subtract(removed)
+    for key in removed:
+        if counts[key] <= 0:
+            del counts[key]

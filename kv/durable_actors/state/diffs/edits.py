@@ -1,0 +1,93 @@
+"""The difference between two lists, by the identity of their items.
+
+From `[a, b, c]` to `[b, c, d]` the edits are `(0, 1, [])` and `(2, 0, [d])`. The search for matching ranges is a
+heuristic, so the edits may be larger than necessary. They are never wrong: each item that they keep has been compared.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable
+from operator import is_not, length_hint
+from typing import Any, Final, TypeAlias
+
+Edit: TypeAlias = tuple[int, int, list[Any]]
+"""A position in the list after the earlier edits, how many items to remove there, and the items to insert."""
+
+MATCH_MIN: Final = 16
+"""A shorter range may match by chance, as in a list of bools."""
+EDIT_COST: Final = 16
+"""An edit counts as this many changed items, for the time that its search takes."""
+
+
+def find_edits(old: list[Any], new: list[Any], cost_max: int) -> tuple[list[Edit], list[Any]] | None:
+    """Returns the edits, and the items that they remove. None: more than `cost_max` items have changed."""
+    edits: list[Edit] = []
+    removed: list[Any] = []
+    old_at = new_at = _match_length(old, new, 0, 0)
+    while old_at < len(old) or new_at < len(new):
+        match = _likely_match(old, new, old_at, new_at) or _next_match(old, new, old_at, new_at, cost_max)
+        old_end, new_end, length = match
+        if (cost_max := cost_max - EDIT_COST - max(old_end - old_at, new_end - new_at)) < 0:
+            return None
+        edits.append((new_at, old_end - old_at, new[new_at:new_end]))
+        removed += old[old_at:old_end]
+        old_at, new_at = old_end + length, new_end + length
+    return edits, removed
+
+
+def apply_edits(items: list[Any], edits: Iterable[Edit]) -> None:
+    for position, count, inserted in edits:
+        items[position : position + count] = inserted
+
+
+def count_shifts(edits: Iterable[Edit]) -> int:
+    """Counts the edits that move the rest of the list, which is what takes time in `apply_edits`."""
+    return sum(count != len(inserted) for _, count, inserted in edits)
+
+
+def are_identical(old: list[Any], new: list[Any]) -> bool:
+    return len(old) == len(new) and not any(map(is_not, old, new))
+
+
+def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> int:
+    """Counts the identical items from these positions on. A snapshot spends its time here, so the loop runs in C."""
+    old_items: Any = iter(old)
+    new_items: Any = iter(new)
+    old_items.__setstate__(old_at)
+    new_items.__setstate__(new_at)
+    if any(map(is_not, old_items, new_items)):
+        return len(old) - length_hint(old_items) - 1 - old_at
+    return min(len(old) - old_at, len(new) - new_at)
+
+
+def _likely_match(old: list[Any], new: list[Any], old_at: int, new_at: int) -> tuple[int, int, int] | None:
+    """Tries the common edits: the one that explains the lengths, and those of one item. Returns where the longest match
+    begins in each list, and its length."""
+    surplus = (len(old) - old_at) - (len(new) - new_at)
+    best = (0, 0, 0)
+    for removed, inserted in dict.fromkeys([(max(surplus, 0), max(-surplus, 0)), (1, 1), (1, 0), (0, 1)]):
+        old_end, new_end = old_at + removed, new_at + inserted
+        length = _match_length(old, new, old_end, new_end)
+        old_rest, new_rest = len(old) - old_end - length, len(new) - new_end - length
+        if old_rest == new_rest == 0 or (length >= MATCH_MIN and not (old_rest and new_rest)):
+            return old_end, new_end, length
+        if length > best[2]:
+            best = old_end, new_end, length
+    return best if best[2] >= MATCH_MIN else None
+
+
+def _next_match(old: list[Any], new: list[Any], old_at: int, new_at: int, distance_max: int) -> tuple[int, int, int]:
+    """Looks for ranges of the new list in the old one, ever further ahead. The ends of the lists always match."""
+    old_end, new_end, distance = len(old), len(new), 2
+    while distance <= 2 * distance_max and new_at + distance + MATCH_MIN <= len(new):
+        wanted = array("Q", map(id, new[new_at + distance : new_at + distance + MATCH_MIN]))
+        window = array("Q", map(id, old[old_at : old_at + 2 * distance + MATCH_MIN]))
+        is_in_place = window[distance : distance + MATCH_MIN] == wanted
+        if (found := distance if is_in_place else window.tobytes().find(wanted) // wanted.itemsize) >= 0:
+            old_end, new_end = old_at + found, new_at + distance
+            break
+        distance *= 2
+    while old_end > old_at and new_end > new_at and old[old_end - 1] is new[new_end - 1]:
+        old_end, new_end = old_end - 1, new_end - 1
+    return old_end, new_end, _match_length(old, new, old_end, new_end)

@@ -1,0 +1,85 @@
+"""The stored diffs of one container: a sequence of bytes, in pages that are one key each.
+
+The diffs come first, and zeros fill the rest. A new diff overwrites zeros, so a call that removes an item does not grow
+the store, and succeeds even if the store is full.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from typing import Final
+
+from raft_actors.kv.durable_actors.state.pieces import CHUNK_BYTES
+
+from raft_actors.kv.durable_actors.layout import Changes, damaged
+from raft_actors.kv.protocol.conditions import MISSING
+
+PAGE_BYTES_MIN: Final = 1024
+SPARE_BYTES_MIN: Final = 2048
+SPARE_SHARE: Final = 16
+"""The base is this many times as large as a new journal. So compactions write this many bytes for each byte of diff."""
+_HEADER: Final = struct.Struct("<I?")
+"""The length of a diff's pickle, and whether a new pickler has written the diff."""
+
+
+class DiffJournal:
+    """The journal as of the last snapshot."""
+
+    def __init__(self, path: str, base_bytes: int = 0, data: bytes = b"") -> None:
+        """`path` and `base_bytes`: of the container's base. `data`: the stored pages. Raises `ValueUnreadable`."""
+        self._path = path
+        self.base_bytes = base_bytes
+        self._data = bytearray(data)
+        self._used_bytes = sum(_HEADER.size + len(diff) for diff, _ in self.diffs())
+
+    def diffs(self) -> Iterator[tuple[bytes, bool]]:
+        """Yields each diff, and whether a new pickler has written it."""
+        end = 0
+        while (start := end + _HEADER.size) <= len(self._data):
+            length, has_new_pickler = _HEADER.unpack_from(self._data, end)
+            if not length:
+                return
+            if (end := start + length) > len(self._data):
+                raise damaged("diffs")
+            yield bytes(self._data[start:end]), has_new_pickler
+
+    def has_space(self, diff: bytes, growth_bytes: int) -> bool:
+        """`growth_bytes`: by how much the diff makes the container's pickle larger; negative for smaller."""
+        needed_bytes = self._used_bytes + _HEADER.size + len(diff)
+        return needed_bytes <= len(self._data) + growth_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
+
+    def append(self, diff: bytes, growth_bytes: int, changes: Changes, *, has_new_pickler: bool) -> None:
+        old_bytes, start = len(self._data), self._used_bytes
+        new_bytes = old_bytes + growth_bytes
+        self._data[new_bytes:] = bytes(max(growth_bytes, 0))
+        self._used_bytes += _HEADER.size + len(diff)
+        self._data[start : self._used_bytes] = _HEADER.pack(len(diff), has_new_pickler) + diff
+        self._write(start, self._used_bytes, changes)
+        self._write(min(old_bytes, new_bytes), max(old_bytes, new_bytes), changes)
+
+    def reset(self, base_bytes: int, changes: Changes, *, may_grow: bool) -> None:
+        """Empties the journal for a new base. Unless `may_grow`, the journal gives up as much as half of its space, so
+        that the two together take no more than before."""
+        spare_bytes = base_bytes // SPARE_SHARE + SPARE_BYTES_MIN
+        if not may_grow:
+            left_bytes = self.base_bytes + len(self._data) - base_bytes
+            spare_bytes = max(spare_bytes // 2, min(spare_bytes, left_bytes))
+        self.remove(changes)
+        self.base_bytes, self._data = base_bytes, bytearray(spare_bytes)
+        self._write(0, spare_bytes, changes)
+
+    def remove(self, changes: Changes) -> None:
+        old_bytes, self._data, self._used_bytes = len(self._data), bytearray(), 0
+        self._write(0, old_bytes, changes)
+
+    def _write(self, start: int, end: int, changes: Changes) -> None:
+        """Writes the pages that have a byte of this range, or removes those that are beyond the end."""
+        page_bytes = min(max(PAGE_BYTES_MIN, self.base_bytes // 4096), CHUNK_BYTES)
+        for page in range(start // page_bytes, (end - 1) // page_bytes + 1) if start < end else ():
+            content = self._data[page * page_bytes : (page + 1) * page_bytes]
+            changes[page_path(self._path, page)] = bytes(content) or MISSING
+
+
+def page_path(base_path: str, page: int) -> str:
+    return f"{base_path}/{page:x}"

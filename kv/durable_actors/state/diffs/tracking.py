@@ -1,0 +1,220 @@
+"""Decides which containers in an actor's attributes are saved as diffs, or *tracked*.
+
+A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object in its *memo*, the
+table of what it has written. So the attributes' pickler starts with each tracked container in its memo, at a place that
+the container's number gives, and so does the unpickler.
+
+Tracking is only a matter of cost. A container that is not tracked, or no longer, is pickled with its attribute.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections import deque
+from collections.abc import Iterable, Mapping
+from itertools import islice
+from typing import Any, Final
+
+from raft_actors.kv.durable_actors.state.pieces import Pieces
+
+from raft_actors import cpython
+from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes, damaged
+from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
+from raft_actors.kv.durable_actors.state.diffs.census import NotDiffable, take_census
+from raft_actors.kv.durable_actors.state.diffs.container import ContainerUpdate, TrackedContainer
+from raft_actors.kv.durable_actors.state.entries import TableEntries
+from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
+from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
+from raft_actors.kv.protocol.pickles import Finder
+from raft_actors.kv.protocol.type_rules import reducers_of
+
+ITEMS_MIN: Final = 10_000
+"""A container is tracked from this length on, and until it has shrunk to half of it."""
+SEARCH_PAUSE_MIN: Final = 32
+SEARCH_PAUSE_MAX: Final = 8192
+"""The snapshots with a change between two searches for containers."""
+WORTHWHILE_SNAPSHOTS: Final = 256
+"""The start and the end of tracking each write the whole container. An earlier end makes the pause longer."""
+CONTAINERS_MAX: Final = 256
+_FIRST_PLACE: Final = 256
+"""A reference to an earlier place of the memo has only two bytes, which would often occur in other data."""
+_REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
+"""The opcode LONG_BINGET with a place from 256 to 511."""
+_FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_PLACE + CONTAINERS_MAX)]
+"""Distinct objects for the other places."""
+_CLASSES: Final = frozenset({dict, list, set, deque})
+_PLACES: Final = {f"{CONTAINERS}{number:x}": _FIRST_PLACE + number for number in range(CONTAINERS_MAX)}
+"""By the path of a container."""
+
+
+class TrackedContainers:
+    """The tracked containers of one object, by path.
+
+    A snapshot calls `begin`, pickles the attributes with `initial_memo` until `compare` agrees, and calls `save`. It
+    may fail at any point before `save`."""
+
+    def __init__(
+        self, codec: StateCodec, chunks: ChunkedValues, values: Mapping[str, Pieces], holders: dict[str, str]
+    ) -> None:
+        """`values`: the stored values, by path; empty for a new state. Raises `ValueUnreadable`."""
+        if not holders.keys() <= _PLACES.keys():
+            raise damaged("index")
+        self._codec, self._chunks = codec, chunks
+        self.holders = holders
+        """For each container, one attribute that holds the container."""
+        self._saved = {path: TrackedContainer(path, codec, chunks) for path in holders}
+        own = {path: value for path, value in values.items() if path.startswith(CONTAINERS)} if holders else {}
+        for each in self._saved.values():
+            each.read(own)
+        self.has_new_fields = False
+        self._tracked = self._saved.copy()
+        """Like the next two, this belongs to the snapshot in progress."""
+        self._next_holders: dict[str, str] = {}
+        self._updates: dict[str, ContainerUpdate] = {}
+        self._references: dict[bytes, set[str]] = {}
+        """A cache: the containers to which a piece of a pickle refers."""
+        self._pause = self._until_search = SEARCH_PAUSE_MIN
+        self._searched_bytes: int | None = None
+        """The size of the attributes at the last search."""
+        self._candidates: dict[int, Any] = {}
+        """What the last search has found and left untracked, by id."""
+
+    def load(self, find: Finder | None) -> list[Any]:
+        """Builds the containers, and returns the initial memo. Raises whatever the items' own methods raise."""
+        for each in self._saved.values():
+            self.has_new_fields |= each.load(find)
+        return self.initial_memo([None] * len(_FILLERS))  # a pickle could change a filler
+
+    def initial_memo(self, fillers: list[Any] = _FILLERS) -> list[Any]:
+        """Returns the objects with which a memo starts. Their count is fixed: a new container shifts no reference."""
+        memo = fillers.copy() if self._tracked else []
+        for path, each in self._tracked.items():
+            memo[_PLACES[path]] = each.live
+        return memo
+
+    def size_bytes(self, attribute: str | None = None) -> int:
+        """Returns the size of all bases, or of one attribute's."""
+        if not self._tracked:
+            return 0
+        return sum(
+            x.journal.base_bytes for x in self._tracked.values() if attribute in (None, self.holders.get(x.path))
+        )
+
+    # -- the steps of a snapshot --------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        self._tracked, self._next_holders, self._updates = {}, {}, {}
+        for path, each in self._saved.items():
+            if len(each.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(each), "live"):
+                self._tracked[path] = each
+
+    def search(self, pickled: Pickled, new_bytes: int, old_pickles: Mapping[str, Pieces]) -> bool:
+        """Now and then, tracks the containers that the pickler has written. Returns whether there was one. Only for a
+        snapshot in which the attributes' pickles have changed, from `old_pickles` to a size of `new_bytes`."""
+        if new_bytes < ITEMS_MIN:
+            return False
+        old_bytes = sum(sum(map(len, pieces)) for pieces in old_pickles.values())
+        if self._searched_bytes is None:
+            self._searched_bytes = old_bytes + sum(each.journal.base_bytes for each in self._saved.values())
+        size_bytes = new_bytes + self.size_bytes()
+        has_doubled = size_bytes > 2 * self._searched_bytes
+        self._until_search -= 1
+        # A journal takes space, and a call that shrinks the state must succeed in a full store.
+        if new_bytes < old_bytes or not (has_doubled or self._until_search <= 0):
+            return False
+        self._until_search, self._searched_bytes = self._pause, size_bytes
+        saved = {id(each.live) for each in self._saved.values()}
+        large = [x for x in cpython.written_by(pickled.pickler) if type(x) in _CLASSES and len(x) >= ITEMS_MIN]
+        found = {id(each): each for each in large if id(each) not in saved and _looks_flat(each)}
+        # A container that calls keep replacing is never found twice. A state that has doubled is written anyway.
+        chosen = [found.pop(key) for key in list(found) if has_doubled or key in self._candidates]
+        self._candidates = found
+        added = list(zip((path for path in _PLACES if path not in self._saved), chosen, strict=False))
+        self._tracked |= {path: TrackedContainer(path, self._codec, self._chunks, each) for path, each in added}
+        return bool(added)
+
+    def compare(
+        self,
+        attributes: Mapping[str, Any],
+        pickles: Mapping[str, Pieces],
+        pickled: Pickled,
+        tables: Iterable[TableEntries],
+    ) -> bool:
+        """Finds the changes of the containers. This follows the pickling, in which a `__getstate__` may change one.
+        Returns False if one is no longer tracked, so that the attributes have to be pickled again."""
+        if not self._tracked:
+            return True
+        holders, updates = self._find_holders(attributes, pickles), {}
+        for path in holders:
+            # The attribute's pickler meets any error again, and names the attribute.
+            with contextlib.suppress(NotDiffable, Unsaveable, RuntimeError):
+                updates[path] = self._tracked[path].compare()
+        unfit = (self._tracked.keys() - updates.keys()) | _sharing_items(updates, pickled, tables)
+        if unfit - self._saved.keys():
+            self._back_off()
+        for path in unfit:
+            del self._tracked[path]
+        if not unfit:
+            self._next_holders, self._updates = holders, updates
+        return not unfit
+
+    def save(self, changes: Changes) -> bool:
+        """Completes the snapshot, and adds what has to be written. Returns whether `holders` has changed."""
+        if not (self._tracked or self._saved):
+            return False
+        ended = [each for path, each in self._saved.items() if path not in self._tracked]
+        for each in ended:
+            each.remove(changes)
+        if any(each.snapshot_count < WORTHWHILE_SNAPSHOTS for each in ended):
+            self._back_off()
+        elif ended:
+            self._pause = self._until_search = SEARCH_PAUSE_MIN
+        for path, each in self._tracked.items():
+            each.save(self._updates.pop(path), changes)
+        earlier, self.holders, self._saved = self.holders, self._next_holders, self._tracked
+        return self.holders != earlier
+
+    def _back_off(self) -> None:
+        self._pause = self._until_search = min(4 * self._pause, SEARCH_PAUSE_MAX)
+
+    def _find_holders(self, attributes: Mapping[str, Any], pickles: Mapping[str, Pieces]) -> dict[str, str]:
+        """Leaves out the containers to which no pickle refers. Data may look like a reference, which keeps a container
+        stored only as long as something else in the process holds it."""
+        names = {id(value): name for name, value in reversed([*attributes.items()])}
+        holders = {path: names[id(each.live)] for path, each in self._tracked.items() if id(each.live) in names}
+        earlier, self._references = self._references, {}
+        for name in reversed([*pickles]):  # the smallest first
+            for piece in pickles[name] if len(holders) < len(self._tracked) else ():
+                if (paths := earlier.get(piece)) is None:
+                    paths = {f"{CONTAINERS}{ord(number):x}" for number in set(_REFERENCE.findall(piece))}
+                self._references[piece] = paths
+                for path in paths.intersection(self._tracked):
+                    holders.setdefault(path, name)
+        return holders
+
+
+def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables: Iterable[TableEntries]) -> set[str]:
+    """Returns the containers that share a tuple or a record with the rest of the state. A load would make two of it."""
+    if not (suspects := {path: each for path, each in updates.items() if each.has_identities}):
+        return set()
+    entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
+    records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see aliases.py
+    outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]
+    sharing = {path for path, each in suspects.items() if each.holds_any(outside)}
+    for path, update in suspects.items():
+        if added := update.added.identities:
+            sharing.update(
+                x for other in suspects if other != path and suspects[other].holds_any(added) for x in (path, other)
+            )
+    return sharing
+
+
+def _looks_flat(container: Any) -> bool:
+    """Tries the first items, which rules out most other containers at no cost."""
+    try:
+        take_census([list(islice(container.items() if type(container) is dict else container, 16))])
+    except (NotDiffable, RuntimeError):  # the second: a thread has changed the container
+        return False
+    return (reducers := reducers_of(type(container))) is None or not reducers.is_users
