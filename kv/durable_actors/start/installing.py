@@ -41,7 +41,7 @@ class StateInstaller:
         self._has_setstate = hasattr(type(live.actor), "__setstate__")
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
-        ObjectSnapshots(self._class_name, live.codec, {}).take(live.attributes())
+        ObjectSnapshots(self._class_name, live.codec, {}).take(live.attributes(), is_trial=True)
         self.created: Final = CreatedState.of(live.attributes(), live.made_again.names)
         self._holders = HolderSearch(live, threads, arguments)
 
@@ -87,7 +87,7 @@ class StateInstaller:
         shared = [part for part in parts if kind_of(part) in _NEVER_COPIED or releases_something(part)]
         shared += [each for each in self.in_place.originals.values() if not _has_mutable_items(each)]
         with codec.sharing(shared):
-            stored = ObjectSnapshots(self._class_name, codec, {}).take(attributes)
+            stored = ObjectSnapshots(self._class_name, codec, {}).take(attributes, is_trial=True)
             snapshots = ObjectSnapshots(self._class_name, codec, stored)
             snapshots.load(copies, in_place=self.in_place)
             for entries in snapshots.tables():

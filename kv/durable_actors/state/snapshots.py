@@ -168,15 +168,17 @@ class ObjectSnapshots:
 
     # -- comparing ----------------------------------------------------------------------------------------------------
 
-    def take(self, attributes: Mapping[str, Any], authors: Collection[Author] = ()) -> Changes:
+    def take(
+        self, attributes: Mapping[str, Any], authors: Collection[Author] = (), *, is_trial: bool = False
+    ) -> Changes:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
-        `TypeMismatch`, and then the last snapshot stays as it was."""
+        `TypeMismatch`, and then the last snapshot stays as it was. `is_trial`: the changes will not be committed."""
         if (numbers := self._new_numbers(attributes)) is not None:
             compared = _compare_entries(self._tables)
             if not self._codec.has_nested_tables:  # or else an attribute's table may be an entry too
                 return self._take_numbers(attributes, numbers, compared, authors)
         met_before = len(met := self._codec.references.met)
-        pickled, pickles, tables = self._pickle_attributes(attributes)
+        pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
         compared = _compare_entries(tables)
         if aliases := find_aliases(attributes, pickled, tables, self._codec, is_restart=self._is_restart):
@@ -204,14 +206,15 @@ class ObjectSnapshots:
         return changes
 
     def _pickle_attributes(
-        self, attributes: Mapping[str, Any]
+        self, attributes: Mapping[str, Any], *, may_search: bool
     ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
-        """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id."""
+        """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
+        `may_search`: for further containers to save as diffs."""
         clock = time.thread_time if self._slow_count else time.perf_counter  # only the first needs a system call
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
         order += [name for name in attributes if name not in self._pickles]
-        containers, tables, may_search, may_sort = self._containers, None, not self._is_restart, len(order) > 1
+        containers, tables, may_sort = self._containers, None, len(order) > 1
         containers.begin()
         while True:  # a further round follows a change of the order, or of which containers are saved as diffs
             pickled, tables = self._dump(attributes, order, tables)

@@ -89,7 +89,7 @@ class TrackedContainer:
         self._is_base_due = True
         self._has_stored_order = True
         """Whether positions in the columns are those that a load would see."""
-        self._was_unchanged = False
+        self._was_unchanged = True
         self._shifts = self._debt = self.snapshot_count = 0
 
     # -- loading ------------------------------------------------------------------------------------------------------
@@ -101,8 +101,7 @@ class TrackedContainer:
         if not all(path in values for path in (self.path, *pages)):
             raise damaged("diffs")
         self._stored_base = b"".join(values[self.path])
-        data = b"".join(piece for page in pages for piece in values[page])
-        self.journal = DiffJournal(self.path, len(self._stored_base), data)
+        self.journal = DiffJournal(self.path, len(self._stored_base), [b"".join(values[page]) for page in pages])
 
     def load(self, find: Finder | None) -> bool:
         """Builds `live`. Returns whether an item has got the default of a new field. Raises whatever the items' own
@@ -140,8 +139,8 @@ class TrackedContainer:
         """The snapshot may still fail afterwards. Raises `NotDiffable`, `Unsaveable` and `RuntimeError`."""
         if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
             return self._compaction(_columns_of(self.live))
-        if self._was_unchanged and type(self.live) is list and are_identical(self._columns[0], self.live):
-            return ContainerUpdate(self, self._columns)  # with a copy, a list of numbers would be faster to pickle
+        if self._was_unchanged and all(map(are_identical, self._columns, _views_of(self.live))):
+            return ContainerUpdate(self, self._columns)  # with a copy, numbers would be faster to pickle than this
         columns = _columns_of(self.live)
         cost_max = len(columns[0]) // CHANGED_SHARE + 100
         edits, removed = [], []
@@ -234,13 +233,17 @@ def _shape_of(container: Any) -> tuple[str, int | None]:
     return type(container).__name__, getattr(container, "maxlen", None)
 
 
+def _views_of(container: Any) -> tuple[Collection[Any], ...]:
+    return (container, container.values()) if type(container) is dict else (container,)
+
+
 def _columns_of(container: Any) -> list[list[Any]]:
     """Raises `RuntimeError` if a thread resizes a dict just now."""
     if type(container) is not dict:
         return [list(container)]
     columns: list[list[Any]] = [[], []]
     # No bytecode and no garbage collection runs between the two copies, so no thread changes the dict there.
-    any(map(list.extend, columns, (iter(container), iter(container.values()))))
+    any(map(list.extend, columns, [*map(iter, _views_of(container))]))
     return columns
 
 

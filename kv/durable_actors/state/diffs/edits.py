@@ -7,7 +7,7 @@ heuristic, so the edits may be larger than necessary. They are never wrong: each
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from operator import is_not, length_hint
 from typing import Any, Final, TypeAlias
 
@@ -46,7 +46,7 @@ def count_shifts(edits: Iterable[Edit]) -> int:
     return sum(count != len(inserted) for _, count, inserted in edits)
 
 
-def are_identical(old: list[Any], new: list[Any]) -> bool:
+def are_identical(old: Collection[Any], new: Collection[Any]) -> bool:
     return len(old) == len(new) and not any(map(is_not, old, new))
 
 

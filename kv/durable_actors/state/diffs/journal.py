@@ -7,12 +7,11 @@ the store, and succeeds even if the store is full.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
-from raft_actors.kv.durable_actors.state.pieces import CHUNK_BYTES
-
 from raft_actors.kv.durable_actors.layout import Changes, damaged
+from raft_actors.kv.durable_actors.state.pieces import CHUNK_BYTES
 from raft_actors.kv.protocol.conditions import MISSING
 
 PAGE_BYTES_MIN: Final = 1024
@@ -26,11 +25,13 @@ _HEADER: Final = struct.Struct("<I?")
 class DiffJournal:
     """The journal as of the last snapshot."""
 
-    def __init__(self, path: str, base_bytes: int = 0, data: bytes = b"") -> None:
-        """`path` and `base_bytes`: of the container's base. `data`: the stored pages. Raises `ValueUnreadable`."""
+    def __init__(self, path: str, base_bytes: int = 0, pages: Sequence[bytes] = ()) -> None:
+        """`path` and `base_bytes`: of the container's base. Raises `ValueUnreadable`."""
         self._path = path
         self.base_bytes = base_bytes
-        self._data = bytearray(data)
+        self._data = bytearray().join(pages)
+        self._page_count = len(pages)
+        """A key takes space too, so a page that has become empty keeps its key for the next compaction."""
         self._used_bytes = sum(_HEADER.size + len(diff) for diff, _ in self.diffs())
 
     def diffs(self) -> Iterator[tuple[bytes, bool]]:
@@ -64,21 +65,28 @@ class DiffJournal:
         spare_bytes = base_bytes // SPARE_SHARE + SPARE_BYTES_MIN
         if not may_grow:
             left_bytes = self.base_bytes + len(self._data) - base_bytes
-            spare_bytes = max(spare_bytes // 2, min(spare_bytes, left_bytes))
+            spare_bytes = max(
+                spare_bytes // 2, min(spare_bytes, left_bytes, self._page_count * _page_bytes(base_bytes))
+            )
         self.remove(changes)
         self.base_bytes, self._data = base_bytes, bytearray(spare_bytes)
         self._write(0, spare_bytes, changes)
 
     def remove(self, changes: Changes) -> None:
-        old_bytes, self._data, self._used_bytes = len(self._data), bytearray(), 0
-        self._write(0, old_bytes, changes)
+        changes.update({page_path(self._path, page): MISSING for page in range(self._page_count)})
+        self._page_count = self._used_bytes = 0
 
     def _write(self, start: int, end: int, changes: Changes) -> None:
-        """Writes the pages that have a byte of this range, or removes those that are beyond the end."""
-        page_bytes = min(max(PAGE_BYTES_MIN, self.base_bytes // 4096), CHUNK_BYTES)
+        """Writes the pages that have a byte of this range."""
+        page_bytes = _page_bytes(self.base_bytes)
         for page in range(start // page_bytes, (end - 1) // page_bytes + 1) if start < end else ():
-            content = self._data[page * page_bytes : (page + 1) * page_bytes]
-            changes[page_path(self._path, page)] = bytes(content) or MISSING
+            changes[page_path(self._path, page)] = bytes(self._data[page * page_bytes : (page + 1) * page_bytes])
+            self._page_count = max(self._page_count, page + 1)
+
+
+def _page_bytes(base_bytes: int) -> int:
+    """This is part of the stored format."""
+    return min(max(PAGE_BYTES_MIN, base_bytes // 4096), CHUNK_BYTES)
 
 
 def page_path(base_path: str, page: int) -> str:

@@ -16,8 +16,6 @@ from collections.abc import Iterable, Mapping
 from itertools import islice
 from typing import Any, Final
 
-from raft_actors.kv.durable_actors.state.pieces import Pieces
-
 from raft_actors import cpython
 from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes, damaged
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues
@@ -26,6 +24,7 @@ from raft_actors.kv.durable_actors.state.diffs.container import ContainerUpdate,
 from raft_actors.kv.durable_actors.state.entries import TableEntries
 from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
+from raft_actors.kv.durable_actors.state.pieces import Pieces
 from raft_actors.kv.durable_actors.state.unsaveable import Unsaveable
 from raft_actors.kv.protocol.pickles import Finder
 from raft_actors.kv.protocol.type_rules import reducers_of

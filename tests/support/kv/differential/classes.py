@@ -76,7 +76,6 @@ class Window:
     def __init__(self, table):
         self.serial = 40
         self.recent = {f"k{n}": n for n in range(40)}
-        self.names = self.recent.keys()
         self.numbers = list(range(40))
         self.nested = {"numbers": self.numbers, "seen": set(range(40))}
         self.pairs = deque([(n, str(n)) for n in range(40)], maxlen=40)
@@ -84,7 +83,7 @@ class Window:
 
     def slide(self, number):
         self.serial += 1
-        del self.recent[next(iter(self.names))]
+        del self.recent[next(iter(self.recent))]
         self.recent[f"k{self.serial}"] = number
         self.pairs.append((self.serial, number))
         self.nested["seen"] ^= {self.serial, self.serial - 40}
@@ -115,7 +114,7 @@ class Window:
         self.shelf[key] = self.numbers
 
     def split(self):
-        self.numbers = self.numbers[::-1]
+        self.numbers = [each for each in reversed(self.numbers) if not isinstance(each, list)]
 
 
 class Node:

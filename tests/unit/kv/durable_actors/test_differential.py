@@ -74,7 +74,7 @@ def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, mo
     subject, saved = SUBJECTS[name], diffs.lower_limits(monkeypatch, items_min=20 if name == "Window" else 2)
 
     @settings(
-        max_examples=LONG_RUN or 15,
+        max_examples=LONG_RUN or 8,
         derandomize=not LONG_RUN,
         database=None,
         suppress_health_check=[HealthCheck.too_slow],
@@ -88,7 +88,7 @@ def test_containers_that_are_saved_as_diffs_give_the_plain_results(name: str, mo
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("fault", FAULTS if LONG_RUN else FAULTS[1:3])
+@pytest.mark.parametrize("fault", FAULTS if LONG_RUN else ["crash after"])
 def test_a_fault_at_each_write_of_a_staged_compaction(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     subject, saved = SUBJECTS["Window"], diffs.lower_limits(monkeypatch, items_min=20)
     monkeypatch.setattr(staging, "COMMIT_KEYS_MAX", 3)

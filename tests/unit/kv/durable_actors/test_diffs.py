@@ -353,7 +353,7 @@ def test_a_missing_class_hides_only_its_attribute(store: kv.Client, monkeypatch:
     monkeypatch.delitem(globals(), "Reading")
     found = kv.read_durable(store, "it")
     assert (found["items"], type(found["gone"])) == (list(range(99)), kv.Encoded)
-    with pytest.raises(kv.MigrationFailed):
+    with pytest.raises(kv.DurableActorError, match="cannot be loaded"):
         actor_with(list)
 
     def migrate(old: dict[str, Any], _: int) -> dict[str, Any]:
