@@ -354,7 +354,7 @@ def test_a_missing_class_hides_only_its_attribute(store: kv.Client, monkeypatch:
     found = kv.read_durable(store, "it")
     assert (found["items"], type(found["gone"])) == (list(range(99)), kv.Encoded)
     with pytest.raises(kv.DurableActorError, match="cannot be loaded"):
-        actor_with(list)
+        actor_with(list).do(id)
 
     def migrate(old: dict[str, Any], _: int) -> dict[str, Any]:
         old["items"].pop(0)
