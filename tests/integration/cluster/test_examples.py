@@ -27,11 +27,14 @@ PRINTS = {
     "crawler.py": "120 of 120 pages, counted 120 times\n",
     "faults.py": "c1: no answer\nc1: the majority\n",
     "jobs.py": "12 jobs were done\n",
+    "limiter.py": "6 callers were admitted, at most 2 at a time\n",
     "ports.py": "[8000, 8001, 8002]\n8001\n",
     "quota.py": "[True, True, True, False]\n1 free\n",
     "registry.py": "[True, True, True] ['workers/a', 'workers/b', 'workers/c']\n['workers/a', 'workers/c']\n",
+    "replay_training.py": "the same weights: True\nrestarted: True\n",
     "singleton.py": "a, then b: True\n",
     "store.py": "{'state': 'done'}\n",
+    "supervisor.py": "total: 70210 expected: 70210\nrestarted: True\n",
     "trainers.py": "[0, 1, 2]\n[0, 1, 2] 1 meeting point\n",
 }
 
