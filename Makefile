@@ -207,8 +207,8 @@ bench.against = $(RUN) tests.benchmarks against $(or $(BASE),HEAD~1)
 bench.coordination = $(RUN) tests.benchmarks coordination
 ## Measure the cost of archiving to a local S3 server.
 bench.archive = $(RUN) tests.benchmarks archive
-## Compare calls to a durable actor with calls to a plain Ray actor.
-bench.durable-actors = $(RUN) tests.benchmarks durable-actors
+## Compare durable actors with a plain actor, with hand-written checkpoints, and with the commit BASE if given.
+bench.durable-actors = $(RUN) tests.benchmarks durable-actors $(if $(BASE),--base $(BASE))
 ## Compare a crash test of five calls with the starts of plain Ray actors.
 bench.crash-test = $(RUN) tests.benchmarks crash-test
 ## Compare Serve task throughput with Ray's Celery adapter on redis.

@@ -27,15 +27,16 @@ from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.archiving import local_s3, run_archive
 from tests.benchmarks.coordination import run_coordination
 from tests.benchmarks.crash_test import run_crash_test
-from tests.benchmarks.durable_actors import run_durable_actors
+from tests.benchmarks.durable.comparison import call_rows, cost_rows, run_durable, target_rows
+from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.failover import run_failover
-from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, machine, markdown_row, table
+from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
 from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.publish import PUBLISHED, write_documents
 from tests.benchmarks.replace import run_replace
-from tests.benchmarks.rivals.comparison import COMPARED, rival_rows, run_rivals
-from tests.benchmarks.shapes.table import SHAPES, TARGETS_BASE
+from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
+from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import Run, Size
 from tests.benchmarks.snapshot import CONFIG as PAUSE_CONFIG
 from tests.benchmarks.snapshot import growth, missing_memory, run_pause
@@ -50,11 +51,15 @@ from tests.benchmarks.transfer import run_restart, run_transfer
 SIZE: Final = Size()
 FAULTS_SHOWN: Final = 20
 RESULTS: Final = Path("build/bench")
+PUBLISH_OPTION: Final = click.option("--publish", is_flag=True, help="Put the run into docs/results and the documents.")
 
 
 @click.group(cls=Questions, context_settings={"help_option_names": ["-h", "--help"]})
-def main() -> None:
+@click.pass_context
+def main(context: click.Context) -> None:
     """Measure the store on this machine."""
+    if context.invoked_subcommand != "publish":
+        busy_cores()
 
 
 def _record_option(command: Callable[..., None]) -> Callable[..., None]:
@@ -69,7 +74,6 @@ def _turn_options(shapes: Sequence[str]) -> Callable[[Callable[..., None]], Call
         click.option("--shape", "shapes", multiple=True, type=click.Choice(shapes), help="Only this one; repeatable."),
         click.option("--turns", default=SIZE.turns, show_default=True, type=click.IntRange(1)),
         click.option("--seconds", default=SIZE.seconds, show_default=True, type=click.FloatRange(0.1), help="A turn."),
-        click.option("--publish", is_flag=True, help="Put these shapes into docs/results and the documents."),
     )
     return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
 
@@ -109,12 +113,17 @@ def crash_test(crashes: int | None, record: Path | None) -> None:
 
 
 @main.command("durable-actors", cls=Question)
-@click.option("--turns", default=15, show_default=True, type=click.IntRange(1))
-@_record_option
-def durable_actors(turns: int, record: Path | None) -> None:
-    """A durable actor's calls beside those of a plain one; about 4 minutes."""
-    with _store() as store:
-        _report("durable actors", run_durable_actors(store, turns, _say), record)
+@click.option("--base", metavar="COMMIT", help="Measure this commit, tag or folder too. The targets refer to 1.0.0.")
+@_turn_options(list(DURABLE_SHAPES))
+@PUBLISH_OPTION
+def durable_actors(base: str | None, shapes: Sequence[str], turns: int, seconds: float, publish: bool) -> None:
+    """Durable actors beside a plain actor and hand-written checkpoints, in turns; about 10 minutes."""
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
+    chosen = _chosen(shapes or list(DURABLE_SHAPES))
+    run = run_durable(base, chosen, Size(turns=turns, seconds=seconds), _say)
+    tables = (_text(rows(run.results)) for rows in (call_rows, cost_rows, target_rows))
+    click.echo("\n\n".join(["\nCalls per second:", *filter(None, tables), run.conditions]))
+    _keep("durable-actors", run, chosen, publish)
 
 
 @main.command(cls=Question)
@@ -133,16 +142,16 @@ def archive(keys: int, turns: int, seconds: float, record: Path | None) -> None:
 @_turn_options(list(SHAPES))
 @click.option("--keys", default=SIZE.keys, show_default=True, type=click.IntRange(1), help="Of the restart.")
 @click.option("--cpus", default=SIZE.cpus, show_default=True, type=click.IntRange(1), help="Of each side's Ray.")
-def against(base: str, shapes: Sequence[str], keys: int, publish: bool, **size: Any) -> None:
+def against(base: str, shapes: Sequence[str], keys: int, **size: Any) -> None:
     """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
     chosen = _chosen(shapes or list(SHAPES))
     run = run_against(base, chosen, Size(keys=keys, **size), _say)
-    click.echo(f"\nMust and aim refer to {TARGETS_BASE}.\n{_text(gain_rows(run.results))}")
+    click.echo(f"\n{_text(gain_rows(run.results))}")
     if rows := cpu_rows(run.results):
         click.echo(f"\nMicroseconds of CPU time for one operation:\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
-    _keep("against", run, chosen, publish)
+    _keep("against", run, chosen, publish=False)
 
 
 @main.command(cls=Question)
@@ -153,13 +162,14 @@ def suite(commit: str) -> None:
 
 
 @main.command(cls=Question)
-@_turn_options(COMPARED)
+@_turn_options(COMPARED + ONLY_OURS)
+@PUBLISH_OPTION
 def rivals(shapes: Sequence[str], turns: int, seconds: float, publish: bool) -> None:
-    """The store beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 5 minutes."""
+    """The store beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
-    chosen = _chosen(shapes or COMPARED)
+    chosen = _chosen(shapes or COMPARED + ONLY_OURS)
     run = run_rivals(chosen, Size(turns=turns, seconds=seconds), _say)
-    click.echo(f"\n{_text(rival_rows(run.results))}\n\n{run.conditions}")
+    click.echo(f"\n{_text(rival_rows(run.results))}\n\n{_text(own_rows(run.results))}\n\n{run.conditions}")
     _keep("rivals", run, chosen, publish)
 
 
@@ -293,8 +303,8 @@ def _report(what: str, figures: Sequence[Figure], record: Path | None) -> None:
 
 
 def _chosen(shapes: Sequence[str]) -> list[str]:
-    """Sorts the shapes as in `SHAPES`, where neighbours share their store."""
-    return [name for name in SHAPES if name in shapes]
+    """Sorts the shapes as in their table, where neighbours share their store."""
+    return [name for name in (*SHAPES, *DURABLE_SHAPES) if name in shapes]
 
 
 def _keep(name: str, run: Run, chosen: Sequence[str], publish: bool) -> None:

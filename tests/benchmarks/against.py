@@ -8,7 +8,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -38,7 +38,7 @@ def run_against(base: str, shapes: Sequence[str], size: Size, say: Callable[[str
     """Measure both. `base` is a commit, or a folder with a checkout. Raises `ClickException` if it is neither."""
     results, sentence = {}, f"{conditions(size)}; the base is {base}"
     with (
-        nullcontext(Path(base)) if Path(base, "raft_actors").is_dir() else checkout(REPOSITORY, base) as tree,
+        checkout(REPOSITORY, base) as tree,
         running_side("base", tree, size.cpus) as there,
         running_side("here", REPOSITORY, size.cpus) as here,
         until_a_failure(say),
@@ -70,7 +70,7 @@ def gain_rows(results: Results) -> list[dict[str, str]]:
                     "control": f"{median(control):.2f}" if control else "-",
                     "must": "-" if target.must is None else f"{target.must:g}",
                     "aim": "-" if target.aim is None else f"{target.aim:g}",
-                    "reached": _reached(target, median(gains)),
+                    "reached": reached(target, median(gains)),
                 }
             )
     return rows
@@ -95,7 +95,8 @@ def _gains(name: str, here: Sequence[Turn], base: Sequence[Turn]) -> list[float]
     return [gain(name, ours[name], theirs[name]) for ours, theirs in zip(here, base, strict=True)]
 
 
-def _reached(target: Target, times: float) -> str:
+def reached(target: Target, times: float) -> str:
+    """Which part of the target a gain of so many times has reached."""
     if target.must is None:
         return "-"
     return "aim" if target.aim is not None and times >= target.aim else "must" if times >= target.must else "MISSED"
@@ -103,7 +104,10 @@ def _reached(target: Target, times: float) -> str:
 
 @contextmanager
 def checkout(repository: Path, commit: str) -> Iterator[Path]:
-    """Checks the commit out into a temporary folder."""
+    """Checks the commit out into a temporary folder. A folder with a checkout may stand in for the commit."""
+    if Path(commit, "raft_actors").is_dir():
+        yield Path(commit)
+        return
     folder = fresh_directory("base")
     tree = folder / "tree"
     try:

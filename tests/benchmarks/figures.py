@@ -4,13 +4,19 @@ from __future__ import annotations
 
 import os
 import platform
+import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from statistics import median
 from typing import Final
 
+import psutil
+
+BUSY_SHARE: Final = 0.15
+"""A machine is busy if other programs use more than this share of its cores."""
 FSYNC_COUNT: Final = 200
 FSYNC_BYTES: Final = 200
 """About one small entry."""
@@ -116,11 +122,27 @@ def fsync_ms(directory: Path) -> float:
         path.unlink()
 
 
+@cache
+def busy_cores() -> float:
+    """How many cores other programs keep busy. Warns if they would distort a benchmark.
+
+    Only the first call measures, so make that call before the benchmark starts any process."""
+    percents = psutil.cpu_percent(interval=1.0, percpu=True)
+    ours = [percents[cpu] / 100 for cpu in os.sched_getaffinity(0) if cpu < len(percents)]
+    if sum(ours) > BUSY_SHARE * len(ours):
+        print(
+            f"WARNING: other programs keep {sum(ours):.1f} of {len(ours)} cores busy, so the figures will be too slow, "
+            "and the ratios unsteady. End those programs, and measure again.",
+            file=sys.stderr,
+        )
+    return float(sum(ours))
+
+
 def machine(directory: Path, ray_version: str) -> dict[str, str]:
-    """Describes the machine. `load` is the load average of the last minute."""
+    """Describes the machine."""
     return {
         "cores": f"{len(os.sched_getaffinity(0))} cores",
-        "load": f"load {os.getloadavg()[0]:.1f}",
+        "load": f"{busy_cores():.1f} of them busy with other programs",
         "fsync": f"fdatasync {fsync_ms(directory):.2f} ms",
         "python": f"Python {platform.python_version()}",
         "ray": f"Ray {ray_version}",

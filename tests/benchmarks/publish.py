@@ -10,11 +10,12 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.benchmarks.against import cpu_rows, gain_rows
-from tests.benchmarks.rivals.comparison import rival_rows
+from tests.benchmarks.against import cpu_rows
+from tests.benchmarks.durable.comparison import call_rows, cost_rows
+from tests.benchmarks.rivals.comparison import own_rows, rival_rows
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE
-from tests.benchmarks.shapes.table import SHAPES, Load
+from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Run
 
 PUBLISHED: Final = REPOSITORY / "docs" / "results"
@@ -23,17 +24,7 @@ PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DO
 IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
 CPU_SHAPES: Final = ("far-put", "near-put", "near-lease-get", "far-16-put", "near-16-put", "aio-256", "100-kb")
 PICTURE: Final = "![Operations per second of each candidate under four loads](results/rivals.png)"
-MEASURES: Final = {
-    "per_s": "per second",
-    "p50_ms": "ms",
-    "total_ms": "a task in a new worker: import, `connect` and one `put`, ms",
-    "core_percent": "three idle members, % of a core",
-    "gap_ms": "from the SIGKILL of the leading peer to the end of the next `put`, ms",
-    "start_s": "`start` of a new store, s",
-    "restart_s": "a large store: from `start` after a shutdown to the first `get`, s",
-    "member_mb": "a large store: memory of a member, MB",
-}
-"""The measures that the documents show, with their labels."""
+DURABLE_IN_THE_README: Final = ("count", "behind", "dict", "replay")
 
 
 def write_documents() -> None:
@@ -50,24 +41,17 @@ def filled(text: str, folder: Path) -> str:
     if (rivals := Run.read(folder / "rivals.json")) is not None:
         parts["readme"] = markdown(rival_rows(rivals.results, IN_THE_README, (STORE, PLAIN, "etcd")))
         parts["rivals"] = f"{PICTURE}\n\n{markdown(rival_rows(rivals.results))}\n\n{rivals.conditions}"
-    if (against := Run.read(folder / "against.json")) is not None:
-        parts["against"] = f"{markdown(_gains(against))}\n\n{against.conditions}"
-        parts["cpu"] = markdown(_cpu(against))
+        parts["own"] = markdown(own_rows(rivals.results))
+        parts["cpu"] = markdown(_cpu(rivals))
+    if (durable := Run.read(folder / "durable-actors.json")) is not None:
+        parts["readme_durable"] = markdown(call_rows(durable.results, DURABLE_IN_THE_README))
+        parts["durable"] = f"{markdown(call_rows(durable.results))}\n\n{durable.conditions}"
+        parts["durable_costs"] = markdown(cost_rows(durable.results))
     return PART.sub(lambda part: f"{part[1]}\n{parts.get(part[2], 'No run is published.')}\n\n{part[3]}", text)
 
 
-def _gains(run: Run) -> list[dict[str, str]]:
-    rows = []
-    for row in (row for row in gain_rows(run.results) if row["measure"] in MEASURES):
-        shape = SHAPES[row["shape"]]
-        title = f"{shape.title}, " if isinstance(shape.work, Load) else ""
-        cells = {"base": row["base"], "this version": row["here"], "times better": row["times better"]}
-        rows.append({"measure": title + MEASURES[row["measure"]], **cells, "control": row["control"]})
-    return rows
-
-
 def _cpu(run: Run) -> list[dict[str, str]]:
-    rows = cpu_rows({name: run.results[name] for name in CPU_SHAPES if name in run.results}, sides=["here"])
+    rows = cpu_rows({name: run.results[name] for name in CPU_SHAPES if name in run.results}, sides=[STORE])
     return [
         {"callers and operation": SHAPES[row["shape"]].title} | {kind: row[kind] for kind in (*KINDS, "all")}
         for row in rows

@@ -26,7 +26,7 @@ from ray.serve.schema import CeleryAdapterConfig, TaskProcessorConfig
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
-from tests.benchmarks.figures import Figure, machine, median_ratio, table
+from tests.benchmarks.figures import Figure, busy_cores, machine, median_ratio, table
 from tests.benchmarks.rivals import redis_server
 from tests.benchmarks.rivals.interface import program_version
 from tests.benchmarks.stores import fresh_store
@@ -141,6 +141,7 @@ def figures(rates: dict[str, dict[str, list[float]]]) -> Iterator[Figure]:
 def main(turns: int, count: int) -> None:
     if shutil.which("redis-server") is None:
         raise click.ClickException("redis is missing: apt-get install redis-server")
+    busy_cores()
     with ExitStack() as running:
         directory = fresh_directory("serve")
         running.callback(shutil.rmtree, directory)

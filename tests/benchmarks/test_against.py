@@ -9,6 +9,8 @@ import click
 import pytest
 
 from tests.benchmarks import against
+from tests.benchmarks.durable.actors import DURABLE
+from tests.benchmarks.durable.comparison import BASE, target_rows
 from tests.benchmarks.shapes.side import Turn
 
 
@@ -23,10 +25,16 @@ def test_a_slow_turn_slows_both_and_changes_no_ratio() -> None:
     assert list(row.values()) == ["far-16-put", "per_s", "20", "30", "3.00", "1.00 to 3.00", "1.00", "0.9", "-", "must"]
 
 
-@pytest.mark.parametrize(("here_ms", "reached"), [(4, "aim"), (7, "must"), (9, "MISSED"), (20, "MISSED")])
+@pytest.mark.parametrize(("here_ms", "reached"), [(4, "must"), (11, "must"), (12, "MISSED")])
 def test_a_shorter_time_is_a_gain(here_ms: float, reached: str) -> None:
     (row,) = against.gain_rows({"start": {"base": turns(10), "here": turns(here_ms)}})
     assert row["reached"] == reached
+
+
+@pytest.mark.parametrize(("per_s", "size_bytes", "reached"), [(19, 4001, "MISSED MISSED"), (100, 4000, "aim must")])
+def test_a_durable_shape_is_judged_by_its_speed_and_its_bytes(per_s: float, size_bytes: float, reached: str) -> None:
+    measured = {DURABLE: [{"per_s": per_s, "bytes": size_bytes}], BASE: [{"per_s": 10, "bytes": 2e6}]}
+    assert [row["reached"] for row in target_rows({"dict": measured})] == reached.split()
 
 
 @pytest.fixture

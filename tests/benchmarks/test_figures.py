@@ -10,7 +10,7 @@ import pytest
 from raft_actors import kv
 from raft_actors.cluster.caller.group import MemberStatus
 from tests.benchmarks.failover import key_of, lost_puts
-from tests.benchmarks.figures import Figure, first_after, markdown_row, median_ratio, table
+from tests.benchmarks.figures import Figure, busy_cores, first_after, markdown_row, median_ratio, table
 from tests.benchmarks.load import Paced
 from tests.benchmarks.snapshot import Pause, growth
 from tests.benchmarks.soak import CONFIG, Soak, elections, log_bytes, slope_mb_per_hour
@@ -140,3 +140,13 @@ def test_a_paced_load_starts_numbered_operations_in_order() -> None:
     with Paced(begun.put, per_s=1000) as load:
         assert [begun.get(timeout=10) for _ in range(3)] == [1, 2, 3]
     assert not load._thread.is_alive()
+
+
+@pytest.mark.parametrize(("percent", "is_busy"), [(5.0, False), (60.0, True)])
+def test_a_busy_machine_gets_a_warning(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], percent: float, is_busy: bool
+) -> None:
+    monkeypatch.setattr("psutil.cpu_percent", lambda **_: [percent] * 2)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: {0, 1})
+    assert busy_cores.__wrapped__() == 2 * percent / 100
+    assert ("keep 1.2 of 2 cores busy" in capsys.readouterr().err) == is_busy

@@ -15,7 +15,8 @@ import pytest
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import server_name
 from tests.benchmarks import publish
-from tests.benchmarks.rivals.comparison import COMPARED
+from tests.benchmarks.durable.actors import DURABLE, NOT_SAVED
+from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes import far
 from tests.benchmarks.shapes.callers import awaited_loop
@@ -83,14 +84,17 @@ def test_only_a_far_server_is_out_of_reach(monkeypatch: pytest.MonkeyPatch, is_f
 
 
 def test_published_runs_fill_the_documents(tmp_path: Path) -> None:
-    measures = {*KINDS, "cpu_us", *(target.measure for shape in SHAPES.values() for target in shape.targets)}
+    measures = {*KINDS, "cpu_us", "bytes", *(target.measure for shape in SHAPES.values() for target in shape.targets)}
     slow, fast = [dict.fromkeys(measures, 2.0)], [dict.fromkeys(measures, 3000.123456)]
-    rivals = Run({name: {STORE: fast, PLAIN: slow} for name in COMPARED}, "On a Monday.")
+    rivals = Run({name: {STORE: fast, PLAIN: slow} for name in SHAPES}, "On a Monday.")
     rivals.write(tmp_path / "rivals.json")
-    Run({name: {"base": slow, "here": fast} for name in SHAPES}, "On a Tuesday.").write(tmp_path / "against.json")
+    durable = Run({name: {DURABLE: slow, NOT_SAVED: fast} for name in DURABLE_SHAPES}, "On a Tuesday.")
+    durable.write(tmp_path / "durable-actors.json")
     readme, page = (publish.filled(document.read_text(), tmp_path) for document in publish.DOCUMENTS)
     assert "| 16 processes, far: `put`, per second | 3,000 | 2 | - |" in readme
-    assert "| 256 coroutines, near: `put`, per second | 2 | 3,000 | 1500.05 | - |" in page
+    assert "| counter | write-behind | 2 | 3,000 | - | - |" in readme
+    assert "| restart with a counter | 0.5 s |" in page
+    assert "| `start` of a new store, s | 3,000 |" in page
     assert "On a Monday." in page
     assert "On a Tuesday." in page
     assert "No run is published" not in readme + page

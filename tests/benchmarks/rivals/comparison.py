@@ -27,7 +27,20 @@ COMPARED: Final = (
     *("far-put", "far-lease-get", "near-put", "near-get", "near-lease-get"),
 )
 """In the order of a document's table."""
+ONLY_OURS: Final = ("first-contact", "aio-1024", "slow-link", "idle", "failover", "start", "restart")
+"""The shapes that the same run measures without a rival."""
 CANDIDATES: Final = (STORE, PLAIN, *(rival.name for rival in RIVALS if rival.module is not None))
+MEASURES: Final = {
+    "per_s": "per second",
+    "p50_ms": "ms",
+    "total_ms": "a task in a new worker: import, `connect` and one `put`, ms",
+    "core_percent": "three idle members, % of a core",
+    "gap_ms": "from the SIGKILL of the leading peer to the end of the next `put`, ms",
+    "start_s": "`start` of a new store, s",
+    "restart_s": "a million keys: from `start` after a shutdown to the first `get`, s",
+    "member_mb": "a million keys: memory of a member, MB",
+}
+"""The measures that the tables show, with their labels."""
 RIVALS_SHARE: Final = 0.4
 """The others' turns are shorter: far callers that pause for five seconds leave their relay."""
 
@@ -35,7 +48,7 @@ RIVALS_SHARE: Final = 0.4
 def run_rivals(shapes: Sequence[str], size: Size, say: Callable[[str], object]) -> Run:
     """Measure all that are installed."""
     results, facts, present = {}, [conditions(size)], []
-    with running_side("here", REPOSITORY) as side, until_a_failure(say):
+    with running_side("here", REPOSITORY, size.cpus) as side, until_a_failure(say):
         for rival in (rival for rival in RIVALS if rival.module is not None):
             if rival.is_installed:
                 facts.append(side.call("start_rival", rival.name, rival.module))
@@ -44,11 +57,10 @@ def run_rivals(shapes: Sequence[str], size: Size, say: Callable[[str], object]) 
                 say(f"{rival.name} is left out; to install it: {rival.install}")
         for name in shapes:
             load = SHAPES[name].work
-            assert isinstance(load, Load)
-            others = [PLAIN, *(rival.name for rival in present if load.coroutines or rival.has_blocking_callers)]
-            contenders = {STORE: Contender(side, STORE)} | {
-                each: Contender(side, each, RIVALS_SHARE) for each in others
-            }
+            contenders = {STORE: Contender(side, STORE)}
+            if name in COMPARED and isinstance(load, Load):
+                others = [PLAIN, *(rival.name for rival in present if load.coroutines or rival.has_blocking_callers)]
+                contenders |= {each: Contender(side, each, RIVALS_SHARE) for each in others}
             results[name] = measure(name, contenders, size, say)
             say(f"{name} is measured")
     return Run(results, ", ".join(facts) + ".")
@@ -62,6 +74,19 @@ def rival_rows(
     for name in (name for name in shapes if name in results):
         key = SHAPES[name].targets[0].measure
         cells = {each: short(median(turn[key] for turn in turns)) for each, turns in results[name].items()}
-        title = f"{SHAPES[name].title}, {'per second' if key == 'per_s' else 'ms'}"
+        title = f"{SHAPES[name].title}, {MEASURES[key]}"
         rows.append({"callers and operation": title, **{each: cells.get(each, "-") for each in candidates}})
     return rows
+
+
+def own_rows(results: Results) -> list[dict[str, str]]:
+    """One row for each measure of the shapes without a rival."""
+    return [
+        {
+            "measure": (f"{SHAPES[name].title}, " if isinstance(SHAPES[name].work, Load) else "") + MEASURES[key],
+            STORE: short(median(turn[key] for turn in results[name][STORE])),
+        }
+        for name in ONLY_OURS
+        for key in (target.measure for target in SHAPES[name].targets)
+        if name in results and key in MEASURES
+    ]

@@ -10,7 +10,6 @@ from typing import Any, Final, Protocol, TypeAlias
 
 import ray
 
-from tests.benchmarks.shapes import durable
 from tests.benchmarks.shapes.table import Operation
 
 TIMEOUT_S: Final = 60.0
@@ -44,8 +43,6 @@ class Store:
     name: str
 
     def blocking(self, operation: Operation) -> Call:
-        if operation in durable.OPERATIONS:
-            return durable.actor_call(operation, self.name)
         store = self._connect()
 
         def lock(key: str, value: str) -> None:
@@ -91,8 +88,6 @@ class PlainActor:
     handle: Any
 
     def blocking(self, operation: Operation) -> Call:
-        if operation in durable.OPERATIONS:
-            return durable.actor_call(operation, None)
         return by_put_and_get(
             operation,
             lambda key, value: ray.get(self.handle.put.remote(key, value)),

@@ -26,6 +26,8 @@ import psutil
 import ray
 
 from raft_actors import kv
+from tests.benchmarks.durable.actors import SubjectActors, bytes_per_call
+from tests.benchmarks.durable.table import DurableShape
 from tests.benchmarks.shapes.callers import KEYS, Caller, first_contact, key_of
 from tests.benchmarks.shapes.candidates import TIMEOUT_S, Candidate, PlainActor, PlainDict, Store
 from tests.benchmarks.shapes.table import Load, Shape, StoreName
@@ -72,6 +74,15 @@ class Side:
             return "no lease reads, so ordinary gets"
         return None
 
+    def prepare_durable(self, shape: DurableShape) -> None:
+        """Like `prepare`, for a workload of durable actors."""
+        if not isinstance(self._work, SubjectActors):
+            self._change_store("near", keys=0)
+            self._work = SubjectActors("near")
+        self._work.prepare(shape)
+
+    bytes_per_call = staticmethod(bytes_per_call)
+
     def start_rival(self, name: str, module: str) -> str:
         """Make a candidate of this module of rivals/. Returns its versions."""
         directory = self._directory.with_name(module)
@@ -83,6 +94,8 @@ class Side:
     def turn(self, candidate: str, seconds: float) -> Turn:
         """Measure the prepared shape once."""
         match self._work:
+            case SubjectActors() as actors:
+                return actors.turn(candidate, seconds)
             case "first contact":
                 return self._first_contact()
             case "idle":

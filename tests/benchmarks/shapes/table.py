@@ -5,21 +5,18 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
-Operation: TypeAlias = Literal["put", "get", "lease get", "lock", "count", "entry", "report"]
-"""The last three are calls of a durable actor (durable.py)."""
+Operation: TypeAlias = Literal["put", "get", "lease get", "lock"]
 Event: TypeAlias = Literal["first contact", "idle", "failover", "start", "restart"]
 StoreName: TypeAlias = Literal["near", "far", "slow", "quiet", "large"]
 """A shape's store. No caller reaches a server of `far` by its socket (far.py). Messages between the members of `slow`
 take 5 ms. `quiet` gets no lease reads, and `large` is filled first."""
 
-TARGETS_BASE: Final = "9ea29ded"
-"""The commit that the targets refer to."""
 NO_WORSE: Final = 0.9
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """How many times better than `TARGETS_BASE` a measure must be, and should be."""
+    """How many times better than the base commit a measure must be, and should be."""
 
     measure: str
     must: float | None = None
@@ -61,9 +58,6 @@ OPERATIONS: Final = {
     "get": "`get`",
     "lease get": "lease `get`",
     "lock": "lock and release",
-    "count": "a durable counter",
-    "entry": "one entry of a durable table of 100,000",
-    "report": "2,000 dataclasses from a durable actor",
 }
 
 SHAPES: Final = {
@@ -88,15 +82,10 @@ SHAPES: Final = {
     "slow-link": Shape("slow", Load("put"), (Target("p50_ms", NO_WORSE),)),
     "idle": Shape("quiet", "idle", (Target("core_percent", NO_WORSE),)),
     "failover": Shape("quiet", "failover", (Target("gap_ms", NO_WORSE),)),
-    "start": Shape("quiet", "start", (Target("start_s", 1.4, 2.5),)),
+    "start": Shape("quiet", "start", (Target("start_s", NO_WORSE),)),
     "restart": Shape(
         "large", "restart", (Target("restart_s", NO_WORSE), Target("member_mb", NO_WORSE), Target("shutdown_s"))
     ),
-    # These come last, because older commits have no durable actors.
-    **{
-        f"durable-{operation}": Shape("near", Load(operation), (Target("p50_ms", must), Target("cpu_us")))
-        for operation, must in (("count", 0.95), ("entry", 0.91), ("report", None))
-    },
 }
 
 

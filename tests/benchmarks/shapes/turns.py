@@ -42,11 +42,11 @@ Results: TypeAlias = dict[str, dict[str, list[Turn]]]
 class Size:
     """How much is measured."""
 
-    turns: int = 5
+    turns: int = 7
     seconds: float = 1.0
     keys: int = 1_000_000
     """The number of keys in the store that is restarted."""
-    cpus: int = 1
+    cpus: int = 2
     """The CPUs of each side's Ray, which limit how many workers start at once."""
 
 
@@ -70,7 +70,7 @@ class Run:
 
 
 def conditions(size: Size) -> str:
-    """Describes the conditions of a run. Call this before the run, whose own load would count."""
+    """Describes the conditions of a run."""
     directory = fresh_directory("fsync")
     try:
         facts = [*machine(directory, ray.__version__).values(), f"raft-actors {__version__}"]
@@ -122,7 +122,7 @@ class Contender:
 
 
 @contextmanager
-def running_side(name: str, tree: Path, cpus: int = 1) -> Iterator[SideProcess]:
+def running_side(name: str, tree: Path, cpus: int) -> Iterator[SideProcess]:
     """A side with the package of `tree` and the benchmarks of this repository. None of its processes remains."""
     folder = fresh_directory("side")
     shutil.copytree(tree / "raft_actors", folder / "raft_actors")  # so that an edit during the run changes nothing
@@ -174,11 +174,16 @@ def measure(
         is_relayed = shape.store == "far" and isinstance(shape.work, Load) and shape.work.processes > 1
         for contender in sorted(contenders.values(), key=lambda each: each.candidate == STORE):  # stores last
             contender.turn(RELAY_WARM_UP_S if is_relayed and contender.candidate == STORE else WARM_UP_S)
-    measured: dict[str, list[Turn]] = {label: [] for label in contenders}
     # A second restart would find the snapshot that the first has made.
-    for number in range(1 if shape.work == "restart" else size.turns):
+    return alternate(contenders, 1 if shape.work == "restart" else size.turns, size.seconds)
+
+
+def alternate(contenders: Mapping[str, Contender], turns: int, seconds: float) -> dict[str, list[Turn]]:
+    """Gives each contender so many turns at the prepared shape, and returns the turns by contender."""
+    measured: dict[str, list[Turn]] = {label: [] for label in contenders}
+    for number in range(turns):
         for label in in_turn(list(contenders), number):
-            measured[label].append(contenders[label].turn(size.seconds))
+            measured[label].append(contenders[label].turn(seconds))
     return measured
 
 

@@ -1,0 +1,6 @@
+"""Benchmarks durable actors against a plain actor, hand-written checkpoints, and optionally an older commit.
+
+- subjects.py: the actor classes. table.py: the workloads, and their targets.
+- actors.py: runs in each side's process (shapes/side.py), and measures one turn.
+- comparison.py: runs in the command's process, alternates the turns, and makes the tables.
+"""

@@ -1,0 +1,163 @@
+"""The actors of one side of the benchmark, and the measurement of one turn. Runs in the side's process."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from typing import Any, Final
+from unittest import mock
+
+import ray
+
+from raft_actors import kv
+from raft_actors.kv.protocol import commands
+from tests.benchmarks.durable.subjects import Checkpoints
+from tests.benchmarks.durable.table import SENT_AT_ONCE, SETTINGS, WRITE_BEHIND, DurableShape
+
+DURABLE: Final = "durable"
+NOT_SAVED: Final = "plain actor"
+EVERY_CALL: Final = "checkpoint after each call"
+EVERY_SECOND: Final = "checkpoint each second"
+CHECKPOINT_METHODS: Final = {EVERY_CALL: "call_and_save", EVERY_SECOND: "call_and_save_if_due"}
+KEY: Final = "subject"
+RESTARTS_MAX: Final = 4
+"""After so many restarts in a row, an actor pauses on purpose, as in a crash loop. So a new actor takes the state."""
+COUNTED_CALLS: Final = 2_500
+"""Enough for compactions of a chain of diffs to be part of the mean."""
+COUNTED_BYTES: Final = 30_000_000
+"""The count of bytes also ends after this many."""
+
+
+class SubjectActors:
+    """The durable and the plain actor of the present shape. Each starts at its first turn."""
+
+    def __init__(self, store: str) -> None:
+        self._store = store
+        self._shape: DurableShape | None = None
+        self._durable: Any = None
+        self._plain: Any = None
+        self._restarts = 0
+
+    def prepare(self, shape: DurableShape) -> None:
+        """Ends the actors that the shape cannot use, because idle actors take CPU time too."""
+        last, self._shape = self._shape, shape
+        if last is not None and (last.subject, last.settings) != (shape.subject, shape.settings):
+            self._end_durable()
+        if last is not None and last.subject != shape.subject and self._plain is not None:
+            ray.kill(self._plain)
+            self._plain = None
+
+    def turn(self, candidate: str, seconds: float) -> dict[str, float]:
+        """Returns the calls, or the events, per second."""
+        shape = self._shape
+        assert shape is not None
+        if shape.work == "first commit":
+            return {"per_s": 1 / self._first_commit_s(shape)}
+        actor = self._durable_actor(shape) if candidate == DURABLE else self._plain_actor(shape)
+        if shape.work == "restart":
+            return {"per_s": 1 / self._restart_s(shape)}
+        if candidate == EVERY_SECOND:  # the pause since the last turn must not decide whether this turn saves
+            ray.get(actor.make_checkpoint_due.remote())
+        method = getattr(actor, CHECKPOINT_METHODS.get(candidate, shape.method))
+        began_s = time.monotonic()
+        # The last commit of a write-behind actor is part of the turn.
+        with kv.committed(actor) if (candidate, shape.settings) == (DURABLE, WRITE_BEHIND) else nullcontext():
+            if isinstance(shape.work, int):
+                count = _repeat(lambda: ray.get(method.remote()), shape.work, seconds)
+            else:
+                count = SENT_AT_ONCE * _repeat(
+                    lambda: ray.get([method.remote() for _ in range(SENT_AT_ONCE)]), 1, seconds
+                )
+        return {"per_s": count / (time.monotonic() - began_s)}
+
+    def _plain_actor(self, shape: DurableShape) -> Any:
+        if self._plain is None:
+            self._plain = _start(type(shape.subject.__name__, (shape.subject, Checkpoints), {}))
+            ray.get(self._plain.fill.remote(dict))
+        return self._plain
+
+    def _durable_actor(self, shape: DurableShape) -> Any:
+        if self._durable is None:
+            self._first_commit_s(shape)
+        return self._durable
+
+    def _first_commit_s(self, shape: DurableShape) -> float:
+        """Starts a new durable actor, and returns the time of the call that fills its state."""
+        self._end_durable()
+        self._start_durable(shape)
+        began_s = time.monotonic()
+        ray.get(self._durable.fill.remote(kv.Table))
+        return time.monotonic() - began_s
+
+    def _restart_s(self, shape: DurableShape) -> float:
+        """Returns the time from a SIGKILL to the next answer."""
+        if self._restarts == RESTARTS_MAX:
+            ray.kill(self._durable)
+            self._start_durable(shape)
+        self._restarts += 1
+        os.kill(pid := ray.get(self._durable.pid.remote()), signal.SIGKILL)
+        began_s = time.monotonic()
+        assert ray.get(self._durable.pid.remote()) != pid
+        return time.monotonic() - began_s
+
+    def _start_durable(self, shape: DurableShape) -> None:
+        settings = dict(SETTINGS[shape.settings])
+        max_concurrency = settings.pop("max_concurrency", None)
+        self._durable = _start(_durable_class(shape, self._store, **settings), max_concurrency=max_concurrency)
+        self._restarts = 0
+        ray.get(self._durable.get.remote())
+
+    def _end_durable(self) -> None:
+        if self._durable is not None:
+            ray.kill(self._durable)
+            self._durable = None
+            with kv.connect(self._store, timeout_s=60) as store:
+                kv.delete_durable(store, KEY)
+
+
+def bytes_per_call(shape: DurableShape) -> float:
+    """Returns the mean size of the commits that a call sends. A store in memory makes many calls affordable."""
+    encode, total_bytes, calls = commands.encode_commit, 0, 0
+
+    def counting(*arguments: Any, **options: Any) -> bytes:
+        nonlocal total_bytes
+        data = encode(*arguments, **options)
+        total_bytes += len(data)
+        return data
+
+    with kv.testing.memory_store("bytes"):
+        subject = _durable_class(shape, "bytes")()
+        subject.fill(kv.Table)
+        with mock.patch.object(commands, "encode_commit", counting):
+            while calls < COUNTED_CALLS and total_bytes < COUNTED_BYTES:
+                subject.call()
+                calls += 1
+    assert total_bytes, "commits no longer pass through `encode_commit`"
+    return total_bytes / calls
+
+
+def _durable_class(shape: DurableShape, store: str, **settings: Any) -> Any:
+    return kv.durable(store=store, key=KEY, **settings)(type(shape.subject.__name__, (shape.subject,), {}))
+
+
+def _start(cls: type, **options: Any) -> Any:
+    return ray.remote(num_cpus=0, max_restarts=-1, max_task_retries=-1)(cls).options(**options).remote()
+
+
+def _repeat(step: Callable[[], object], threads: int, seconds: float) -> int:
+    """Repeats the step in each thread, at least once. Returns how often the step ran in all."""
+    until_s = time.monotonic() + seconds
+
+    def caller(_: int) -> int:
+        count = 0
+        while not count or time.monotonic() < until_s:
+            step()
+            count += 1
+        return count
+
+    with ThreadPoolExecutor(threads) as pool:
+        return sum(pool.map(caller, range(threads)))
