@@ -37,6 +37,7 @@ from raft_actors.core.types import LogIndex, MemberId, WriteClass
 from raft_actors.errors import ConfigError, OperationError
 from raft_actors.failures import FORGET_S, SUCCESSOR_S, Failures, describe
 from raft_actors.network.actors import detached
+from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.pending import Waits
 from raft_actors.process import (
@@ -152,6 +153,7 @@ class ApplicationActor:
         limits: HostLimits | None = None,
     ) -> None:
         prefer_this_process()
+        probe_idle_connections()
         set_up_logging()
         os.environ["RAY_WARN_BLOCKING_GET_INSIDE_ASYNC"] = "0"  # Ray also warns of a get in a thread beside the loop
         self._group = group

@@ -33,6 +33,7 @@ from raft_actors.faults.process_faults import ProcessFaults
 from raft_actors.network.actors import detached, find_actor, normal_priority, with_variables
 from raft_actors.network.fault_plan import Plan
 from raft_actors.network.fault_rules import Isolate, Node, Partition, Rule, member_of_node
+from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, peer_name
 from raft_actors.network.transit import HeldCall, Orders, Report
@@ -148,6 +149,7 @@ class FaultInjector:
     def __init__(self, group: str, data_dir: str | None, seed: int, node_id: str) -> None:
         """`node_id` is the Ray node that the injector runs on; that node is never killed."""
         prefer_this_process()
+        probe_idle_connections()
         set_up_logging()
         self._group = group
         self._seed = seed

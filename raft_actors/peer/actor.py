@@ -29,6 +29,7 @@ from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, St
 from raft_actors.failures import Failures
 from raft_actors.network.actors import DIRECT, detached
 from raft_actors.network.faulty_wire import subscribe
+from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared
 from raft_actors.peer.application_listener import ApplicationListener
@@ -91,6 +92,7 @@ class RayPeer(Peer):
 
     def __init__(self, options: PeerOptions) -> None:
         prefer_this_process()
+        probe_idle_connections()
         give_memory_back()
         set_up_logging()
         self._made_with = options

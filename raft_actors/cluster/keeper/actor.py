@@ -44,6 +44,7 @@ from raft_actors.network.actors import (
     detached,
     find_actor,
 )
+from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
 
@@ -58,6 +59,7 @@ class Keeper(Supervisor):
 
     def __init__(self, options: GroupOptions) -> None:
         set_up_logging()
+        probe_idle_connections()
         supply_from(lambda: release.unpacker(options.release_key)() / OURS / OURS)
         super().__init__(options, ray_ports(options))
         self._relays = Relays(options.group, options.release_key)

@@ -40,6 +40,8 @@ from tests.support.cluster.world import PATIENCE_S, eventually
 RESULTS: Final = ROOT / "docs" / "results" / "churn.csv"
 IDLE_S: Final = 60.0
 """After this long, the autoscaler removes an idle worker. This is KubeRay's default."""
+PACE: Final = 1.3
+"""The losses are spread over `--minutes`, at this multiple of the pace that `--losses` needs."""
 WITH_SPARE: Final = {"losses": 20, "minutes": 0.0, "nodes": 3, "kind": DEFAULT_KINDS, "target": TARGETS}
 NO_SPARE: Final = {"losses": 30, "minutes": 90.0, "nodes": 2, "kind": ("drain", *KILLS), "target": ("any member",)}
 """No loss aims at the keeper, whose restart would hide a leak, or at the leader, which would take a person's act."""
@@ -125,6 +127,7 @@ def run(options: argparse.Namespace, cluster: Cluster) -> int:
             if number >= options.losses and time.monotonic() >= until_s:
                 end = COMPLETE
                 break
+            time.sleep(max(0.0, loss.began / 1e9 + 60 * options.minutes / (PACE * options.losses) - time.monotonic()))
     except (AssertionError, kv.RaftActorsError) as failure:  # the record is still worth checking
         found.append(Finding(rule="the run could not continue", text=f"after {len(played)} losses: {failure}"))
     if found:

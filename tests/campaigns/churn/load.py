@@ -38,9 +38,11 @@ BACKLOG_MAX: Final = 50
 SHARED_KEYS: Final = ("shared/a", "shared/b", "shared/c")
 GUARDED_KEY: Final = "guarded"
 ONCE_PREFIX: Final = "once/"
-RECENT_KEYS: Final = 3000
+RECENT_KEYS: Final = 1500
 """A steady load checks and deletes nine of ten keys once this many newer keys exist, which takes a few losses."""
-BALLAST_BYTES: Final = 32 * 1024
+BALLAST_BYTES: Final = 160 * 1024
+STEADY_SLOWDOWN: Final = 5
+"""A steady load runs for hours, so its pauses and its holds of the lock are so many times as long."""
 
 
 class Load:
@@ -54,6 +56,7 @@ class Load:
         self.record = Record()
         self._numbers = itertools.count(1)
         self._oldest = 0
+        self._slowdown = STEADY_SLOWDOWN if is_steady else 1
         self._stopping = threading.Event()
         self._counter = start_counter()
         steps: dict[str, tuple[Callable[[kv.Client], object], float]] = {
@@ -111,7 +114,7 @@ class Load:
 
     def _repeat(self, step: Callable[[kv.Client], object], every_s: float) -> None:
         with self._recording_failure(threading.current_thread().name), kv.connect(STORE) as store:
-            while not self._stopping.wait(every_s):
+            while not self._stopping.wait(every_s * self._slowdown):
                 try:
                     step(store)
                 except (kv.ServiceUnavailable, kv.Timeout, kv.LeaseEnded, kv.NotHeld) as error:
@@ -146,7 +149,7 @@ class Load:
             began = time.monotonic_ns()
             try:
                 self._put(store, GUARDED_KEY, self.record.calls, fence=permit)
-                self._stopping.wait(HOLD_S)
+                self._stopping.wait(HOLD_S * self._slowdown)
             finally:
                 ended = time.monotonic_ns()
                 if permit.alive:  # checked after the clock was read, so the permit was valid for the whole interval
