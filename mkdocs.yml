@@ -54,6 +54,7 @@ nav:
   - Guide:
       - guide/index.md
       - guide/durable-actors.md
+      - guide/durable-recipes.md
       - guide/outliving-the-cluster.md
       - guide/keys-and-values.md
       - guide/expiry-and-quota.md
