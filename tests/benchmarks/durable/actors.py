@@ -7,7 +7,8 @@ import signal
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
+from pathlib import Path
 from typing import Any, Final
 from unittest import mock
 
@@ -16,7 +17,14 @@ import ray
 from raft_actors import kv
 from raft_actors.kv.protocol import commands
 from tests.benchmarks.durable.subjects import Checkpoints
-from tests.benchmarks.durable.table import SENT_AT_ONCE, SETTINGS, WRITE_BEHIND, DurableShape
+from tests.benchmarks.durable.table import (
+    ONE_MEMBER,
+    ONE_MEMBER_STORE,
+    SENT_AT_ONCE,
+    SETTINGS,
+    WRITE_BEHIND,
+    DurableShape,
+)
 
 DURABLE: Final = "durable"
 NOT_SAVED: Final = "plain actor"
@@ -26,8 +34,8 @@ CHECKPOINT_METHODS: Final = {EVERY_CALL: "call_and_save", EVERY_SECOND: "call_an
 KEY: Final = "subject"
 RESTARTS_MAX: Final = 4
 """After so many restarts in a row, an actor pauses on purpose, as in a crash loop. So a new actor takes the state."""
-COUNTED_CALLS: Final = 2_500
-"""Enough for compactions of a chain of diffs to be part of the mean."""
+COUNTED_CALLS: Final = 4_500
+"""Enough for two compactions of a chain of diffs to be part of the mean."""
 COUNTED_BYTES: Final = 30_000_000
 """The count of bytes also ends after this many."""
 
@@ -41,6 +49,8 @@ class SubjectActors:
         self._durable: Any = None
         self._plain: Any = None
         self._restarts = 0
+        self._state = ExitStack()
+        """Deletes the durable actor's state."""
 
     def prepare(self, shape: DurableShape) -> None:
         """Ends the actors that the shape cannot use, because idle actors take CPU time too."""
@@ -88,6 +98,12 @@ class SubjectActors:
     def _first_commit_s(self, shape: DurableShape) -> float:
         """Starts a new durable actor, and returns the time of the call that fills its state."""
         self._end_durable()
+        if shape.settings == ONE_MEMBER:
+            kv.start(ONE_MEMBER_STORE, members=1, data_dir=str(Path("data").resolve())).close()
+            self._state.callback(kv.shutdown, ONE_MEMBER_STORE, delete_data=True)
+        else:
+            store = self._state.enter_context(kv.connect(self._store, timeout_s=60))
+            self._state.callback(kv.delete_durable, store, KEY)
         self._start_durable(shape)
         began_s = time.monotonic()
         ray.get(self._durable.fill.remote(kv.Table))
@@ -105,9 +121,9 @@ class SubjectActors:
         return time.monotonic() - began_s
 
     def _start_durable(self, shape: DurableShape) -> None:
-        settings = dict(SETTINGS[shape.settings])
+        settings: dict[str, Any] = {"store": self._store, **SETTINGS[shape.settings]}
         max_concurrency = settings.pop("max_concurrency", None)
-        self._durable = _start(_durable_class(shape, self._store, **settings), max_concurrency=max_concurrency)
+        self._durable = _start(_durable_class(shape, **settings), max_concurrency=max_concurrency)
         self._restarts = 0
         ray.get(self._durable.get.remote())
 
@@ -115,8 +131,7 @@ class SubjectActors:
         if self._durable is not None:
             ray.kill(self._durable)
             self._durable = None
-            with kv.connect(self._store, timeout_s=60) as store:
-                kv.delete_durable(store, KEY)
+            self._state.close()
 
 
 def bytes_per_call(shape: DurableShape) -> float:

@@ -9,15 +9,17 @@ from tests.benchmarks.durable import subjects
 from tests.benchmarks.shapes.table import NO_WORSE
 
 WRITE_BEHIND_S: Final = 0.05
+ONE_MEMBER_STORE: Final = "single"
 SETTINGS: Final[dict[str, dict[str, object]]] = {
     "default": {},
     "`max_concurrency=64`": {"max_concurrency": 64},
     "lease": {"consistency": "lease"},
     "lease, `max_concurrency=64`": {"consistency": "lease", "max_concurrency": 64},
     "write-behind": {"write_behind_s": WRITE_BEHIND_S},
+    "`members=1`": {"store": ONE_MEMBER_STORE},
 }
 """By their label in a table. `max_concurrency` is an option of Ray, and the others are arguments of `kv.durable`."""
-DEFAULT, OVERLAPPING, LEASE, LEASE_OVERLAPPING, WRITE_BEHIND = SETTINGS
+DEFAULT, OVERLAPPING, LEASE, LEASE_OVERLAPPING, WRITE_BEHIND, ONE_MEMBER = SETTINGS
 SENT_AT_ONCE: Final = 200
 
 Work: TypeAlias = int | Literal["at once", "restart", "first commit"]
@@ -69,6 +71,7 @@ DURABLE_SHAPES: Final = {
     "get": DurableShape("read a counter", _COUNTER, method="get"),
     "get-200": DurableShape(f"read a counter, {_AT_ONCE}", _COUNTER, "at once", method="get"),
     "count-restart": DurableShape("restart with a counter", _COUNTER, "restart"),
+    "one-member": DurableShape("counter", _COUNTER, 1, ONE_MEMBER),
     "overlapping-200": DurableShape(f"counter, {_AT_ONCE}", _COUNTER, "at once", OVERLAPPING),
     "overlapping-16": DurableShape("counter, 16 callers", _COUNTER, 16, OVERLAPPING),
     "lease": DurableShape("read a counter", _COUNTER, 1, LEASE, method="get"),
