@@ -13,7 +13,7 @@ from raft_actors import kv
 
 
 @ray.remote
-@kv.durable(store="limiter")
+@kv.durable(store="limiter", transient=("slots",))  # so that a new actor can have another limit
 class Limiter:
     """Remembers who holds a slot."""
 
