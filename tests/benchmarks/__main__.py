@@ -34,6 +34,7 @@ from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine,
 from tests.benchmarks.idle import run_idle
 from tests.benchmarks.lone_round import run_lone_round
 from tests.benchmarks.publish import PUBLISHED, write_documents
+from tests.benchmarks.recording_cost import run_recording_cost
 from tests.benchmarks.replace import run_replace
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
 from tests.benchmarks.shapes.table import SHAPES
@@ -101,6 +102,15 @@ def lone_round(record: Path | None) -> None:
     """Measure the CPU time and thread wake-ups per put in the peers and servers. Takes about 20 seconds."""
     with _store() as store:
         _report("lone round", run_lone_round(store), record)
+
+
+@main.command("recording-cost", cls=Question)
+@click.option("--turns", default=15, show_default=True, type=click.IntRange(1))
+@_record_option
+def recording_cost(turns: int, record: Path | None) -> None:
+    """CPU time that metrics and a recorded run add to a durable actor's call; about a minute."""
+    with _ray():
+        _report("recording cost", run_recording_cost(turns, _say), record)
 
 
 @main.command("crash-test", cls=Question)

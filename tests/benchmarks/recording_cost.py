@@ -1,0 +1,80 @@
+"""Measures the CPU time that metrics and a recorded run add to a call of a durable counter, in the actor's process.
+
+One actor switches its observers on and off between short turns, because two processes differ by more than that cost.
+The actor calls itself, so that Ray's own cost does not hide the difference. A turn includes sending its rows.
+"""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Callable
+from statistics import median
+from typing import Any, Final
+
+import ray
+
+from raft_actors import kv
+from raft_actors.kv.durable_actors.calls.wrappers import instance_of
+from tests.benchmarks.figures import Figure
+from tests.benchmarks.stores import fresh_store
+
+BUDGET_US: Final = 100
+SHAPES: Final[dict[str, tuple[dict[str, Any], int]]] = {
+    "default": ({}, 100),
+    "write-behind": ({"write_behind_s": 0.05}, 2000),
+}
+"""The options of `kv.durable`, and the calls in a turn."""
+
+
+def _measure(store: str, options: dict[str, Any], call_count: int, turns: int) -> list[list[float]]:
+    """Returns, for each turn, the microseconds of a call: bare, with metrics, with the client's rows too, and with all.
+
+    The class and the functions are local, so that Ray pickles them by value."""
+
+    class Counter:
+        count = 0
+
+        def add(self) -> int:
+            self.count += 1
+            return self.count
+
+    def take_turns(counter: Counter) -> list[list[float]]:
+        instance: Any = instance_of(counter)
+        meter, recorder = instance.live.current.meter, instance.live.current.store._calls.records.recorder
+        recording = meter._recording
+        (metrics,) = (each for each in meter.observers if each is not recording)
+
+        def time_calls(level: int) -> float:
+            meter.observers[:], meter._recording, meter.is_recording = [metrics] if level else [], None, False
+            recorder.enabled = level >= 2
+            if level == 3:
+                meter.record_with(recording)
+            began_s = time.process_time()
+            for _ in range(call_count):
+                counter.add()
+            recorder.flush()
+            return 1e6 * (time.process_time() - began_s) / call_count
+
+        return [[time_calls(level) for level in range(4)] for _ in range(turns + 1)][1:]
+
+    actor: Any = ray.remote(kv.durable(store, **options)(Counter)).remote()
+    rows: list[list[float]] = ray.get(actor.__ray_call__.remote(take_turns))
+    ray.kill(actor)
+    return rows
+
+
+def run_recording_cost(turns: int, say: Callable[[str], None]) -> list[Figure]:
+    figures = []
+    with tempfile.TemporaryDirectory() as runs, fresh_store("recording", members=1, record_dir=runs) as store:
+        for shape, (options, call_count) in SHAPES.items():
+            say(f"{shape}: {turns} turns")
+            rows = _measure(store.group, options, call_count, turns)
+            for name, values, at_most in (
+                ("a call without either", [row[0] for row in rows], None),
+                ("metrics add", [row[1] - row[0] for row in rows], None),
+                ("metrics, calls and commits add", [row[1] - row[0] + row[3] - row[2] for row in rows], BUDGET_US),
+                ("ops and rpcs add, as in any client", [row[2] - row[1] for row in rows], None),
+            ):
+                figures.append(Figure(name=f"{shape}: {name}", value=median(values), unit="µs", at_most=at_most))
+    return figures
