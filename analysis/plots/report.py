@@ -212,7 +212,12 @@ def _slowest_method(times: pd.DataFrame) -> str:
         return "No call was answered."
     row = times.iloc[0].to_dict()
     name = actor_name(row["key"], row["class_name"], row["method"])
-    return f"The slowest method is {name}: {number(row['mean_ms'])} ms a call, {main_phase(row)}."
+    text = f"The slowest method is {name}: {number(row['mean_ms'])} ms a call, {main_phase(row)}."
+    if position := times["run_ms"].argmax():  # a busy store can hide the method whose own code is slow
+        row = times.iloc[position].to_dict()
+        name = actor_name(row["key"], row["class_name"], row["method"])
+        text += f" The longest in its own code is {name}: {number(row['run_ms'])} ms."
+    return text
 
 
 def _largest_writer(writes: pd.DataFrame) -> str:

@@ -129,6 +129,9 @@ class RecordingObserver(ActorObserver, Protocol):
     def call_began(self, call: CallMeasurement) -> None:
         """Called before the body runs. May block for a bounded time."""
 
+    def flush(self) -> None:
+        """Sends the rows so far. May block for a bounded time."""
+
 
 class ActorMeter:
     """Hands the measurements of one instance to its observers, and keeps their errors away from the calls."""
@@ -144,13 +147,21 @@ class ActorMeter:
         self._recording, self.is_recording = recording, True
         self.observers.append(recording)
 
+    def flush(self) -> None:
+        """For an actor that ends without a crash, whose last rows an `atexit` handler would send too late."""
+        if self._recording is not None:
+            try:
+                self._recording.flush()
+            except Exception as error:
+                warn_of_lost_measurement(error)
+
     def call_began(self, call: CallMeasurement, call_id: str | None, is_once: bool) -> None:
         call.call_id, call.is_once = call_id, is_once
         if self._recording is not None:
             try:
                 self._recording.call_began(call)
             except Exception as error:
-                _warn(error)
+                warn_of_lost_measurement(error)
 
     def call_ended(self, call: CallMeasurement, failure: BaseException | None) -> None:
         call.enter(WAIT)
@@ -166,14 +177,14 @@ class ActorMeter:
             try:
                 observer.call_ended(call)
             except Exception as error:
-                _warn(error)
+                warn_of_lost_measurement(error)
 
     def committed(self, commit: CommitMeasurement) -> None:
         for observer in self.observers:
             try:
                 observer.committed(commit)
             except Exception as error:
-                _warn(error)
+                warn_of_lost_measurement(error)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
         self.next_checkpoint += 1  # the calls that a discarded object has lost must not join a later commit
@@ -181,10 +192,10 @@ class ActorMeter:
             try:
                 observer.loaded(took_s, is_first)
             except Exception as error:
-                _warn(error)
+                warn_of_lost_measurement(error)
 
 
-def _warn(error: Exception) -> None:
+def warn_of_lost_measurement(error: Exception) -> None:
     warn_once(
         "a measurement of a durable actor was lost (%s), so its metrics or its recorded run are incomplete. Its calls "
         "and its state are not affected: please report this as a bug",

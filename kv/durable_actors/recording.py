@@ -40,10 +40,16 @@ class ActorRecording:
         self._sends_suspects = is_restart = host.is_restarted()
         self._methods_called: set[str] = set()
         sender = self._recorder.begin_heartbeats(self) if isinstance(self._recorder, RemoteRecorder) else None
+        self._started_ns = recorder.now_ns()
         self._send_event("actor_restart" if is_restart else "actor_start", sender=sender)
 
     def loaded(self, took_s: float, is_first: bool) -> None:
+        if is_first:  # a new process also waits for its first answer from the store
+            took_s = (self._recorder.now_ns() - self._started_ns) / 1e9
         self._send_event("actor_loaded" if is_first else "actor_reloaded", load_ms=_in_ms(took_s))
+
+    def flush(self) -> None:
+        self._recorder.flush()
 
     def _send_event(self, kind: str, **details: Any) -> None:
         """A process in a crash loop may not live until the next batch of rows is sent."""

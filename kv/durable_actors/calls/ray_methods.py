@@ -13,14 +13,14 @@ from typing import Any, Final
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors.calls.methods import INSTANCES
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending
-from raft_actors.kv.durable_actors.settings import DurableSettings, Method
+from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.network import ray_internals
 
 CONFIRM: Final = "__kv_committed__"
 """The name of the method that `kv.committed` calls."""
 
 
-def add_ray_methods(cls: Any, settings: DurableSettings, *, is_async: bool) -> None:
+def add_ray_methods(cls: Any, *, is_async: bool) -> None:
     def confirm_sync(self: Any, object_id: str | None) -> str | None:
         return run(confirm(self, Blocking(), object_id))
 
@@ -31,8 +31,7 @@ def add_ray_methods(cls: Any, settings: DurableSettings, *, is_async: bool) -> N
     method.__name__ = CONFIRM
     setattr(cls, CONFIRM, method)
     ray_internals.wrap_function_calls(cls, lambda ray_call: _committing(ray_call, is_async=is_async))
-    if settings.write_behind_s is not None:
-        cls.__ray_shutdown__ = _shutdown_hook(getattr(cls, "__ray_shutdown__", None))
+    cls.__ray_shutdown__ = _shutdown_hook(getattr(cls, "__ray_shutdown__", None))
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
@@ -54,6 +53,8 @@ def _shutdown_hook(users_hook: Callable[[Any], Any] | None) -> Callable[[Any], A
 def before_exit(facade: object) -> None:
     if (instance := INSTANCES.get(id(facade))) is not None:
         instance.before_exit()
+        if instance.live is not None:
+            instance.live.current.meter.flush()
 
 
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:

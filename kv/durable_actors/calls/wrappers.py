@@ -98,7 +98,7 @@ def _adapt_subclass(cls: Any) -> None:
         cls.__repr__ = _with_fallback(cls.__repr__, cls.__base__.__name__)
     if hasattr(cls, "__bool__") or hasattr(cls, "__len__"):
         cls.__bool__ = _with_fallback(getattr(cls, "__bool__", _has_length), True)
-    add_ray_methods(cls, getattr(cls, SETTINGS), is_async=_is_async(cls))
+    add_ray_methods(cls, is_async=_is_async(cls))
     if _is_async(cls):
         # Ray would run a plain method on the event loop, where it could wait neither for the mutex nor for its commit.
         methods = {name: each for name, each in _functions(cls).items() if hasattr(each, WRAPPED)}

@@ -25,7 +25,7 @@ from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.measuring import SnapshotCost
+from raft_actors.kv.durable_actors.measuring import SnapshotCost, warn_of_lost_measurement
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
@@ -252,7 +252,11 @@ class LiveObject:
             return snapshots.take(self.attributes(), authors)
         began_s = time.perf_counter()
         changes = snapshots.take(self.attributes(), authors)
-        cost = SnapshotCost(time.perf_counter() - began_s, snapshots.bytes_by_attribute(changes))
+        cost = SnapshotCost(time.perf_counter() - began_s, {})
+        try:
+            cost.written = snapshots.bytes_by_attribute(changes)
+        except Exception as error:  # the changes must be committed all the same
+            warn_of_lost_measurement(error)
         for author in authors:
             if author.measured is not None:
                 author.measured.note_snapshot(cost.took_s, cost.written, len(authors))

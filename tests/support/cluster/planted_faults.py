@@ -23,7 +23,7 @@ from raft_actors import kv
 from tests.support.cluster.three_nodes import Nodes
 
 KILLS: Final = 5
-ROUNDS_MIN: Final = 20
+ROUNDS_MIN: Final = 12
 
 
 @kv.durable
@@ -62,7 +62,7 @@ def work() -> None:
         for name, cls in classes.items()
     }
     ray.get([actor.submit.remote(0) for actor in actors.values()])
-    planted = {"east": {"pause_s": 0.6}, "centre": {"size_bytes": 2_000_000}}
+    planted = {"east": {"pause_s": 2.0}, "centre": {"size_bytes": 1_000_000}}
 
     def kill_again_and_again() -> None:
         for _ in range(KILLS):

@@ -170,7 +170,7 @@ def test_the_rows_that_a_kill_loses_are_a_gap_and_other_keys_are_still_checked(
     run = finish()
     (crash,) = analysis.actor_crashes(run).to_dict("records")
     assert run.calls["t_start"][0] < crash["t_last_seen"] < killed_ns < crash["t_next_start"]
-    assert crash["gap_ms"] > crash["down_ms"] + crash["load_ms"] > 0
+    assert crash["gap_ms"] > crash["down_ms"] > 0 < crash["load_ms"]
     assert crash["replayed"] == 1
     (gap,) = run.gaps
     assert gap.startswith("rows of the durable actor 'it' may be missing from")
@@ -222,3 +222,32 @@ def test_a_call_that_kills_a_restarted_process_has_a_row(
     analysis.close_run(run.path)
     assert (converted := analysis.load_run(run.path)).meta["complete"]
     assert list(converted.calls["outcome"]) == ["returned", "unfinished"]
+
+
+def test_write_behind_calls_join_their_later_commit_and_lost_ones_do_not(rig: DurableRig, finish: Finish) -> None:
+    quick_shop = kv.durable(write_behind_s=60)(type("QuickShop", (Shop,), {}))
+    shop = quick_shop()
+    with kv.committed(shop):
+        for _ in range(2):
+            shop.change(lambda shop: setattr(shop, "stock", os.urandom(10_000)))
+    shop.change()
+    rig.crash(shop)
+    quick_shop()
+    run = finish()
+    assert list(run.calls["write_behind"]) == [True] * 3
+    assert list(run.calls["op_id"].isin(run.ops["op_id"])) == [True, True, False]
+    assert list(run.calls["attribute"].dropna()) == ["stock"] * 2
+    assert run.calls["bytes"].sum() == pytest.approx(10_000, abs=200)
+    assert list(analysis.actor_crashes(run)["unconfirmed"]) == [1]
+
+
+def test_a_diff_counts_for_its_attribute_and_a_removal_for_none(
+    finish: Finish, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = Shop()
+    shop.change(lambda shop: shop.orders.update(first=b""))
+    shop.change(lambda shop: setattr(shop, "stock", list(range(20_000))))
+    shop.change(lambda shop: shop.stock.insert(0, "x" * 100))
+    shop.change(lambda shop: [delattr(shop, name) for name in ("stock", "orders")])
+    assert list(finish().calls["attribute"][1:]) == ["stock", "stock", "count"]
+    assert "measurement" not in caplog.text
