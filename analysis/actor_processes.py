@@ -27,7 +27,7 @@ class ActorProcess:
     t_loaded: int | None = None
     load_ms: float | None = None
     has_unsent_rows: bool = False
-    """Whether its last message has announced more rows."""
+    """Whether its last message has announced more rows, or a call was unfinished then."""
     successor: ActorProcess | None = None
     """The next process with the same key."""
 
@@ -42,11 +42,12 @@ def actor_processes(events: pd.DataFrame, calls: pd.DataFrame, commits: pd.DataF
     found: dict[str, ActorProcess] = {}
     latest: dict[str, ActorProcess] = {}
     by_sender: dict[str, list[ActorProcess]] = {}
+    at_work = set(calls.loc[calls["outcome"] == "unfinished", "process"])
     ours = events[events["kind"].isin(["actor_start", "actor_restart", "actor_loaded", "actor_last_seen"])]
     for at_ns, kind, details in zip(ours["t_event"], ours["kind"], map(json.loads, ours["details"]), strict=True):
         if kind == "actor_last_seen":
             for each in by_sender.get(details["sender"], ()):
-                each.t_last_seen, each.has_unsent_rows = at_ns, details["has_unsent_rows"]
+                each.t_last_seen, each.has_unsent_rows = at_ns, details["has_unsent_rows"] or each.process in at_work
         elif kind != "actor_loaded":
             names = {name: details[name] for name in ("key", "class_name", "process")}
             new = ActorProcess(**names, is_restart=kind == "actor_restart", t_start=at_ns, t_last_seen=at_ns)

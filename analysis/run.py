@@ -144,7 +144,7 @@ def _actor_gaps(run: Run) -> Iterator[str]:
             f"{more}, because its process {cause}"
         )
     if others := found[ACTORS_NAMED_MAX:]:
-        yield f"rows of {counted(len(others), 'more durable actor')} may be missing: see analysis.actor_crashes(run)"
+        yield f"rows of {counted(len(others), 'more durable actor')} may be missing"
 
 
 def void(run: Run) -> Iterator[str]:

@@ -131,7 +131,7 @@ def _draw_processes(axes: Axes, lane: int, processes: Sequence[ActorProcess], en
 def _label_gaps(axes: Axes, lane: int, crashes: pd.DataFrame, end: int) -> None:
     """Writes the length above each gap. Where labels would overlap, the longer gap gets one."""
     taken: list[float] = []
-    for row in crashes.dropna(subset="gap_ms").sort_values("gap_ms", ascending=False).to_dict("records"):
+    for row in crashes.sort_values("gap_ms", ascending=False).to_dict("records"):
         middle = row["t_last_seen"] + 1e6 * row["gap_ms"] / 2
         if all(abs(middle - other) > LABEL_WIDTH * end for other in taken):
             taken.append(middle)

@@ -217,7 +217,7 @@ def _slowest_method(times: pd.DataFrame) -> str:
         row = times.iloc[position].to_dict()
         name = actor_name(row["key"], row["class_name"], row["method"])
         text += f" The longest in its own code is {name}: {number(row['run_ms'])} ms."
-    return text
+    return f"{text} The time in Ray's queue is not included."
 
 
 def _largest_writer(writes: pd.DataFrame) -> str:
@@ -228,8 +228,8 @@ def _largest_writer(writes: pd.DataFrame) -> str:
     return f"{name} wrote {byte_size(row['bytes'])}, which is {100 * row['share']:.0f} % of what the actors wrote."
 
 
-def _most_restarts(crashes: pd.DataFrame) -> str:
-    if (restarts := crashes.dropna(subset="t_next_start")).empty:
+def _most_restarts(restarts: pd.DataFrame) -> str:
+    if restarts.empty:
         return "No actor was restarted."
     worst = restarts[restarts["key"] == restarts["key"].value_counts().idxmax()]
     name, others = actor_name(*worst.iloc[-1][["key", "class_name"]]), len(restarts) - len(worst)

@@ -88,7 +88,7 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
 def actor_crashes(run: Run) -> pd.DataFrame:
     """Says what each crash of a durable actor cost, in the order of time.
 
-    A process counts as crashed if Ray has restarted its actor, or if its last rows never arrived.
+    A process counts as crashed if Ray has restarted its actor. `Run.gaps` also names actors that stayed dead.
 
     Args:
         run: A run, from `load_run`.
@@ -111,15 +111,19 @@ def actor_crashes(run: Run) -> pd.DataFrame:
     unfinished = calls[calls["outcome"] == "unfinished"].groupby("process", observed=True)["method"]
     methods = {process: ", ".join(names.unique()) for process, names in unfinished}
     rows = []
-    for crashed in (each for each in actor_processes(run.events, calls, run.commits) if each.has_gap):
-        row: dict[str, Any] = {name: getattr(crashed, name) for name in ("key", "class_name", "process", "t_last_seen")}
-        row |= {"replayed": 0, "interrupted": 0, "unconfirmed": unconfirmed.get(crashed.process, 0)}
-        row["unfinished"] = methods.get(crashed.process)
-        if (new := crashed.successor) is not None:
-            down_ms = (new.t_start - crashed.t_last_seen) / 1e6
-            row |= {"t_next_start": new.t_start, "down_ms": down_ms, "load_ms": new.load_ms}
-            row["gap_ms"] = ((new.t_loaded or new.t_last_seen) - crashed.t_last_seen) / 1e6
-            row |= {outcome: outcomes.get((new.process, outcome), 0) for outcome in ("replayed", "interrupted")}
+    for crashed in actor_processes(run.events, calls, run.commits):
+        if (new := crashed.successor) is None or not new.is_restart:
+            continue
+        row: dict[str, Any] = {
+            **{name: getattr(crashed, name) for name in ("key", "class_name", "process", "t_last_seen")},
+            "t_next_start": new.t_start,
+            "down_ms": (new.t_start - crashed.t_last_seen) / 1e6,
+            "load_ms": new.load_ms,
+            "gap_ms": ((new.t_loaded or new.t_last_seen) - crashed.t_last_seen) / 1e6,
+            **{outcome: outcomes.get((new.process, outcome), 0) for outcome in ("replayed", "interrupted")},
+            "unconfirmed": unconfirmed.get(crashed.process, 0),
+            "unfinished": methods.get(crashed.process),
+        }
         rows.append(row)
     table = pd.DataFrame(rows, columns=list(_CRASH_TYPES)).astype(_CRASH_TYPES)
     return table.sort_values("t_last_seen", ignore_index=True)

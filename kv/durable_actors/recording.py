@@ -11,7 +11,6 @@ import heapq
 import itertools
 import os
 import secrets
-import time
 from typing import Any, Final
 
 from raft_actors.client.remote_recorder import RemoteRecorder
@@ -22,8 +21,10 @@ from raft_actors.recording.schema import ATTRIBUTES_MAX
 
 OPEN_FOR_NS: Final = 100_000_000
 """A call that is older when a batch of rows is sent gets a row as "unfinished"."""
-SLOW_RECORDER_S: Final = 1.0
-"""Once a call has waited so long for the recorder, no further call waits."""
+WAIT_S_MAX: Final = 0.5
+"""The longest wait for the recorder. After one such wait, the process never waits again."""
+WAITS_MAX: Final = 100
+"""The most waits of one process: Ray may retry thousands of calls."""
 
 
 class ActorRecording:
@@ -37,7 +38,8 @@ class ActorRecording:
         self._numbers = itertools.count(1)
         self._open: dict[CallMeasurement, int] = {}
         """When each call began that has no row yet."""
-        self._sends_suspects = is_restart = host.is_restarted()
+        self._is_restart = is_restart = host.is_restarted()
+        self._waits_left = WAITS_MAX
         self._methods_called: set[str] = set()
         sender = self._recorder.begin_heartbeats(self) if isinstance(self._recorder, RemoteRecorder) else None
         self._started_ns = recorder.now_ns()
@@ -52,24 +54,31 @@ class ActorRecording:
         self._recorder.flush()
 
     def _send_event(self, kind: str, **details: Any) -> None:
-        """A process in a crash loop may not live until the next batch of rows is sent."""
         self._recorder.record(
             "events", {"time": self._recorder.now_ns(), "kind": kind, "details": self._actor | details}
         )
-        self._recorder.flush()
+        self._send_now()
+
+    def _send_now(self) -> None:
+        """A process in a crash loop may not live until the next batch of rows is sent."""
+        if not isinstance(self._recorder, RemoteRecorder):
+            self._recorder.flush()
+        elif self._waits_left > 0:
+            self._waits_left = self._waits_left - 1 if self._recorder.send_now(WAIT_S_MAX) else 0
 
     def call_began(self, call: CallMeasurement) -> None:
         """After a restart, sends the row of a call that may kill this process too. Ray does not tell an async actor
         which calls are retries, so the first call of each method counts as one."""
         call.number = next(self._numbers)
         self._open[call] = self._recorder.now_ns()
-        if self._sends_suspects and (call.method not in self._methods_called or self._host.is_retry()):
+        if (
+            self._is_restart
+            and self._waits_left > 0
+            and (call.method not in self._methods_called or self._host.is_retry())
+        ):
             self._methods_called.add(call.method)
             self._record_unfinished(call)
-            began_s = time.monotonic()
-            self._recorder.flush()
-            if time.monotonic() - began_s > SLOW_RECORDER_S:
-                self._sends_suspects = False
+            self._send_now()
 
     def record_open(self) -> None:
         before_ns = self._recorder.now_ns() - OPEN_FOR_NS

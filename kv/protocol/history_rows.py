@@ -8,6 +8,7 @@ requests.py attaches these functions to each request. They run only if the store
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Final
@@ -16,7 +17,7 @@ from raft_actors.kv.protocol import results
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind, Versioned, int_value
 from raft_actors.kv.protocol.results import Added, Committed
 from raft_actors.protocol.client_messages import Consistency
-from raft_actors.recording.schema import UNKNOWN_VALUE, Fingerprint, Row
+from raft_actors.recording.schema import DIGITS, UNKNOWN_VALUE, Fingerprint, Row
 
 PARTS_MAX: Final = 1_000
 """The most keys that a row lists. The row of an operation with more keys lists none."""
@@ -30,7 +31,7 @@ _KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
 
 def written(key: str, value: Encoded, if_version: int | None, lease_id: int, expires: bool = False) -> Row:
     """Columns of a put or an append."""
-    return {"key": key, "if_version": if_version, **_recorded(value), **_lifetime(bool(lease_id), expires)}
+    return {"key": key, "if_version": if_version, **_recorded(key, value), **_lifetime(bool(lease_id), expires)}
 
 
 def read(key: str, consistency: Consistency) -> Row:
@@ -61,12 +62,14 @@ def removal_columns(result: bytes) -> Row:
 def sum_columns(result: bytes) -> Row:
     """Columns of an add, which a checker treats as a put of the sum, conditional on the key's previous version."""
     added = results.decode_added(result)
-    return {"version": added.version, "if_version": added.before, **_recorded(Encoded(int_value(added.value)))}
+    return {"version": added.version, "if_version": added.before, **_recorded("", Encoded(int_value(added.value)))}
 
 
-def value_columns(result: bytes) -> Row:
+def value_columns(key: str, result: bytes) -> Row:
     found = results.decode_found(result)
-    return {"found": False} if found is None else {"found": True, "version": found.version, **_recorded(found.value)}
+    return (
+        {"found": False} if found is None else {"found": True, "version": found.version, **_recorded(key, found.value)}
+    )
 
 
 # -- several keys -----------------------------------------------------------------------------------------------------
@@ -94,7 +97,9 @@ def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
     """Maps each key to its version and fingerprint (0 and None if missing). Returns None if too large for a row."""
     if not _is_recorded(found):
         return None
-    return {key: [0, None] if each is None else [each.version, _fingerprint(each.value)] for key, each in found.items()}
+    return {
+        key: [0, None] if each is None else [each.version, _fingerprint(key, each.value)] for key, each in found.items()
+    }
 
 
 @dataclass(slots=True)
@@ -110,7 +115,7 @@ class BatchRecord:
 
     def asked(self) -> Row:
         if _is_recorded(self.values):
-            self._prints = {key: _fingerprint(value) for key, value in self.values.items()}
+            self._prints = {key: _fingerprint(key, value) for key, value in self.values.items()}
         size = sum(value.size_bytes for value in self.values.values())
         return {"value_size": size, "parts": self._parts({}), **_lifetime(self.has_lease, self.expires)}
 
@@ -152,7 +157,8 @@ class CommitRecord:
         if not _is_recorded(changes):
             return None
         return {
-            key: [versions.get(key), None if value is None else _fingerprint(value)] for key, value in changes.items()
+            key: [versions.get(key), None if value is None else _fingerprint(key, value)]
+            for key, value in changes.items()
         }
 
 
@@ -173,7 +179,7 @@ class TransactRecord:
         sums = self.decode(result)[1].items()
         return _extended(
             self.commit_answered(results.fields_of(result)[0]),
-            parts={key: [each.version, _fingerprint(Encoded(int_value(each.value)))] for key, each in sums},
+            parts={key: [each.version, _fingerprint(key, Encoded(int_value(each.value)))] for key, each in sums},
             conditions={key: each.before for key, each in sums},
         )
 
@@ -188,14 +194,20 @@ def _lifetime(has_lease: bool, expires: bool) -> Row:
     return ({"leased": True} if has_lease else {}) | ({"expires": True} if expires else {})
 
 
-def _recorded(value: Encoded) -> Row:
-    return {"value_size": value.size_bytes, "value": _fingerprint(value)}
+def _recorded(key: str, value: Encoded) -> Row:
+    return {"value_size": value.size_bytes, "value": _fingerprint(key, value)}
 
 
 def _is_recorded(parts: Mapping[str, object]) -> bool:
     return len(parts) <= PARTS_MAX and sum(map(len, parts)) <= PARTS_KEY_CHARS_MAX
 
 
-def _fingerprint(value: Encoded) -> str:
-    """Fingerprint of kind and body: an append joins the bodies (encoded.py)."""
-    return Fingerprint.text_of(_KIND_NAMES[value.data[0]], value.data[1:])
+def _fingerprint(key: str, value: Encoded) -> str:
+    """Fingerprint of kind and body: an append joins the bodies (encoded.py).
+
+    Such a fingerprint reveals a short value. A durable actor stores its callers' arguments and results, and never
+    appends, so its values get a one-way hash."""
+    kind, body = _KIND_NAMES[value.data[0]], value.data[1:]
+    if key.startswith(".durable/"):
+        return f"{kind}:{len(body)}:{hashlib.sha256(body).hexdigest()[:DIGITS]}"
+    return Fingerprint.text_of(kind, body)

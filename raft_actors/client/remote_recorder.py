@@ -72,6 +72,8 @@ class RemoteRecorder:
         """Whether the last message to the recorder actor announced more rows."""
         self._heartbeat_at_s = math.inf
         self._open_work: list[ref[OpenWork]] = []
+        self._next_sent = threading.Event()
+        """Set when the thread has ended its next round."""
         self._sending = threading.Lock()
         self._wakeup: queue.SimpleQueue[None] = queue.SimpleQueue()
         """Not an `Event`: a signal handler that records a row could deadlock on the event's lock."""
@@ -118,6 +120,12 @@ class RemoteRecorder:
         """Sends the buffered rows. Returns when the recorder actor has all rows so far, or does not answer."""
         self._send(is_last=True)
 
+    def send_now(self, timeout_s: float) -> bool:
+        """Has the thread send the buffered rows. Returns whether it has done so within `timeout_s` seconds."""
+        sent = self._next_sent
+        self._wakeup.put(None)
+        return not self.closed and sent.wait(timeout_s)
+
     def _send(self, *, is_last: bool) -> None:
         """Sends the buffered rows. Unless `is_last`, announces more rows until a round finds the buffer empty."""
         with self._sending, contextlib.suppress(RayError):
@@ -152,6 +160,7 @@ class RemoteRecorder:
         while not self._stop.is_set():
             with contextlib.suppress(queue.Empty):
                 self._wakeup.get(timeout=SEND_INTERVAL_S)
+            sent, self._next_sent = self._next_sent, threading.Event()
             try:
                 self._record_open_work()
                 self._send(is_last=False)
@@ -161,6 +170,7 @@ class RemoteRecorder:
                     "below, and record the run again",
                     self.group,
                 )
+            sent.set()
 
 
 _RECORDERS: WeakSet[RemoteRecorder] = WeakSet()

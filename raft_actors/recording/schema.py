@@ -268,7 +268,7 @@ CALLS: Final = FrameSchema(
         _count("bytes", "what the call wrote of the state; calls that share a snapshot get equal shares", "bytes"),
         Column("attribute", "the attribute that wrote most of those bytes"),
         _flag("write_behind", "whether the call was answered before its commit"),
-        _text("op_id", "the call's last commit, in `commits` and `ops`; null: no commit is recorded"),
+        _text("op_id", "its last commit, in `commits` and `ops`; of a read, the commit that it shared; else null"),
         _text("call_id", "the same in a repeat: Ray's task id, or the hash of a `kv.once` id"),
         _ACTOR_PROCESS,
         _count("number", "counts the calls of the process"),

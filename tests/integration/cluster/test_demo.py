@@ -108,6 +108,7 @@ def test_a_killed_leader_and_a_restart_of_all_lose_nothing(output: str, director
     assert run.meta["complete"]
     assert set(run.ops["op"]) == {"put_many", "get", "put", "append", "commit", "scan"}
     assert list(analysis.actor_crashes(run)["key"]) == ["demo/tickets"]
+    assert "later gap" not in run.gaps[0], "an actor that ends without a crash sends its last rows"
     assert "Tickets (demo/tickets) had 1 restart" in (path / "report.html").read_text()
     assert list(run.faults["kind"]) == ["kill"]
     (kill,) = run.faults.to_dict("records")

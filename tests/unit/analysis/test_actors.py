@@ -62,7 +62,7 @@ def test_write_behind_calls_share_the_bytes_that_no_other_call_has_written(run: 
 
 def test_a_crash_costs_the_time_from_the_last_heartbeat(run: analysis.Run) -> None:
     crashes = analysis.actor_crashes(run)[["down_ms", "load_ms", "gap_ms", "unconfirmed"]]
-    assert crashes.fillna(-1).to_numpy().tolist() == [[1000, -1, 1000, 1], [2000, 950, 3000, 0], [-1, -1, -1, 0]]
+    assert crashes.fillna(-1).to_numpy().tolist() == [[1000, -1, 1000, 1], [2000, 950, 3000, 0]]
     assert "from 5.0 s to 6.0 s and in 2 later gaps" in run.gaps[0]
 
 

@@ -31,6 +31,7 @@ from raft_actors.kv.durable_actors.recording import ActorRecording
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RunClock, boot_id
 from raft_actors.recording.schema import Row
+from tests.support.kv.durable import PlayedHost
 from tests.support.kv.waiters import until
 
 EVENT: Row = {"time": 1, "kind": "term"}
@@ -211,7 +212,21 @@ def test_a_durable_actor_whose_call_hangs_is_seen_until_the_end(
     client.close()
     assert list(loaded.calls["outcome"]) == ["unfinished"]
     assert list(loaded.events["kind"]) == ["actor_start", "actor_last_seen"]
-    assert not loaded.gaps
+    assert "was killed or still at work" in loaded.gaps[0]
+
+
+def test_a_stalled_recorder_delays_a_durable_actor_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    resumed = threading.Event()
+    monkeypatch.setattr(remote_recorder, "result_of", lambda *_: resumed.wait())
+    client = RemoteRecorder("g", SimpleNamespace(append=SimpleNamespace(remote=lambda *_: None)), RunClock.start())
+    try:
+        actor = ActorRecording(client, PlayedHost(1, is_restarted=True), "it", "Cart")
+        monkeypatch.setattr(client, "send_now", lambda _: pytest.fail("a second wait"))
+        actor.loaded(0.0, is_first=True)
+        actor.call_began(CallMeasurement("add"))
+    finally:
+        resumed.set()
+        client.close()
 
 
 def test_a_sample_is_stamped_with_the_time_of_the_request(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

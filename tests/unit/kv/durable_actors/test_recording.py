@@ -89,6 +89,7 @@ def test_each_delay_is_charged_to_its_phase_and_only_once(rig: DurableRig, finis
         assert run.calls[phase][row] >= PAUSE_MS, (row, phase)
     assert run.calls["total_ms"].sum() <= took_ms
     assert not run.gaps
+    assert analysis.check_run(run).judgement is analysis.Judgement.OK
 
 
 def test_a_call_names_the_attribute_that_wrote_most_and_joins_to_its_commit(rig: DurableRig, finish: Finish) -> None:
@@ -119,8 +120,9 @@ def test_outcomes_are_recorded_and_no_data_of_the_user(rig: DurableRig, finish: 
     rig.writes.append(full)
     with pytest.raises(kv.StoreFull):
         shop.change()
-    shop.change()
+    shop.change(lambda shop: setattr(shop, "stock", 0x12345678))
     run = finish()
+    assert not run.ops["parts"].str.contains("785634").any(), "the fingerprint shows the bytes of the pickle"
     assert list(run.calls["outcome"]) == ["returned", "replayed", "raised", "replayed", "failed", "returned"]
     assert list(run.calls["error"].dropna()) == ["ValueError", "InvalidArgument", "StoreFull"]
     assert list(run.calls["op_id"].notna()) == [True, False, False, False, False, True]
