@@ -80,7 +80,7 @@ def same_bytes(first: Pieces, second: Pieces | None) -> bool:
     lengths, other_lengths = list(map(len, first)), list(map(len, second))
     if lengths == other_lengths or sum(lengths) != sum(other_lengths):
         return False
-    others, rest = map(memoryview, second), memoryview(b"")
+    others, rest = (memoryview(each) for each in second), memoryview(b"")
     for piece in first:
         at = 0
         while at < len(piece):
