@@ -27,8 +27,10 @@ COMPRESSED: Final = "z"
 PARTS: Final = ("outline", "lengths", "buffers")
 DIVIDED_BYTES_MIN: Final = 1024
 """A pickle stays divided down to this size. Uncompressed, a shorter pickle might not fit into a full store."""
+DIVIDED_MARGIN: Final = 1.25
+"""A divided pickle may miss the limits of packing.py by this factor, because a change of form writes all chunks."""
 WRITES_BETWEEN_SEARCHES: Final = 32
-"""A pickle with too few buffers is searched again after so many writes, or when its frames have doubled."""
+"""Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
 PADDING_BYTES_MAX: Final = 32 * 1024
 KEY_COST_BYTES: Final = 1024
 """More than the store's quota counts for the key of a chunk."""
@@ -74,7 +76,7 @@ class ChunkedValues:
     def put(self, path: str, pieces: Pieces, changes: Changes) -> None:
         """Adds the changes that store the pieces: the new chunks, the path, and the removal of the old chunks."""
         large = self._large.get(path)
-        if sum(map(len, pieces)) > (DIVIDED_BYTES_MIN if large and large.packs else CHUNK_BYTES):
+        if sum(map(len, pieces)) > (DIVIDED_BYTES_MIN if large and large.is_divided else CHUNK_BYTES):
             self._large.setdefault(path, _LargeValue(path)).put(pieces, changes)
             return
         if large is not None:
@@ -104,7 +106,8 @@ class _LargeValue:
         """The stored bytes of each chunk, by name."""
         self._by_piece: dict[int, list[_StoredChunk]] = {}
         """All chunks, by the id of the piece that they make up."""
-        self.packs: list[_StoredChunk] = []
+        self._packs: list[_StoredChunk] = []
+        self.is_divided = False
         self._divided: DividedPickle | None = None
         self._size_bytes = self._padding_bytes = self._searched_bytes = self._writes_since_search = 0
 
@@ -118,24 +121,26 @@ class _LargeValue:
             return [data[name] for name in value]
         from raft_actors.kv.durable_actors.state.packing import join_parts  # noqa: PLC0415 - few actors need it
 
-        self.packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
+        self._packs = [self._by_piece[id(data[name])][0] for name in value["buffers"]]
         joined = join_parts(*(b"".join([data[name] for name in value[part]]) for part in PARTS))
         self._size_bytes, self._padding_bytes = len(joined), len(value["padding"])
+        self.is_divided = True
         return [joined]
 
     def put(self, pieces: Pieces, changes: Changes) -> None:
         writer = _ChunkWriter(self._path, self._by_piece, changes)
         old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
-        may_grow = self._size_bytes > old_bytes or not self.packs
-        self._divided = divided = self._divide(pieces, has_shrunk=self._size_bytes < old_bytes)
+        may_grow = self._size_bytes > old_bytes or not self.is_divided
+        self._divided = divided = self._divide(pieces, self._size_bytes - old_bytes)
+        self.is_divided = divided is not None
         value: Any
         if divided is None:
-            value, self.packs = [chunk.name for piece in pieces for chunk in writer.add(piece)], []
+            value, self._packs = [chunk.name for piece in pieces for chunk in writer.add(piece)], []
         else:
             outline = [x for piece, is_opcodes in divided.outline() for x in writer.add(piece, compress=is_opcodes)]
             lengths = writer.add(divided.lengths(), compress=True)
-            self.packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self.packs]))
-            parts = zip(PARTS, (outline, lengths, self.packs), strict=True)
+            self._packs = writer.add(divided.buffers, divided.pack_starts([pack.data for pack in self._packs]))
+            parts = zip(PARTS, (outline, lengths, self._packs), strict=True)
             value = {part: [chunk.name for chunk in chunks] for part, chunks in parts}
         old = self.sizes
         self.sizes = {name: old.get(name) or len(changes[CHUNKS + name]) for name in chunk_names(value)}
@@ -154,19 +159,22 @@ class _LargeValue:
         self._padding_bytes = wanted if may_grow else max(0, min(wanted, self._padding_bytes - growth))
         return bytes(self._padding_bytes)
 
-    def _divide(self, pieces: Pieces, *, has_shrunk: bool) -> DividedPickle | None:
-        """Returns None if the value is better stored as it is. A write that shrinks the value does not begin to divide
-        it, because packs may add keys to a full store."""
+    def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
+        """Returns None if the value is better stored as it is. A write that shrinks the value keeps the present form,
+        because the other form might not fit into a full store."""
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
         self._writes_since_search += 1
         is_due = frame_bytes > 2 * self._searched_bytes or self._writes_since_search >= WRITES_BETWEEN_SEARCHES
-        if not self.packs and (frame_bytes <= CHUNK_BYTES or has_shrunk or not is_due):
+        is_due &= growth_bytes > 0 if self.is_divided else growth_bytes >= 0 and frame_bytes > CHUNK_BYTES
+        if not (is_due or self.is_divided):
             return None
         from raft_actors.kv.durable_actors.state.packing import DividedPickle  # noqa: PLC0415 - few actors need it
 
-        self._searched_bytes, self._writes_since_search = frame_bytes, 0
         divided = DividedPickle(pieces, self._divided)
-        return divided if divided.buffers and (self.packs or divided.is_worthwhile(frame_bytes)) else None
+        if not is_due:
+            return divided
+        self._searched_bytes, self._writes_since_search = frame_bytes, 0
+        return divided if divided.is_worthwhile(DIVIDED_MARGIN if self.is_divided else 1) else None
 
 
 def _opened(name: str, data: bytes) -> bytes:

@@ -15,6 +15,7 @@ import pickle
 import pickletools
 import re
 import struct
+import zlib
 from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
@@ -30,7 +31,10 @@ PACK_BYTES: Final = 32 * 1024
 BYTES_LENGTH_MIN: Final = 16
 """Shorter `bytes` stay in the outline. So does a `str` below 256 bytes."""
 BUFFER_SHARE_MIN: Final = 0.1
-"""A pickle is divided if buffers are this share of its frames."""
+"""A pickle is divided only if buffers are this share of its frames."""
+OUTLINE_SHARE_MAX: Final = 0.2
+"""Around tiny buffers, the compressed outline may be this share of the frames. An eviction writes it again."""
+TINY_BYTES: Final = 256
 BUFFER_DISTANCE_MIN: Final = 40
 """With fewer bytes of frames for each buffer, as in a list of hashes, the pass costs more than writing everything."""
 _PREFIX_BYTES: Final = 64
@@ -105,9 +109,20 @@ class DividedPickle:
             start, at = at, at + len(piece) - len(each.outline)
             each.piece, each.buffers = piece, [view[start:at]]
 
-    def is_worthwhile(self, frame_bytes: int) -> bool:
-        count = sum(len(each.lengths) // 2 - 1 for each in self._divided)
-        return len(self.buffers) >= BUFFER_SHARE_MIN * frame_bytes and frame_bytes >= BUFFER_DISTANCE_MIN * count
+    def is_worthwhile(self, margin: float) -> bool:
+        """Whether the saved writes outweigh the pass and the compression. `margin`: a factor that eases each limit."""
+        frames = [each for each in self._divided if each.is_frame]
+        frame_bytes, buffer_bytes = sum(len(each.piece) for each in frames), len(self.buffers)
+        count, outline_bytes = sum(len(each.lengths) // 2 - 1 for each in frames), frame_bytes - buffer_bytes
+        if (
+            buffer_bytes * margin <= BUFFER_SHARE_MIN * frame_bytes
+            or frame_bytes * margin < BUFFER_DISTANCE_MIN * count
+        ):
+            return False
+        if buffer_bytes * margin >= max(outline_bytes, TINY_BYTES * count):
+            return True
+        sample = b"".join(each.outline[-4096:] for each in frames[:: 1 + len(frames) // 8])
+        return outline_bytes * len(zlib.compress(sample, 1)) / len(sample) <= OUTLINE_SHARE_MAX * margin * frame_bytes
 
     def outline(self) -> Iterator[tuple[bytes, bool]]:
         """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""

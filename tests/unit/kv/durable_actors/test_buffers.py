@@ -106,7 +106,7 @@ def test_a_reader_without_pickles_and_a_migration_get_packed_buffers(store: kv.C
 
 
 def test_a_full_store_accepts_removals_although_the_outline_may_compress_worse(store: kv.Client) -> None:
-    states = [noise(seed, 24) for seed in range(2500)]
+    states = [noise(seed, 48) for seed in range(2500)]
     box().keep(deque((state, states[number // 2], number / 7) for number, state in enumerate(states)))
     assert dict in map(type, store.scan(".durable/data/").values())
     store.set_quota(1)
@@ -155,6 +155,19 @@ def put(values: chunks.ChunkedValues, value: Any, stored: dict[str, Any]) -> Non
     pickle.dump(value, pieces := PieceFile(), pickle.HIGHEST_PROTOCOL)
     values.put("a/x", pieces, changes := dict[str, Any]())
     apply_changes(stored, changes)
+
+
+def test_a_pickle_is_divided_only_while_that_pays_and_never_grows_by_a_removal() -> None:
+    rng, values, stored = random.Random(1), chunks.ChunkedValues(), dict[str, Any]()
+    put(values, [[rng.randbytes(200), [rng.random() for _ in range(100)]] for _ in range(70)], stored)
+    assert type(stored["a/x"]) is list
+    put(values, [zeros := [0.0] * 15_000, [rng.randbytes(1000) for _ in range(40)]], stored)
+    before = chunks.sizes_by_path(stored)["a/x"]
+    put(values, zeros, stored)
+    assert chunks.sizes_by_path(stored)["a/x"] < before < 60_000
+    assert pickle.loads(b"".join(values.read(stored)["a/x"])) == zeros
+    put(values, [*zeros, 1], stored)
+    assert type(stored["a/x"]) is list
 
 
 @pytest.mark.parametrize("do_hashes_collide", [False, True])
