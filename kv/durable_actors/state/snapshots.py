@@ -22,6 +22,7 @@ from raft_actors.kv.durable_actors.layout import ALIASES, ATTRIBUTES, INDEX, TAB
 from raft_actors.kv.durable_actors.state.aliases import find_aliases
 from raft_actors.kv.durable_actors.state.attributes import WHOLE
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues, sizes_by_path
+from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS
 from raft_actors.kv.durable_actors.state.diffs.tracking import TrackedContainers
 from raft_actors.kv.durable_actors.state.entries import Comparison, TableEntries
 from raft_actors.kv.durable_actors.state.in_place import InPlaceLoad
@@ -43,8 +44,6 @@ SMALL_BYTES: Final = 4096
 """Attributes up to this size count as equally large, so that their order is stable."""
 _CONSTANT: Final = SCALARS | {Table}
 """The types whose objects always have the same pickle."""
-_NUMBERS: Final = frozenset({type(None), bool, int, float})
-"""A pickler does not count these among its objects, so a new one changes the pickle of no other attribute."""
 _Compared: TypeAlias = list[tuple[TableEntries, Comparison]]
 
 
@@ -52,8 +51,8 @@ def read_index(data: bytes) -> tuple[list[str], list[str], dict[str, str]]:
     """Returns the names of the attributes in the object's order, the names in the order of their pickles, and an
     attribute for the path of each container that is saved as diffs."""
     try:
-        names, order, holders, *_ = *json.loads(data), {}
-        return names, order, dict(holders)
+        names, order, *further = json.loads(data)
+        return names, order, dict(*further[:1])
     except (TypeError, ValueError):
         raise damaged("index") from None
 
@@ -189,8 +188,7 @@ class ObjectSnapshots:
 
         changes: Changes = {}
         self._note_attributes(pickles, list(attributes), changes)
-        may_lose = pickled.classes or self._containers.holders
-        if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
+        if pickled.classes and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         for key in self._tables.keys() - tables.keys():
@@ -246,7 +244,7 @@ class ObjectSnapshots:
         names = []
         for (name, new), old in zip(attributes.items(), self._constants, strict=True):
             if new is not old:
-                if type(new) not in _NUMBERS or type(old) not in _NUMBERS:
+                if type(new) not in NUMBERS or type(old) not in NUMBERS:
                     return None
                 names.append(name)
         return names

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -69,6 +70,26 @@ def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -
         assert (real.count(""), real.names()) == (0, [])
     assert "Parent: the class uses kv.atomic or kv.enqueue, so the durable class is the reference" in lines
     assert {row["state"] for row in ray.util.placement_group_table().values() if row["name"] == "kept"} == {"REMOVED"}
+
+
+@pytest.mark.slow_cluster
+@pytest.mark.usefixtures("forked_drivers")
+def test_containers_that_are_saved_as_diffs_pass() -> None:
+    @dataclass(frozen=True)
+    class Visit:
+        page: int
+
+    @kv.durable
+    class Visits:
+        def __init__(self) -> None:
+            self.log, self.nested = [*range(10_000)], {"seen": set(range(10_000))}
+
+        def step(self) -> Any:
+            self.log.append(Visit(page := self.log.pop(0)))
+            self.nested["seen"].remove(page)
+            return len(self.nested["seen"]), [each.page for each in self.log if type(each) is Visit]
+
+    assert len(survives(Visits, three_steps, max_crashes=2, seed=1)) == 2
 
 
 @pytest.mark.slow_cluster

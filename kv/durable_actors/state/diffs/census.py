@@ -10,20 +10,23 @@ import pickle
 import sys
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
+from datetime import datetime, time
 from enum import Enum
 from itertools import chain, repeat
-from types import MemberDescriptorType
+from types import FunctionType, MemberDescriptorType
 from typing import Any, Final
 
 from raft_actors.kv.durable_actors.state.diffs.edits import are_identical
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.kinds import SCALARS, TypeKind, kind_of
+from raft_actors.kv.protocol.type_rules import reducers_of
 
 DEPTH_MAX: Final = 16
 PARTS_PER_ITEM_MAX: Final = 100
 """A part is visited once for each item that holds it. These limits end the visit of a cycle or a huge shared tuple."""
 OBJECT_BYTES: Final = 16
 """An estimate of the pickle of an object that is no scalar, without its parts."""
+_PICKLE_METHODS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__", "__getnewargs__", "__new__")
 
 
 class NotDiffable(Exception):
@@ -77,8 +80,7 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
     if kind is TypeKind.SCALAR:
         census.scalars += items
         return []
-    # A removed item stays alive until the next compaction, which would delay its finalizer.
-    if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD) or has_finalizer(cls):
+    if kind not in (TypeKind.CONSTANT, TypeKind.TUPLE, TypeKind.RECORD) or _runs_user_code(cls, kind):
         raise NotDiffable
     census.object_count += len(items)
     name = f"{cls.__module__}.{cls.__qualname__}"
@@ -89,8 +91,8 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
         census.names[f"{name}({','.join(fields)})"] += len(items)
     elif name.partition(".")[0] not in sys.stdlib_module_names:
         census.names[name] += len(items)
-    if kind is TypeKind.CONSTANT:
-        return []
+    if kind is TypeKind.CONSTANT:  # a time zone may be of the user's class
+        return [[each.tzinfo for each in items]] if issubclass(cls, datetime | time) else []
     census.identities.update(map(id, items))
     del census.identities[id(())]
     if not issubclass(cls, tuple | frozenset):
@@ -102,13 +104,23 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
     return [list(chain.from_iterable(map(base.__iter__, items)))]
 
 
+def _runs_user_code(cls: type, kind: TypeKind) -> bool:
+    """A pickle method may make a loaded item differ from the stored one, which no comparison would see. A finalizer
+    would be late, because a removed item stays alive until the next compaction."""
+    if has_finalizer(cls) or ((reducers := reducers_of(cls)) is not None and reducers.is_users):
+        return True
+    methods = [getattr(cls, name, None) for name in _PICKLE_METHODS] if kind is TypeKind.RECORD else []
+    modules = {str(each.__module__) for each in methods if type(each) is FunctionType} - {"dataclasses", "collections"}
+    return not all(name.startswith("namedtuple_") for name in modules)  # the module of a generated `__new__`
+
+
 def _fields_of(records: list[Any]) -> list[list[Any]]:
     """Returns one list for each slot of these objects of one class, and one for the values of all their `__dict__`s."""
     cls = type(records[0])
     slots = [name for base in cls.__mro__ for name, x in vars(base).items() if type(x) is MemberDescriptorType]
     columns = [list(map(getattr, records, repeat(name), repeat(None))) for name in slots]
     if cls.__dictoffset__:
-        columns.append(list(chain.from_iterable(map(dict.values, map(vars, records)))))
+        columns.append([value for each in records for value in each.__dict__.values()])
     return columns
 
 

@@ -28,6 +28,7 @@ from raft_actors.kv.durable_actors.state.diffs.edits import (
     find_edits,
 )
 from raft_actors.kv.durable_actors.state.diffs.journal import DiffJournal, page_path
+from raft_actors.kv.durable_actors.state.diffs.numbers import NUMBERS, pickle_built_in
 from raft_actors.kv.durable_actors.state.pickling import Pickled, StateCodec
 from raft_actors.kv.durable_actors.table import Table
 from raft_actors.kv.protocol.pickles import Finder
@@ -39,6 +40,8 @@ CHANGED_SHARE: Final = 16
 COMPACTION_DEBT: Final = 8
 DEBT_MAX: Final = 2 * COMPACTION_DEBT
 """Each compaction adds to a debt, and each diff pays off 1. Beyond this debt, diffs are not worth their cost."""
+QUIET_SNAPSHOTS: Final = 16
+"""After so many snapshots without a change, a list or dict of numbers is compared by its pickle."""
 
 
 @dataclass(slots=True)
@@ -65,7 +68,7 @@ class ContainerUpdate:
         """Whether the container now has a tuple or a record with one of these ids."""
         earlier = {} if self.base else self.container.identities
         stays = any(earlier[key] > self.removed.identities[key] for key in filter(earlier.__contains__, ids))
-        return stays or not self.added.identities.keys().isdisjoint(ids)
+        return stays or (bool(self.added.identities) and not self.added.identities.keys().isdisjoint(ids))
 
 
 class TrackedContainer:
@@ -89,7 +92,9 @@ class TrackedContainer:
         self._is_base_due = True
         self._has_stored_order = True
         """Whether positions in the columns are those that a load would see."""
-        self._was_unchanged = True
+        self._quiet_count = 1
+        """The snapshots since the last change. A load counts as one."""
+        self._numbers_pickle: list[bytes] | None = None
         self._shifts = self._debt = self.snapshot_count = 0
 
     # -- loading ------------------------------------------------------------------------------------------------------
@@ -118,10 +123,9 @@ class TrackedContainer:
         ]
         (_, self._shape, columns), *diffs = chain.from_iterable(loaded)
         self._shifts = 0
-        for _, *edits_by_column in diffs:
-            for column, edits in zip(columns, edits_by_column, strict=True):
-                apply_edits(column, edits)
-                self._shifts += count_shifts(edits)
+        for number, column in enumerate(columns, start=1):
+            apply_edits(column, edits := [edit for diff in diffs for edit in diff[number]])
+            self._shifts += count_shifts(edits)
         self.live = _build(self._shape, columns)
         # A set has another order in each process, and keys that were distinct may be equal in a later release.
         self._has_stored_order = type(self.live) is not set and len(self.live) == len(columns[0])
@@ -139,8 +143,8 @@ class TrackedContainer:
         """The snapshot may still fail afterwards. Raises `NotDiffable`, `Unsaveable` and `RuntimeError`."""
         if self._is_base_due or self._shape != _shape_of(self.live) or self._frozen.have_changed():
             return self._compaction(_columns_of(self.live))
-        if self._was_unchanged and all(map(are_identical, self._columns, _views_of(self.live))):
-            return ContainerUpdate(self, self._columns)  # with a copy, numbers would be faster to pickle than this
+        if self._quiet_count and self._is_unchanged():
+            return ContainerUpdate(self, self._columns)
         columns = _columns_of(self.live)
         cost_max = len(columns[0]) // CHANGED_SHARE + 100
         edits, removed = [], []
@@ -150,6 +154,12 @@ class TrackedContainer:
             edits.append(found[0])
             removed.append(found[1])
         return self._diff(columns, edits, removed) if any(edits) else ContainerUpdate(self, self._columns)
+
+    def _is_unchanged(self) -> bool:
+        """The comparison for a series of reading calls, which needs no copy."""
+        if self._numbers_pickle is not None:
+            return pickle_built_in(self.live) == self._numbers_pickle
+        return all(map(are_identical, self._columns, _views_of(self.live)))
 
     def _diff(self, columns: list[list[Any]], edits: list[list[Edit]], old: list[list[Any]]) -> ContainerUpdate:
         """`edits` and `old`, the removed items: by column. Returns a compaction if no diff will do."""
@@ -202,7 +212,7 @@ class TrackedContainer:
     def save(self, update: ContainerUpdate, changes: Changes) -> None:
         """Makes the update the last snapshot, and adds what has to be written."""
         self.snapshot_count += 1
-        self._was_unchanged = update.columns is self._columns
+        self._count_quiet(has_changed=update.columns is not self._columns)
         self._columns, self._stored_base, self._pickled = update.columns, b"", update.pickled or self._pickled
         if update.base is not None:
             is_first = not self.journal.base_bytes
@@ -223,6 +233,17 @@ class TrackedContainer:
     def remove(self, changes: Changes) -> None:
         self._chunks.remove(self.path, changes)
         self.journal.remove(changes)
+
+    def _count_quiet(self, *, has_changed: bool) -> None:
+        self._quiet_count += 1
+        if has_changed:
+            self._quiet_count, self._numbers_pickle = 0, None
+        elif (
+            self._quiet_count == QUIET_SNAPSHOTS
+            and type(self.live) in (list, dict)
+            and NUMBERS.issuperset(map(type, chain(*self._columns)))
+        ):
+            self._numbers_pickle = pickle_built_in(_build(self._shape, self._columns))
 
     def _note_census(self, census: Census) -> None:
         self.identities, self._names, self._frozen = census.identities, census.names, FrozenFields()

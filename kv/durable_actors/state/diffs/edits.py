@@ -37,8 +37,13 @@ def find_edits(old: list[Any], new: list[Any], cost_max: int) -> tuple[list[Edit
 
 
 def apply_edits(items: list[Any], edits: Iterable[Edit]) -> None:
+    start = 0  # removals from the front wait until the end, because each would move the whole list
     for position, count, inserted in edits:
-        items[position : position + count] = inserted
+        if position or inserted:
+            items[start + position : start + position + count] = inserted
+        else:
+            start += count
+    del items[:start]
 
 
 def count_shifts(edits: Iterable[Edit]) -> int:

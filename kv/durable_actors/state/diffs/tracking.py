@@ -69,7 +69,7 @@ class TrackedContainers:
             each.read(own)
         self.has_new_fields = False
         self._tracked = self._saved.copy()
-        """Like the next two, this belongs to the snapshot in progress."""
+        """This, `_next_holders` and `_updates` belong to the snapshot in progress."""
         self._next_holders: dict[str, str] = {}
         self._updates: dict[str, ContainerUpdate] = {}
         self._references: dict[bytes, set[str]] = {}
@@ -195,13 +195,14 @@ class TrackedContainers:
 
 
 def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables: Iterable[TableEntries]) -> set[str]:
-    """Returns the containers that share a tuple or a record with the rest of the state. A load would make two of it."""
+    """Returns the containers that may share a tuple or record with the rest of the state. A load would make two."""
     if not (suspects := {path: each for path, each in updates.items() if each.has_identities}):
         return set()
     entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
     records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see aliases.py
     outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]
-    sharing = {path for path, each in suspects.items() if each.holds_any(outside)}
+    others_count = len(outside) - len(_FILLERS)  # beside many other objects, this check costs more than diffs save
+    sharing = {path for path, x in suspects.items() if others_count > 2 * len(x.columns[0]) or x.holds_any(outside)}
     for path, update in suspects.items():
         if added := update.added.identities:
             sharing.update(

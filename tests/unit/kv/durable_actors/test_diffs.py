@@ -8,8 +8,9 @@ import random
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime, tzinfo
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -18,7 +19,7 @@ from raft_actors.kv.durable_actors.commit.staging import apply_changes
 from raft_actors.kv.durable_actors.layout import CONTAINERS, Changes
 from raft_actors.kv.durable_actors.state import snapshots
 from raft_actors.kv.durable_actors.state.chunks import sizes_by_path
-from raft_actors.kv.durable_actors.state.diffs import tracking
+from raft_actors.kv.durable_actors.state.diffs import container, tracking
 from raft_actors.kv.durable_actors.state.diffs.edits import apply_edits, are_identical, find_edits
 from raft_actors.kv.durable_actors.state.pickling import StateCodec
 from raft_actors.kv.durable_actors.state.snapshots import ObjectSnapshots
@@ -75,6 +76,15 @@ class Reading:
 @dataclass(frozen=True, slots=True)
 class SlottedReading:
     value: Any
+
+
+class NamedReading(NamedTuple):
+    value: Any
+
+
+@dataclass
+class MutableZone(tzinfo):
+    rules: Any = None
 
 
 class Shade(enum.Enum):
@@ -175,6 +185,22 @@ def test_a_container_that_has_left_the_state_leaves_the_store(is_kept_outside: b
     assert not state.has_diffs
 
 
+def test_common_constants_are_flat(saved: Counter[str]) -> None:
+    state = SavedAttributes(items=list(range(100)))
+    state.live.items += (added := [NamedReading(1), SlottedReading(b""), datetime.now(UTC), frozenset({Shade.DARK})])
+    assert (state.reloaded().items[100:], saved["diff"], saved["compaction"]) == (added, 1, 0)
+
+
+@pytest.mark.usefixtures("saved")
+def test_assigning_a_copy_purges_removed_items() -> None:
+    state = SavedAttributes(items=[*range(100), "secret"])
+    state.live.items.pop()
+    state.save()
+    state.live.items = state.live.items.copy()
+    state.save()
+    assert b"secret" not in b"".join(state.stored.values())
+
+
 # -- nothing is lost --------------------------------------------------------------------------------------------------
 
 
@@ -188,7 +214,28 @@ def test_an_equal_item_is_a_change_only_if_it_differs(saved: Counter[str]) -> No
 
 
 @pytest.mark.usefixtures("saved")
-@pytest.mark.parametrize("wrap", [lambda x: x, lambda x: (1, (x,)), Reading, SlottedReading, lambda x: x.append])
+@pytest.mark.parametrize("value", [True, 1.0, Reading(1)])
+def test_a_change_of_numbers_after_many_reads_is_saved(value: Any) -> None:
+    state = SavedAttributes(items=dict.fromkeys(range(100), 1))
+    assert not any(state.save() for _ in range(container.QUIET_SNAPSHOTS + 1))
+    for each in (value, 1):
+        state.live.items[50] = each
+        assert state.save()
+        assert not state.save()
+
+
+@pytest.mark.usefixtures("saved")
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda x: datetime.max.replace(tzinfo=MutableZone(x)),
+        lambda x: x,
+        lambda x: (1, (x,)),
+        Reading,
+        SlottedReading,
+        lambda x: x.append,
+    ],
+)
 def test_an_item_with_a_mutable_part_ends_the_diffs(wrap: Any) -> None:
     state = SavedAttributes(items=list(range(100)))
     state.live.items.append(wrap(part := [1]))
@@ -255,7 +302,6 @@ def test_a_new_item_is_checked_for_losses(caplog: pytest.LogCaptureFixture) -> N
     state = SavedAttributes(items=list(range(100)))
     state.live.items.insert(0, ForgetfulReading(1))
     state.save()
-    assert state.has_diffs
     assert "ForgetfulReading is incomplete" in caplog.text
 
 
@@ -309,6 +355,16 @@ def test_a_renamed_class_with_a_new_field_is_written_again(monkeypatch: pytest.M
     assert state.snapshots.has_new_fields
     assert b"Reading" not in b"".join(state.stored.values())
     assert cls(1, state.live.items[-1].salt) == state.reloaded().items[-1]
+
+
+@pytest.mark.usefixtures("saved")
+def test_what_a_new_setstate_converts_is_stored() -> None:
+    state = SavedAttributes(items=[Reading(str(n)) for n in range(100)])
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Reading, "__setstate__", lambda x, old: vars(x).update(value=int(old["value"])), raising=False)
+        state.restart()
+    state.restart()
+    assert state.live.items[5] == Reading(5)
 
 
 # -- through an actor -------------------------------------------------------------------------------------------------
