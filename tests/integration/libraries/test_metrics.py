@@ -37,7 +37,7 @@ def prometheus(directory: Path) -> Iterator[str]:
     token = {"credentials_file": str(Path.home() / ".ray" / "auth_token")}  # Ray wants it since 2.61
     jobs = [{"job_name": "ray", "static_configs": [{"targets": [target]}], "authorization": token}]
     config = {
-        "global": {"scrape_interval": "2s"},
+        "global": {"scrape_interval": "8s"},  # also the timeout of a scrape, which takes over 2 s on a busy machine
         "scrape_configs": jobs,
         "rule_files": [str(MONITORING / "rules.yml")],
     }
