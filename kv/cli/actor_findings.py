@@ -12,40 +12,43 @@ from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
 from raft_actors.kv.durable_actors.layout import LoggedWarning
 from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors
-from raft_actors.network.restarts import WINDOW_S, RestartedActor, recent_restarts
+from raft_actors.network.start_reports import WINDOW_S, StartReport, read_reports
 
 EVENT_S: Final = 3600
-"""Seconds for which an error is repeated. Unlike a warning about the class, an error needs no new actor to pass."""
+"""Seconds for which an event is repeated. Unlike a warning about the class, an event needs no new actor to pass."""
 KEYS_NAMED: Final = 3
 
 
-def crash_loops(group: str) -> tuple[list[str], list[str]]:
-    """Returns a sentence for each crash loop: those that continue, and those whose actor is dead."""
-    continuing, ended = [], []
-    for actor in (each for each in recent_restarts(group) if each.is_looping):
-        if actor.has_ended():
-            ended.append(_loop_text(actor, "is dead after a crash loop"))
-        else:
-            continuing.append(_loop_text(actor, "is in a crash loop") + ", and ray.kill the actor to end the loop")
-    return continuing, ended
+def start_findings(group: str) -> tuple[list[str], list[str]]:
+    """Returns the problems (crash loops, and actors without their state) and the risks (loops that have ended)."""
+    problems, risks = [], []
+    for report in read_reports(group):
+        actor = f"durable actor {report.key!r} ({report.class_name})"
+        if report.failure is not None and not report.is_dead():
+            problems.append(f"{actor} could not load its state, and tries again at each call: {cell(report.failure)}")
+        if report.is_looping():
+            problems.append(f"{actor} is in a crash loop: {_loop_text(report)}")
+        elif report.has_looped:
+            risks.append(
+                f"{actor} {'is dead after' if report.is_dead() else 'was in'} a crash loop: {_loop_text(report)}"
+            )
+    return problems, risks
 
 
-def _loop_text(actor: RestartedActor, verdict: str) -> str:
+def _loop_text(report: StartReport) -> str:
+    cause = "the actor restarts itself after a rejected commit, as in a full store; " if report.was_planned else ""
     return (
-        f"durable actor {actor.key!r} ({actor.class_name}) {verdict}: {len(actor.times_s)} restarts in the last "
-        f"{WINDOW_S // 60} minutes, the latest {ago(actor.times_s[-1])}; look for the cause in the logs of its workers"
+        f"{report.restart_count} restarts in the last {WINDOW_S // 60} minutes, the latest "
+        f"{ago(report.restarts_s[-1])}; {cause}look for the cause in the logs of its workers"
     )
 
 
 def logged_warnings(group: str, timeout_s: float) -> list[str]:
     """Returns a sentence for each warning of the store's actors, and one if they could not all be read in time."""
-    until_s, actors = time.monotonic() + timeout_s, []
+    until_s, actors = time.monotonic() + timeout_s, list[ListedActor]()
     try:
-        with kv.connect(group, connect_timeout_s=timeout_s, timeout_s=timeout_s, allow_pickle=False) as store:
-            for actor in listed_actors(store):
-                actors.append(actor)
-                if time.monotonic() > until_s:
-                    raise kv.Timeout("allow a longer --timeout")
+        with kv.connect(group, connect_timeout_s=timeout_s, allow_pickle=False) as store:
+            actors += listed_actors(store, until_s=until_s)  # an error keeps those that were read before it
     except RaftActorsError as failure:
         return [*_sentences(actors), f"the warnings of some durable actors could not be read: {failure}"]
     return _sentences(actors)

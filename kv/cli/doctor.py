@@ -39,7 +39,7 @@ from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.errors import UnknownGroup, UnsupportedEnvironment
-from raft_actors.kv.cli.actor_findings import crash_loops, logged_warnings
+from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
 from raft_actors.network.names import keeper_name, peer_name, server_name, shell_command
@@ -162,12 +162,13 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
 
 
 def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
+    deadline_s = time.monotonic() + timeout_s
     with suppress(UnsupportedEnvironment):  # `_examine_ray` has reported it
-        continuing, ended = crash_loops(found.group)
-        found.problems += continuing
-        found.risks += ended
+        problems, risks = start_findings(found.group)
+        found.problems += problems
+        found.risks += risks
     if any(row["role"] == "leader" for row in found.members):
-        found.risks += logged_warnings(found.group, timeout_s)
+        found.risks += logged_warnings(found.group, _left_s(deadline_s))
 
 
 # -- nodes -----------------------------------------------------------------------------------------------------------

@@ -599,7 +599,8 @@ def doctor(common: Common) -> None:
     thing that works but is unsafe. It changes nothing, and the store does not have to be running. The checks end after
     --timeout, 20 seconds by default; whatever has not answered by then is reported as a problem.
 
-    A durable actor in a crash loop is a problem. Each warning that a durable actor has logged is repeated as a risk.
+    A durable actor that is in a crash loop, or cannot load its state, is a problem. The warnings that durable actors
+    have logged about their classes and about lost work are repeated as risks.
 
     Exit code: 0 if there is no problem, 1 if there is one, 2 if the checks could not be run.
     """

@@ -1,17 +1,18 @@
 """`warn_once`, through which every warning about a durable class goes: what is wrong with the class, and the cure.
 
-`log_error` is for work that was lost or has stopped. `raft-kv doctor` repeats both (monitoring/notes.py). Other events,
-such as an outage or a restore, are logged directly.
+`log_error` and `warn_of_event` are for something that has happened, such as lost work. `raft-kv doctor` repeats all
+three (monitoring/notes.py). What the doctor sees by itself, such as an outage, is logged directly.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import threading
 import time
 import zlib
 from typing import Final
+
+from raft_actors.errors import RaftActorsError
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -54,8 +55,23 @@ def warn_once(message: str, subject: str, *details: object) -> None:
 def log_error(message: str, *details: object) -> None:
     """Logs `message % details` as an error. `message` is a constant. Thread-safe."""
     LOG.error(message, *details)
-    with contextlib.suppress(Exception):  # the `__str__` of a user's exception may raise
-        _keep(message, message % details, is_event=True)
+    _keep_event(message, details)
+
+
+def warn_of_event(message: str, *details: object) -> None:
+    """Like `log_error`, for a warning."""
+    LOG.warning(message, *details)
+    _keep_event(message, details)
+
+
+def without_secrets(failure: BaseException) -> str:
+    """The text of another library's exception may hold a password, which must not reach the store and its backups."""
+    return str(failure) if isinstance(failure, RaftActorsError) else type(failure).__name__
+
+
+def _keep_event(message: str, details: tuple[object, ...]) -> None:
+    kept = tuple(without_secrets(each) if isinstance(each, BaseException) else each for each in details)
+    _keep(message, message % kept, is_event=True)
 
 
 def _keep(kind: str, text: str, *, is_event: bool) -> None:

@@ -31,26 +31,26 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
     Raises:
         NotFound: The store has no state with this key.
     """
-    return read_with_sizes(store, key)[0]
+    return _read(store, key)[0]
 
 
 def read_with_sizes(store: Client, key: str) -> tuple[dict[str, Any], dict[str, int]]:
     """Like `read_durable`, but also returns the stored bytes of each attribute."""
-    keys = ActorKeys(checked_key(key))
+    values, snapshots, stored = _read(store, key)
+    return values, snapshots.bytes_by_attribute(stored)
+
+
+def _read(store: Client, key: str) -> tuple[dict[str, Any], ObjectSnapshots, dict[str, Any]]:
+    """Returns the attributes, the snapshot that has loaded them, and its stored keys by path."""
+    keys, allow_pickle = ActorKeys(checked_key(key)), store._requests.allow_pickle
     while (manifest := _read_manifest(store, keys)) is not None:
         if (stored := read_generation(store, keys, manifest)) is not None:
-            return _opened(manifest, stored, allow_pickle=store._requests.allow_pickle)
+            codec = StateCodec(None, allow_pickle=allow_pickle, timeout_s=0)
+            snapshots = ObjectSnapshots(manifest.class_name, codec, stored)
+            attributes = readable_attributes(snapshots, allow_pickle=allow_pickle)
+            tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
+            return {name: tables.get(id(value), value) for name, value in attributes.items()}, snapshots, stored
     raise NotFound(f"the store has no durable actor {key!r:.80}: `raft-kv actors` and kv.list_durable show the keys")
-
-
-def _opened(
-    manifest: ActorManifest, stored: dict[str, Any], *, allow_pickle: bool
-) -> tuple[dict[str, Any], dict[str, int]]:
-    snapshots = ObjectSnapshots(manifest.class_name, StateCodec(None, allow_pickle=allow_pickle, timeout_s=0), stored)
-    attributes = readable_attributes(snapshots, allow_pickle=allow_pickle)
-    tables = {id(entries.table): entries.readable() for entries in snapshots.tables()}
-    values = {name: tables.get(id(value), value) for name, value in attributes.items()}
-    return values, snapshots.bytes_by_attribute(stored)
 
 
 def read_generation(store: Client, keys: ActorKeys, manifest: ActorManifest) -> dict[str, Any] | None:

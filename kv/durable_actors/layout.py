@@ -246,7 +246,7 @@ class LoggedWarning(NamedTuple):
     """Seconds since 1970."""
     text: str
     is_event: bool
-    """True: an error that has happened. False: something that is wrong with the class."""
+    """True: something that has happened. False: something that is wrong with the class."""
 
 
 class ActorNotes(NamedTuple):

@@ -7,12 +7,13 @@ actor, and has the time of the last commit. The *notes* are the key with that ac
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from itertools import islice
 from typing import Any, Final, Literal, NamedTuple
 
+from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import HeadUnreachable, UnsupportedEnvironment
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -76,11 +77,18 @@ def list_durable(store: Client, prefix: str = "") -> list[DurableState]:
     return describe_actors(store, list(listed_actors(store, prefix)))
 
 
-def listed_actors(store: Client, prefix: str = "") -> Iterator[ListedActor]:
-    """Yields the actors in the order of their keys."""
-    manifests = store.scan_iter(MANIFESTS + checked_key(prefix))
-    while page := {name.removeprefix(MANIFESTS): value for name, value in islice(manifests, ACTORS_AT_ONCE)}:
-        found = store.get_many([name for keys in map(ActorKeys, page) for name in (keys.head, keys.notes)])
+def listed_actors(store: Client, prefix: str = "", until_s: float | None = None) -> Iterator[ListedActor]:
+    """Yields the actors in the order of their keys. `until_s`: a deadline by `time.monotonic`, for all pages."""
+
+    def left_s() -> float | UseDefault:
+        return USE_DEFAULT if until_s is None else max(until_s - time.monotonic(), 1e-6)
+
+    prefix, after = MANIFESTS + checked_key(prefix), None
+    while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=left_s()):
+        *_, after = manifests
+        page = {name.removeprefix(MANIFESTS): value for name, value in manifests.items()}
+        names = [name for keys in map(ActorKeys, page) for name in (keys.head, keys.notes)]
+        found = store.get_many(names, timeout_s=left_s())
         for key, manifest in page.items():
             keys = ActorKeys(key)
             head = ActorHead.decode(Versioned(found[keys.head], 0)) if keys.head in found else None

@@ -14,6 +14,7 @@ from __future__ import annotations
 import json
 import logging
 import threading
+import time
 from typing import Final
 
 from raft_actors.kv.durable_actors.advice import log_error
@@ -21,6 +22,7 @@ from raft_actors.kv.durable_actors.errors import ChangesLost, DurableActorError,
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
+from raft_actors.network.start_reports import TIMES_MAX
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -44,18 +46,22 @@ class CrashHistory:
         self._lock = threading.Lock()
         self.is_restarted: Final = host.has_own_process and host.is_restarted()
         found = json.loads((self.is_restarted and host.read_history()) or "{}")
-        self._was_planned: bool = found.get("is_planned", False)
+        self.was_planned: bool = found.get("is_planned", False)
         """Whether the previous process has exited on purpose."""
         self._is_planned = False
         self.loss: str | None = found.get("loss")
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
         self._restarts: int = found.get("restarts", 0) + self.is_restarted
         """The length of the present series."""
-        suspects = {} if self._was_planned else found.get("suspects", {})
+        self.restarts_s: Final = (
+            [*found.get("restarts_s", ()), int(time.time())][-TIMES_MAX:] if self.is_restarted else []
+        )
+        """When the actor has restarted, in any series, for `raft-kv doctor`."""
+        suspects = {} if self.was_planned else found.get("suspects", {})
         deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
         self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
         """By Ray's task id. A call stays here after its error, because that answer may be lost."""
-        self._unexplained = 0 if suspects or self._was_planned else 1
+        self._unexplained = 0 if suspects or self.was_planned else 1
         """First attempts are not noted. So a death without a suspect counts against each call that is retried."""
         self._suspects: dict[ActorCall, tuple[str, int]] = {}
         """The task id and the deaths so far of each call that a death now would count against. A call stays here until
@@ -132,7 +138,7 @@ class CrashHistory:
     def note_answer(self, call: ActorCall) -> None:
         """An actor that does useful work between its crashes gets the shortest pause. After a failed commit only a
         write is such a sign, because a full store still answers reads."""
-        if self._restarts > QUICK_RESTARTS and (call.is_committed or not self._was_planned):
+        if self._restarts > QUICK_RESTARTS and (call.is_committed or not self.was_planned):
             with self._lock:
                 self._restarts = min(self._restarts, QUICK_RESTARTS)
                 self._save()
@@ -168,6 +174,7 @@ class CrashHistory:
     def _save(self) -> None:
         history = {
             "restarts": self._restarts,
+            "restarts_s": self.restarts_s,
             "is_planned": self._is_planned,
             "suspects": dict(self._suspects.values()),
             "deaths": self._deaths,

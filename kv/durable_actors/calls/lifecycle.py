@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from raft_actors import cpython
 from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
-from raft_actors.kv.durable_actors.advice import log_error
+from raft_actors.kv.durable_actors.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -63,8 +63,7 @@ class ObjectLifecycle:
         self._is_async = construction.is_async
         self._crashes = CrashHistory(host, self._class_name)
         self._builder = ObjectBuilder(self._object_class, construction, settings, host)
-        self._given_key = construction.key
-        self._monitor = ActorMonitor(settings, host, self._class_name, self._builder.meter)
+        self._monitor = ActorMonitor(settings, host, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
         self._outage: tuple[float, Exception] | None = None
         """When a build last failed because the store was down, and how."""
@@ -77,7 +76,7 @@ class ObjectLifecycle:
         """Builds the first object. Ray would never restart an actor whose constructor has raised, so only the class's
         own failure is raised here, as by the plain class. Any other is left for the calls to meet."""
         if self._crashes.is_restarted:
-            self._monitor.report_restart(self._given_key)
+            self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned)
         await self._crashes.before_start(waiter)
         try:
             await self._build(waiter, waits=True)
@@ -92,6 +91,8 @@ class ObjectLifecycle:
                 "%s could not load its durable state, and will try again at each call: %s", self._class_name, error
             )
         self._crashes.after_start()
+        if self._start_failure is not None and not isinstance(self._start_failure, NO_STORE):
+            self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, self._start_failure)
         if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
             _build_later(weakref.ref(self), cpython.running_loop() if self._is_async else None)
         if not self._builder.has_left_resources:
@@ -207,7 +208,7 @@ class ObjectLifecycle:
         self._monitor.follow(self.live)
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
         if old is not None and (old.committer.has_head_changed or has_gone_back):
-            LOG.warning(
+            warn_of_event(
                 "the state %r was restored or deleted under the running %s, which has run __init__ again and continues "
                 "from what the store holds now",
                 self.live.current.key,

@@ -1,4 +1,4 @@
-"""Reports the restart of a durable actor, and runs the threads that keep its notes and export its metrics.
+"""Reports a durable actor's restart or failed start, and runs the threads for its notes and its metrics.
 
 The threads end with the actor's process. Each duty has its own thread, so that an outage of the store, in which a write
 of the notes waits, does not freeze the metrics.
@@ -13,7 +13,6 @@ import random
 import threading
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Final
 
 from raft_actors.kv import stand_ins
@@ -22,10 +21,10 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.measuring import ActorMeter
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
-from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
+from raft_actors.kv.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, NotesWriter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.network.actors import head_timeout
-from raft_actors.network.restarts import add_restart
+from raft_actors.network.start_reports import StartReport, write_report
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -41,7 +40,12 @@ REPEAT_PAUSES_S: Final = (0.1, 1.0, 5.0, 20.0)
 class ActorMonitor:
     """Monitors one process of an actor. Does nothing outside Ray, or with a test's store."""
 
-    def __init__(self, settings: DurableSettings, host: Host, class_name: str, meter: ActorMeter) -> None:
+    def __init__(
+        self, settings: DurableSettings, host: Host, class_name: str, key: str | None, meter: ActorMeter
+    ) -> None:
+        """`key`: None is the host's default."""
+        self._key = key
+        self._report: StartReport | None = None
         self._settings = settings
         self._host = host
         self._class_name = class_name
@@ -53,20 +57,31 @@ class ActorMonitor:
             meter.observers.append(self._metrics)
             _in_thread("metrics", self._export_metrics)
 
-    def report_restart(self, key: str | None) -> None:
-        """Returns when Ray's head has the report, since `__init__` may kill the process. `key`: None is the default."""
+    def report_start(self, restarts_s: list[int], was_planned: bool, failure: Exception | None = None) -> None:
+        """Returns when Ray's head has the report, since `__init__` may kill the process."""
         if self._is_on:
-            with _logging_errors("report its restart"), head_timeout(HEAD_TIMEOUT_S):
-                actor = self._host.actor_id, key or self._host.default_key(), self._class_name
-                report = partial(add_restart, self._settings.store, *actor, round(time.time(), 3))
-                _in_thread("restart", partial(_repeat, report))
-                report()
+            with _logging_errors("report its start"), head_timeout(HEAD_TIMEOUT_S):
+                key = self._key if isinstance(self._key, str) else self._host.default_key()
+                reason = None if failure is None else advice.without_secrets(failure)[:TEXT_CHARACTERS_MAX]
+                self._report = StartReport(self._host.actor_id, key, self._class_name, restarts_s, was_planned, reason)
+                _in_thread("report", self._repeat_report)
+                write_report(self._settings.store, self._report)
+
+    def _repeat_report(self) -> None:
+        for pause_s in REPEAT_PAUSES_S:
+            time.sleep(random.SystemRandom().uniform(0, pause_s))  # the user may have seeded the global generator
+            assert self._report is not None
+            with _logging_errors("report its start"):
+                write_report(self._settings.store, self._report)
 
     def follow(self, live: LiveObject) -> None:
         """Takes each new object of the user's class."""
         if self._is_on:
             earlier, self._live = self._live, live
             advice.HAS_NEWS.set()
+            if self._report is not None and self._report.failure is not None:
+                self._report = self._report._replace(failure=None)
+                _in_thread("report", self._repeat_report)
             if earlier is None:
                 _in_thread("notes", self._keep_notes)
 
@@ -85,13 +100,6 @@ class ActorMonitor:
             time.sleep(PERIOD_S)
             with _logging_errors("export its metrics"):
                 self._metrics.export(0.0 if self._live is None else self._live.unsaved_age_s)
-
-
-def _repeat(report: Callable[[], None]) -> None:
-    for pause_s in REPEAT_PAUSES_S:
-        time.sleep(random.SystemRandom().uniform(0, pause_s))  # the user may have seeded the global generator
-        with _logging_errors("report its restart"):
-            report()
 
 
 def _in_thread(name: str, job: Callable[[], None]) -> None:

@@ -45,7 +45,8 @@ class NotesWriter:
 
     def _unsaved(self, live: LiveObject) -> dict[str, str]:
         saved, reasons = set(live.saved_names), {}
-        has_getstate = type(live.actor).__getstate__ is not object.__getstate__
+        cls: type[object] = type(live.actor)
+        has_getstate = cls.__getstate__ is not object.__getstate__
         for name in () if WHOLE in saved else sorted(all_attributes(live.actor).keys() - saved):
             if name in self._transient:
                 reasons[name] = "listed in transient="

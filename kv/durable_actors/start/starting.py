@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from raft_actors.kv.durable_actors.advice import warn_once
+from raft_actors.kv.durable_actors.advice import warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
@@ -302,6 +302,8 @@ class ObjectBuilder:
         is_needed = manifest != replace(old, format=FORMAT) or not stored.exists
         if is_needed or old.format != FORMAT:
             writes[keys.manifest] = manifest.encode()
+        if manifest.version != old.version:
+            self.current.committed_s = int(time.time())
         # What `__init__` has enqueued or recorded belongs to the state that it has created, and shares its fate.
         unsent = None if stored.exists else live.unsent
         update = calls.prepare(unsent.endings, time.monotonic()) if unsent and unsent.endings else None
@@ -332,7 +334,7 @@ class ObjectBuilder:
         self._has_reported, key = True, self.current.key
         if stored.exists and stored.is_inherited:
             ignored = ", ".join(created.differences(stored.manifest))
-            LOG.warning(
+            (warn_of_event if ignored else LOG.warning)(
                 "the new %s continues from the saved state %r of an earlier actor%s; kv.delete_durable removes a state",
                 self._class_name,
                 key,

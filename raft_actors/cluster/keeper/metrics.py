@@ -26,7 +26,7 @@ from raft_actors.cluster.actors import MemberAnswers, ask_members, members_with_
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.core.configuration import majority
 from raft_actors.failures import Failures
-from raft_actors.network.restarts import RestartedActor, recent_restarts
+from raft_actors.network.start_reports import StartReport, read_reports
 from raft_actors.peer.capacity import Pressure
 from raft_actors.peer.status import PeerRow
 from raft_actors.process import BOUNDS_S
@@ -47,7 +47,7 @@ METRICS: Final = {
     "raft_recovering": "1 while the keeper recovers the group from the loss of a majority, else 0.",
     "raft_recoveries": "Number of recoveries that the keeper has begun since the group was started.",
     "raft_durable_recent_restarts": "Restarts of the store's durable actors in the last 10 minutes.",
-    "raft_durable_crash_loops": "Durable actors that have restarted 5 times in the last 10 minutes, and are not dead.",
+    "raft_durable_crash_loops": "Living durable actors with 5 restarts in 10 minutes, one of them in the last 3.",
     "raft_up": "1 if the member is running, else 0.",
     "raft_is_leader": "1 if the member is the leader, else 0.",
     "raft_term": "The member's current Raft term.",
@@ -102,10 +102,10 @@ def keeper_samples(state: KeeperState, repair_counts: Mapping[str, int], started
         yield "raft_recoveries", {}, 0 if state.recovery is None else state.recovery.number
 
 
-def restart_samples(actors: list[RestartedActor]) -> Iterator[Sample]:
+def restart_samples(actors: list[StartReport]) -> Iterator[Sample]:
     """Counts the restarts of durable actors. An actor in a crash loop does not live to export a metric itself."""
-    yield "raft_durable_recent_restarts", {}, sum(len(each.times_s) for each in actors)
-    yield "raft_durable_crash_loops", {}, sum(each.is_looping and not each.has_ended() for each in actors)
+    yield "raft_durable_recent_restarts", {}, sum(each.restart_count for each in actors)
+    yield "raft_durable_crash_loops", {}, sum(each.is_looping() for each in actors)
 
 
 def samples(rows: list[MemberAnswers]) -> Iterator[Sample]:
@@ -203,7 +203,7 @@ class MetricsExport:
                 rows = ask_members(self._group, members_with_actors(self._group), TIMEOUT_S)
                 for sample in (*self._own_samples(), *samples(rows)):
                     self.take(*sample)
-                for sample in restart_samples(recent_restarts(self._group)):
+                for sample in restart_samples(read_reports(self._group)):
                     self.take(*sample)
 
     def take(self, name: str, labels: dict[str, str], value: float) -> None:

@@ -20,10 +20,10 @@ from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
 from raft_actors.kv.cli import doctor
-from raft_actors.kv.cli.actor_findings import crash_loops, logged_warnings
+from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import ray_host
-from raft_actors.network import restarts
+from raft_actors.network import start_reports
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster
@@ -264,7 +264,7 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
     def own(sentences: list[str]) -> str:
         return " ".join(each for each in sentences if "'watched'" in each)
 
-    monkeypatch.setattr(restarts, "LOOP_RESTARTS", 1)
+    monkeypatch.setattr(start_reports, "LOOP_RESTARTS", 1)
     factory: Any = Watched
     actor = factory.options(max_restarts=1).remote()
     actor.block.remote()
@@ -275,7 +275,7 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
 
     ray.kill(actor)
     eventually(lambda: status() == [("dead", 1)])
-    assert [bool(own(each)) for each in (*crash_loops(STORE), logged_warnings(STORE, PATIENCE_S))] == [
+    assert [bool(own(each)) for each in (*start_findings(STORE), logged_warnings(STORE, PATIENCE_S))] == [
         False,
         True,
         True,
@@ -284,3 +284,10 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
     cured = factory.remote()
     get(cured.__ray_ready__.remote())
     assert (status(), own(logged_warnings(STORE, PATIENCE_S))) == ([("running", 0)], "")
+
+    ray.kill(cured)
+    unfit = ray.remote(**RESTARTING)(counter_class(key="watched", version=2, migrate=lambda *_: 1 / 0)).remote()
+    eventually(lambda: "could not load its state" in own(start_findings(STORE)[0]))
+    kv.delete_durable(store, "watched")
+    get(unfit.pid.remote())
+    eventually(lambda: not own(start_findings(STORE)[0]))

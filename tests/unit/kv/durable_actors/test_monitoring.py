@@ -23,15 +23,17 @@ from raft_actors import kv
 from raft_actors.cluster.keeper.metrics import restart_samples
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli import actor_findings
-from raft_actors.kv.cli.actor_findings import crash_loops, logged_warnings
+from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
 from raft_actors.kv.durable_actors import advice, listing
+from raft_actors.kv.durable_actors.calls.crashes import CrashHistory
 from raft_actors.kv.durable_actors.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorKeys
 from raft_actors.kv.durable_actors.monitoring import notes
 from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
 from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
 from raft_actors.kv.protocol import commands
-from raft_actors.network import ray_internals, restarts
+from raft_actors.network import ray_internals, start_reports
+from raft_actors.network.start_reports import StartReport, write_report
 from tests.support.kv.durable import DurableRig, PlayedHost, after, down, full, live
 from tests.support.kv.waiters import LONG_S
 
@@ -170,13 +172,14 @@ class TestNotes:
 
     def test_an_error_passes_with_time(self, store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
         advice.warn_once("%s is slow", "a")
-        advice.log_error("%s has stopped", "b")
+        advice.log_error("%s has stopped: %s", "b", OSError("a password"))
         NotesWriter(()).update(live(Shelf()))
-        assert repeated() == ["a is slow", "b has stopped"]
+        assert repeated() == ["a is slow", "b has stopped: OSError"]
         monkeypatch.setattr(actor_findings, "EVENT_S", 0)
         assert repeated() == ["a is slow"]
 
-    def test_a_pool_gets_one_sentence(self, rig: DurableRig) -> None:
+    def test_a_pool_gets_one_sentence(self, rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(listing, "ACTORS_AT_ONCE", 2)
         advice.warn_once("%s is slow", "Shelf")
         for key in "abcde":
             with mock.patch.object(PlayedHost, "default_key", return_value=key):
@@ -199,22 +202,38 @@ def test_a_crash_loop_is_five_recent_restarts(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(ray_internals, "read_from_head", head.get)
     monkeypatch.setattr(ray_internals, "write_to_head", head.__setitem__)
     monkeypatch.setattr(ray_internals, "actor_row", lambda _: row)
-    monkeypatch.setattr(restarts, "ACTORS_MAX", 2)
+    monkeypatch.setattr(start_reports, "ACTORS_MAX", 2)
 
     def seen() -> list[float]:
         """The doctor's problems and risks, and the metrics of restarts and of loops."""
-        return [*map(len, crash_loops("g")), *(value for *_, value in restart_samples(restarts.recent_restarts("g")))]
+        return [
+            *map(len, start_findings("g")),
+            *(value for *_, value in restart_samples(start_reports.read_reports("g"))),
+        ]
 
-    for age_s in (700, 450, 360, 270, 180, 180):  # the last report is a repeat
-        restarts.add_restart("g", "1", "it", "Shelf", now_s - age_s)
+    times_s = [int(now_s) - age_s for age_s in (700, 450, 360, 270, 180, 90)]
+    write_report("g", StartReport("1", "it", "Shelf", times_s[:-1]))
     assert seen() == [0, 0, 4, 0]
-    for actor_id in "1234":
-        restarts.add_restart("g", actor_id, "it", "Shelf", now_s)
+    write_report("g", StartReport("1", "it", "Shelf", times_s, was_planned=True))
+    for actor_id in "234":
+        write_report("g", StartReport(actor_id, "other", "Shelf", times_s[-1:]))
     assert seen() == [1, 0, 6, 1]
+    assert "after a rejected commit" in start_findings("g")[0][0]
+    with mock.patch.object(start_reports, "RECOVERED_S", 60):
+        assert seen() == [0, 1, 6, 0]
     row.state = "DEAD"
     assert seen() == [0, 1, 6, 0]
-    monkeypatch.setattr(restarts, "WINDOW_S", 400)
+    monkeypatch.setattr(start_reports, "WINDOW_S", 400)
     assert seen() == [0, 0, 5, 0]
+
+
+def test_the_crash_history_keeps_the_times_of_all_restarts() -> None:
+    history: list[str | None] = [None]
+    host = mock.Mock(is_restarted=lambda: True, read_history=lambda: history[-1], write_history=history.append)
+    for count in (1, 2, 3):
+        crashes = CrashHistory(host, "Shelf")
+        assert len(crashes.restarts_s) == count
+        crashes._end_series()
 
 
 def test_metrics_count_each_call_and_commit_once(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
