@@ -209,9 +209,9 @@ def once(*, by: str) -> Callable[[F], F]:
 def stale(method: F) -> F:
     """Marks a read-only method that answers from memory, without a request to the store.
 
-    The method's result shows only committed changes. However, if another instance has taken over the actor's
-    state, the replaced instance may still answer with outdated values. If the method changes something after all, that
-    is committed as in any call.
+    The method's result shows only committed changes, unless the class has `write_behind_s`. However, if another
+    instance has taken over the actor's state, the replaced instance may still answer with outdated values. If the
+    method changes something after all, that is committed as in any call.
 
     Args:
         method: A method of a `durable` class.
