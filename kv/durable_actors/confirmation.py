@@ -34,6 +34,7 @@ class committed:
     calls may then be saved. A block that ends with an exception waits for nothing, and promises nothing.
 
     The entry and the exit each make one call to the actor. The block also accepts a durable actor without write-behind.
+    Like any call, the entry raises `ChangesLost` if an earlier commit has failed, and then the block does not run.
 
     Example:
         with kv.committed(counter):

@@ -23,7 +23,7 @@ from raft_actors.kv.durable_actors.commit.owner import HeadChanged
 from raft_actors.kv.durable_actors.commit.write_behind import WriteBehindObject
 from raft_actors.kv.durable_actors.errors import block_not_committed
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, are_scalars
+from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, are_scalars, copy_arguments
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 
@@ -42,6 +42,8 @@ class WriteBehindInstance(DurableInstance):
         live.committer.on_loss = partial(_note_loss, self._crashes, self._class_name)
         live.current.has_unsaved_answers = live.committer.unsaved_age_s
         assert isinstance(live, WriteBehindObject)
+        if self.live is not None:
+            live.learn_from(self.live)
         if self.live is not None or self._crashes.loss is not None:
             live.pause_until_s = time.monotonic() + CAUTION_S
         super()._adopt(live)
@@ -51,14 +53,16 @@ class WriteBehindInstance(DurableInstance):
         if call.is_rerun or not live.may_share(method):
             return super()._prepare(live, method, call, given)
         call.may_share = True
-        # Such a call hardly ever runs again, and a copy of its arguments can cost more than the call.
-        return given if given and are_scalars(given) else None
+        if given is None or are_scalars(given):
+            return given
+        # A copy can cost more than the call, and is needed only if an overlapping call's rejection undoes this one.
+        return None if self._host.takes_one_call_at_a_time() else copy_arguments(given)
 
     async def ready(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
         """Also waits while the oldest unsaved answer is too old. Raises `Timeout`."""
         if (live := self.live) is not None and live.committer.is_busy and live.unsaved_age_s > live.age_s_max:
             await self._wait_for_store(waiter, live, call)
-        return await super().ready(waiter, call)
+        return live if live is not None and not live.is_discarded else await super().ready(waiter, call)
 
     async def _wait_for_store(self, waiter: CallWaiter, live: WriteBehindObject, call: ActorCall) -> None:
         until_s = time.monotonic() + self._settings.timeout_s
@@ -100,7 +104,10 @@ class WriteBehindInstance(DurableInstance):
             log_error("%s exits before its latest calls are committed, so they may be lost", self._class_name)
 
 
-def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception) -> None:
+def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception | None) -> None:
+    if failure is None:  # as at a SIGTERM: that is a crash, unless this process lives to take another call
+        crashes.loss = "a method or a commit was abandoned half-way"
+        return
     is_replaced = isinstance(failure, HeadChanged)
     cause = "the state was restored, deleted or taken over" if is_replaced else f"{type(failure).__name__}: {failure}"
     log_error("%s may have lost calls that it had answered before their commit: %s", class_name, cause)

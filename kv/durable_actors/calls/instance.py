@@ -39,6 +39,7 @@ from raft_actors.kv.durable_actors.scheduling.sharing import SharingPolicy
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
+from raft_actors.kv.durable_actors.state.kinds import SCALARS
 from raft_actors.kv.errors import InvalidArgument
 
 
@@ -240,6 +241,8 @@ class DurableInstance(ObjectLifecycle):
                     return (await StreamBody(live, waiter, call, result).run()).copy()
                 if method.is_async:
                     result = await live.scheduler.run_body(result)
+            if type(result) in SCALARS:
+                return BodyEnding(result)
             if discard_coroutine(result):  # it would run after the commit, and beside other calls
                 raise InvalidArgument(
                     f"{call.name} has returned a coroutine, which has not run: give its decorator an `async def` "

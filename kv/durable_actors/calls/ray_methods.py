@@ -58,7 +58,7 @@ def before_exit(facade: object) -> None:
 
 
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
-    """Wraps `__ray_call__`. Its function may change attributes directly, which are then committed before it returns. It
+    """Wraps `__ray_call__`. Its function may change attributes directly, which are then committed as in any call. It
     is no call of its own, because a compiled graph sends an endless loop of calls that way."""
 
     @functools.wraps(ray_call)

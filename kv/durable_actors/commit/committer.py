@@ -109,7 +109,7 @@ class Committer:
         self.is_closed = False
         self.has_head_changed = False
         """Whether that is why it is closed."""
-        self.on_loss: Callable[[Exception], None] = lambda _: None
+        self.on_loss: Callable[[Exception | None], None] = lambda _: None
         """Called with the cause, before `on_close`, if calls that were answered cannot be committed."""
         self.answered_s: float | None = None
         """When the oldest call was answered that is in no checkpoint of the queue."""
@@ -196,7 +196,7 @@ class Committer:
         with self._lock:
             was_closed, self.is_closed = self.is_closed, True
             lost_s, self.answered_s = self._oldest_answer_s() if with_queue else self.answered_s, None
-        if lost_s is not None and cause is not None:
+        if lost_s is not None:
             self.on_loss(cause)
         if not was_closed:
             self._on_close()

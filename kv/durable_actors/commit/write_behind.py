@@ -59,6 +59,10 @@ class WriteBehindObject(LiveObject):
         self._is_timer_set = False
         self._timer_loop: asyncio.AbstractEventLoop | None = None
 
+    def learn_from(self, discarded: WriteBehindObject) -> None:
+        """Takes over what the previous object of this process has found out about the methods."""
+        self._needs_commit, self._has_large_results = discarded._needs_commit, discarded._has_large_results
+
     # -- before a body ------------------------------------------------------------------------------------------------
 
     def may_share(self, method: Method) -> bool:

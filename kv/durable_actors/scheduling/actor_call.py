@@ -221,9 +221,11 @@ class BodyEnding:
 
     def record(self, codec: StateCodec, arguments: str | None) -> RecordedEnding:
         recorded = RecordedEnding("returned" if self.failure is None else "raised", None, arguments)
-        if isinstance(self.failure, Exception | None):
-            with contextlib.suppress(Unsaveable):  # the caller still gets it, and only a repeat does not
+        if self.failure is None or isinstance(self.failure, Exception):
+            try:
                 recorded.data = codec.encode(self.result if self.failure is None else self.failure, is_state=False)
+            except Unsaveable:  # the caller still gets it, and only a repeat does not
+                return recorded
         return recorded
 
 

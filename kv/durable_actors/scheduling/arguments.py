@@ -52,7 +52,7 @@ def identify(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> t
 
 def are_scalars(arguments: Arguments) -> bool:
     args, kwargs = arguments
-    return SCALARS.issuperset(map(type, (*args, *kwargs.values())))
+    return not (args or kwargs) or SCALARS.issuperset(map(type, (*args, *kwargs.values())))
 
 
 def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Arguments | None:

@@ -13,6 +13,7 @@ import os
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
@@ -28,15 +29,22 @@ from tests.support.cluster.world import kill_process
 
 CALLERS: Final = 3
 WRITE_BEHIND_S: Final = 0.02
+LONG_RUN_KILLS: Final = 60
+"""A run with so many kills is void unless they have met the cases that the checks are for."""
 
 
 class LateAnswer:
     """A result that Ray takes long to send, so that a kill can fall between a call's commit and its answer."""
 
+    def __init__(self, made_by: int, sent_by: int | None = None) -> None:
+        self.made_by = made_by
+        self.is_replayed = sent_by != made_by
+        """Whether a later process has answered from the call's record."""
+
     def __reduce__(self) -> tuple[Any, ...]:
         if running_object() is None:
             time.sleep(4 * WRITE_BEHIND_S)
-        return LateAnswer, ()
+        return LateAnswer, (self.made_by, os.getpid())
 
 
 class CallTally:
@@ -45,6 +53,7 @@ class CallTally:
         self.applied = bytearray()
         """By the call's number."""
         self.latest = kv.Table[int, int]()
+        self.buffers = deque[bytes](maxlen=8)
         self.total = 0
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -60,15 +69,17 @@ class CallTally:
         self.applied[number] += 1
         time.sleep(0.0005)  # a snapshot that ignored the mutex would see half of the call
         self.latest[number % 8] = number
+        self.buffers.append(random.Random(number).randbytes(5000))
         self.total += 1
         self._note("had")
-        return LateAnswer() if number % 40 == 0 else None
+        return LateAnswer(os.getpid()) if number % 40 == 0 else None
 
     def counts(self) -> bytes:
         return bytes(self.applied)
 
     def _note(self, event: str) -> None:
         state_hash = hashlib.sha256(self.applied + repr((list(self.latest.items()), self.total)).encode())
+        state_hash.update(b"".join(self.buffers))
         with Path(self.journal).open("a") as journal:
             journal.write(f"{event} {state_hash.hexdigest()[:16]}\n")
 
@@ -87,6 +98,7 @@ class KillReport:
     """Sent and answered inside a block that has finished."""
     unconfirmed: list[int] = field(default_factory=list)
     """Answered inside a block that has raised `ChangesLost`."""
+    replayed: list[LateAnswer] = field(default_factory=list)
 
     def faults(self, applied: bytes, journal: list[str]) -> Iterator[str]:
         if lost := missing(self.confirmed, applied):
@@ -116,7 +128,8 @@ def under_kills(actor: Any, methods: list[Any], kills: int, rng: random.Random) 
                 with kv.committed(actor, timeout_s=TIMEOUT_S):
                     for _ in range(rng.randint(1, 6)):
                         sent += (burst := [next(numbers) for _ in range(rng.choice([1, 1, 4, 12]))])
-                        ray.get([rng.choice(methods).remote(number) for number in burst], timeout=TIMEOUT_S)
+                        answers = ray.get([rng.choice(methods).remote(number) for number in burst], timeout=TIMEOUT_S)
+                        report.replayed.extend(answer for answer in answers if answer and answer.is_replayed)
                 report.confirmed.extend(sent)
                 has_confirmed.set()
             except kv.ChangesLost:
@@ -140,7 +153,7 @@ def under_kills(actor: Any, methods: list[Any], kills: int, rng: random.Random) 
 
 def run_write_behind(root: Path, kills: int, rng: random.Random) -> bool:
     """Returns whether all checks hold."""
-    is_right, lost_count = True, 0
+    is_right, replay_count = True, 0
     kinds = [("sync", CallTally, 1), ("threaded", CallTally, 8), ("async", AsyncCallTally, 100)]
     for position, (kind, cls, concurrency) in enumerate(kinds):
         began_s, journal, own_kills = time.monotonic(), root / f"{kind}.journal", len(range(position, kills, 3))
@@ -156,11 +169,13 @@ def run_write_behind(root: Path, kills: int, rng: random.Random) -> bool:
             is_right = False
         loads, lost = sum(line.startswith("loaded") for line in lines), len(missing(report.unconfirmed, applied))
         assert loads >= own_kills, "a kill has missed the actor"
-        lost_count += lost
+        assert lost or kills < LONG_RUN_KILLS, "no kill has met an unsaved call"
+        replay_count += len(report.replayed)
         print(
             f"  {kind}: {own_kills} kills; {len(report.confirmed):,} calls in finished blocks; {lost:,} of the "
             f"{len(report.unconfirmed):,} calls in blocks that raised were lost ({time.monotonic() - began_s:.0f} s)",
             flush=True,
         )
-    assert lost_count or not is_right, "no kill has met an unsaved call"
+    print(f"  at least {replay_count} retries were answered from a record", flush=True)
+    assert replay_count or kills < LONG_RUN_KILLS, "no kill has fallen between a commit and its answer"
     return is_right

@@ -19,7 +19,7 @@ import pytest
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors import probing
-from raft_actors.kv.durable_actors.calls import ray_methods
+from raft_actors.kv.durable_actors.calls import answering_early, ray_methods
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging, write_behind
 from raft_actors.kv.durable_actors.scheduling.waiting import run_later
@@ -84,6 +84,9 @@ class Jobs:
 
     def send(self, job: str) -> None:
         kv.enqueue(self, "out", self.add(job))
+
+    def send_nested(self, job: str) -> None:
+        self.send(job)
 
     def stream(self) -> Iterator[int]:
         yield len(self.jobs)
@@ -335,7 +338,10 @@ async def test_a_rejected_enqueue_undoes_no_answered_call_before_or_after_it(rig
     await asyncio.to_thread(lambda: kv.connect().queue("out", maxsize=1).put(0))
     await jobs.put("before")
     rig.writes.append(gate := Gate())
+    assert live(jobs).scheduler.mutex.try_acquire("a long body")
     posting, after = begin("post", jobs.post), begin("after", jobs.put, ["after"])
+    await settle()
+    live(jobs).scheduler.mutex.release()
     await settle()
     assert not after.done()
     gate.open()
@@ -384,6 +390,26 @@ def test_the_next_process_tells_of_a_value_that_could_not_be_saved(rig: DurableR
     with pytest.raises(kv.TypeMismatch):
         jobs.spoil()
     assert type(jobs)().add("a") == 1
+
+
+def test_an_abandoned_body_is_reported_if_the_process_lives_on(rig: DurableRig) -> None:
+    jobs = durable()()
+    jobs.add("a")
+    with pytest.raises(SystemExit):
+        jobs.leave(1)
+    with pytest.raises(kv.ChangesLost, match="abandoned"):
+        jobs.read()
+
+
+def test_a_hidden_enqueue_undoes_answered_calls_only_once(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(answering_early, "CAUTION_S", 0)
+    store.queue("out", maxsize=1).put(0)
+    jobs = durable()()
+    for job, error in (("a", kv.ChangesLost), ("b", kv.Full)):
+        jobs.add(job)
+        with pytest.raises(error):
+            jobs.send_nested("sent")
+    assert saved() == ["b"]
 
 
 def test_a_block_raises_even_if_another_call_was_told_of_the_loss(rig: DurableRig) -> None:
