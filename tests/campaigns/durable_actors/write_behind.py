@@ -11,6 +11,7 @@ import hashlib
 import itertools
 import os
 import random
+import signal
 import threading
 import time
 from collections import deque
@@ -33,18 +34,17 @@ LONG_RUN_KILLS: Final = 60
 """A run with so many kills is void unless they have met the cases that the checks are for."""
 
 
-class LateAnswer:
-    """A result that Ray takes long to send, so that a kill can fall between a call's commit and its answer."""
+class FatalAnswer:
+    """A result that kills the process `victim` while Ray sends it: after the call's commit, and before its answer."""
 
-    def __init__(self, made_by: int, sent_by: int | None = None) -> None:
-        self.made_by = made_by
-        self.is_replayed = sent_by != made_by
-        """Whether a later process has answered from the call's record."""
+    def __init__(self, victim: int, made_by: int) -> None:
+        self.victim, self.made_by = victim, made_by
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if running_object() is None:
-            time.sleep(4 * WRITE_BEHIND_S)
-        return LateAnswer, (self.made_by, os.getpid())
+        if running_object() is None and os.getpid() == self.victim:
+            time.sleep(0.5)  # usually enough for the commit; `replayed` counts how often
+            os.kill(self.victim, signal.SIGKILL)
+        return FatalAnswer, (self.victim, self.made_by)
 
 
 class CallTally:
@@ -55,6 +55,8 @@ class CallTally:
         self.latest = kv.Table[int, int]()
         self.buffers = deque[bytes](maxlen=8)
         self.total = 0
+        if not Path(journal).exists():  # the first start passes this state to `__setstate__`
+            self._note("had")
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state)
@@ -64,7 +66,7 @@ class CallTally:
         self._note("had")
         return os.getpid()
 
-    def apply(self, number: int) -> LateAnswer | None:
+    def apply(self, number: int, victim: int | None = None) -> FatalAnswer | None:
         self.applied += bytes(max(0, number + 1 - len(self.applied)))
         self.applied[number] += 1
         time.sleep(0.0005)  # a snapshot that ignored the mutex would see half of the call
@@ -72,7 +74,7 @@ class CallTally:
         self.buffers.append(random.Random(number).randbytes(5000))
         self.total += 1
         self._note("had")
-        return LateAnswer(os.getpid()) if number % 40 == 0 else None
+        return None if victim is None else FatalAnswer(victim, os.getpid())
 
     def counts(self) -> bytes:
         return bytes(self.applied)
@@ -85,9 +87,9 @@ class CallTally:
 
 
 class AsyncCallTally(CallTally):
-    async def apply_later(self, number: int) -> LateAnswer | None:
+    async def apply_later(self, number: int) -> None:
         await asyncio.sleep(0.002)
-        return self.apply(number)
+        self.apply(number)
 
 
 @dataclass
@@ -98,7 +100,8 @@ class KillReport:
     """Sent and answered inside a block that has finished."""
     unconfirmed: list[int] = field(default_factory=list)
     """Answered inside a block that has raised `ChangesLost`."""
-    replayed: list[LateAnswer] = field(default_factory=list)
+    replayed: int = 0
+    """How many calls with a `FatalAnswer` the next process has answered from their record."""
 
     def faults(self, applied: bytes, journal: list[str]) -> Iterator[str]:
         if lost := missing(self.confirmed, applied):
@@ -128,8 +131,7 @@ def under_kills(actor: Any, methods: list[Any], kills: int, rng: random.Random) 
                 with kv.committed(actor, timeout_s=TIMEOUT_S):
                     for _ in range(rng.randint(1, 6)):
                         sent += (burst := [next(numbers) for _ in range(rng.choice([1, 1, 4, 12]))])
-                        answers = ray.get([rng.choice(methods).remote(number) for number in burst], timeout=TIMEOUT_S)
-                        report.replayed.extend(answer for answer in answers if answer and answer.is_replayed)
+                        ray.get([rng.choice(methods).remote(number) for number in burst], timeout=TIMEOUT_S)
                 report.confirmed.extend(sent)
                 has_confirmed.set()
             except kv.ChangesLost:
@@ -138,10 +140,13 @@ def under_kills(actor: Any, methods: list[Any], kills: int, rng: random.Random) 
     with ThreadPoolExecutor(CALLERS) as pool:
         callers = [pool.submit(call_in_blocks, random.Random(rng.random())) for _ in range(CALLERS)]
         try:
-            for _ in range(kills):
+            for kill in range(kills):
                 pid = ray.get(actor.begin.remote(), timeout=TIMEOUT_S)
                 has_confirmed.clear()
                 assert has_confirmed.wait(TIMEOUT_S), "no block has finished"
+                if kill % 3 == 1:
+                    report.replayed += ray.get(actor.apply.remote(next(numbers), pid), timeout=TIMEOUT_S).made_by == pid
+                    continue
                 time.sleep(rng.choice([0, rng.uniform(0, 0.3)]))  # 0: directly after a block's end
                 kill_process(pid)
         finally:
@@ -168,9 +173,9 @@ def run_write_behind(root: Path, kills: int, rng: random.Random) -> bool:
             print(f"  WRONG: {fault}")
             is_right = False
         loads, lost = sum(line.startswith("loaded") for line in lines), len(missing(report.unconfirmed, applied))
-        assert loads >= own_kills, "a kill has missed the actor"
+        assert loads > own_kills, "a kill has missed the actor"
         assert lost or kills < LONG_RUN_KILLS, "no kill has met an unsaved call"
-        replay_count += len(report.replayed)
+        replay_count += report.replayed
         print(
             f"  {kind}: {own_kills} kills; {len(report.confirmed):,} calls in finished blocks; {lost:,} of the "
             f"{len(report.unconfirmed):,} calls in blocks that raised were lost ({time.monotonic() - began_s:.0f} s)",
