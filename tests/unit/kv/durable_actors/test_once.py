@@ -598,7 +598,7 @@ def test_a_call_without_an_id_whose_commit_is_in_doubt_does_not_run_again(rig: D
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(now_s=time.monotonic() // 1)
     for module in (committer, starting):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now_s))
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now_s, time=time.time))
     return clock
 
 
