@@ -234,7 +234,7 @@ def _most_restarts(restarts: pd.DataFrame) -> str:
     worst = restarts[restarts["key"] == restarts["key"].value_counts().idxmax()]
     name, others = actor_name(*worst.iloc[-1][["key", "class_name"]]), len(restarts) - len(worst)
     cost = f"{name} had {counted(len(worst), 'restart')}, which cost {worst['gap_ms'].sum() / 1000:,.1f} s."
-    if len(suspects := worst["unfinished"].value_counts()):
+    if len(suspects := worst["unfinished"].str.split(", ").explode().value_counts()):
         cost += f" At {suspects.iloc[0]} of them, a call of {suspects.index[0]} was unfinished."
     return f"{cost} Other actors had {counted(others, 'restart')}." if others else cost
 

@@ -111,7 +111,7 @@ class Scores:
 
 def draw_actors() -> None:
     with tempfile.TemporaryDirectory() as directory:
-        kv.start("gallery", record_dir=directory)
+        kv.start("gallery", members=1, record_dir=directory)
         classes = {"buffer": Buffer, "trainer": Trainer, "scores": Scores}
         buffer, trainer, scores = (cls.options(name=name).remote() for name, cls in classes.items())
         for step in range(150):

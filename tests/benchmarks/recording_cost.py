@@ -16,6 +16,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
+from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
 from tests.benchmarks.figures import Figure
 from tests.benchmarks.stores import fresh_store
 
@@ -43,7 +44,7 @@ def _measure(store: str, options: dict[str, Any], call_count: int, turns: int) -
         instance: Any = instance_of(counter)
         meter, recorder = instance.live.current.meter, instance.live.current.store._calls.records.recorder
         recording = meter._recording
-        (metrics,) = (each for each in meter.observers if each is not recording)
+        metrics = ActorMetrics(store, "Counter")  # the actor has none unless `ray[default]` is installed
 
         def time_calls(level: int) -> float:
             meter.observers[:], meter._recording, meter.is_recording = [metrics] if level else [], None, False
