@@ -88,7 +88,8 @@ def run_tickets(store: kv.Client) -> TicketsOutcome:
         answered = len(ray.wait(calls, num_returns=CALL_COUNT, timeout=0)[0])
         say(f"Killed the actor (process {pid}) with {CALL_COUNT - answered} calls in flight. Ray restarts it.")
         tickets = ray.get(calls, timeout=TIMEOUT_S)
-        ray.wait([actor.__ray_terminate__.remote()], timeout=TIMEOUT_S)  # a kill would lose the last recorded rows
+        # A kill would lose the last recorded rows. With retries, Ray would report this call as failed.
+        ray.wait([actor.__ray_terminate__.options(max_task_retries=0).remote()], timeout=TIMEOUT_S)
     finally:
         ray.kill(actor)
     return TicketsOutcome(tickets=tickets, stored=kv.read_durable(store, KEY)["issued"], killed_after=answered)
