@@ -278,8 +278,8 @@ def _render(
     output: str, headline: dict[str, Any], table: pd.DataFrame, gaps: pd.DataFrame, actors: dict[str, pd.DataFrame]
 ) -> str:
     """Renders the summary. The first leader replaced no other, so it is listed apart from the leader changes."""
-    is_first = gaps["leader_before"].isna()
-    first = _plain(gaps.loc[is_first, ["term", "leader_after", "t_leader"]])
+    is_first = gaps["leader_before"].isna() | (gaps["t_leader"] < 0)  # elections before the run are no changes in it
+    first = _plain(gaps.loc[is_first, ["term", "leader_after", "t_leader"]].tail(1))
     changes = gaps[~is_first]
     if output == "table":
         facts = "   ".join(f"{name}: {'-' if value in (None, '') else value}" for name, value in headline.items())

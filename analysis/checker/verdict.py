@@ -21,7 +21,7 @@ import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
 from urllib.parse import unquote
@@ -49,11 +49,11 @@ class RunVerdict:
     judgement: Judgement
     reasons: tuple[str, ...]
     """Why the judgement is not OK; empty if it is."""
-    keys: tuple[Verdict, ...]
+    keys: tuple[Verdict, ...] = field(repr=False)
     """The search's verdict on each key."""
-    order: OrderVerdict
+    order: OrderVerdict = field(repr=False)
     """The result of checking the order of write numbers, across all keys."""
-    judged_alone: tuple[str, ...]
+    judged_alone: tuple[str, ...] = field(repr=False)
     """Keys that multi-key operations touched but that were checked only one by one. The atomicity of those operations
     is not verified for these keys."""
     begins_empty: bool

@@ -167,7 +167,7 @@ def write_report(run: Run, verdict: RunVerdict, path: str | Path) -> None:
     if not isinstance(verdict, RunVerdict):
         raise WrongArgumentType("pass the run's verdict, as `analysis.check_run(run)` returns it")
     gaps, elected = leader_gaps(run), elections(run)
-    changes = gaps[gaps["leader_before"].notna()]
+    changes = gaps[gaps["leader_before"].notna() & (gaps["t_leader"] >= 0)]
     begun = _from_invocation(run.ops[run.ops["t_intended"].notna()])
     parts = [
         *_shown_fault(verdict),
@@ -235,7 +235,8 @@ def _most_restarts(restarts: pd.DataFrame) -> str:
     name, others = actor_name(*worst.iloc[-1][["key", "class_name"]]), len(restarts) - len(worst)
     cost = f"{name} had {counted(len(worst), 'restart')}, which cost {worst['gap_ms'].sum() / 1000:,.1f} s."
     if len(suspects := worst["unfinished"].str.split(", ").explode().value_counts()):
-        cost += f" At {suspects.iloc[0]} of them, a call of {suspects.index[0]} was unfinished."
+        cost += f" At {suspects.iloc[0]} of them, a call of {suspects.index[0]} has no recorded answer."
+        cost += " That call need not be the cause."
     return f"{cost} Other actors had {counted(others, 'restart')}." if others else cost
 
 
