@@ -16,6 +16,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.kv.protocol import commands
+from raft_actors.kv.testing import memory_store
 from tests.benchmarks.durable.subjects import Checkpoints
 from tests.benchmarks.durable.table import (
     ONE_MEMBER,
@@ -144,7 +145,7 @@ def bytes_per_call(shape: DurableShape) -> float:
         total_bytes += len(data)
         return data
 
-    with kv.testing.memory_store("bytes"):
+    with memory_store("bytes"):
         subject = _durable_class(shape, "bytes")()
         subject.fill(kv.Table)
         with mock.patch.object(commands, "encode_commit", counting):
