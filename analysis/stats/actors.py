@@ -78,7 +78,7 @@ def attribute_writes(commits: Run | pd.DataFrame) -> pd.DataFrame:
         written |= {OTHERS: total - sum(written.values()), RESULTS: results}
         rows += [(key, class_name, name, size_bytes) for name, size_bytes in written.items() if size_bytes]
     each = pd.DataFrame(rows, columns=[*by, "bytes"]).astype({"bytes": "int64"})
-    table: pd.DataFrame = each.groupby(by)["bytes"].agg(bytes="sum", commits="size")
+    table = each.groupby(by).agg(bytes=("bytes", "sum"), commits=("bytes", "size"))
     table = table.assign(
         bytes_per_commit=table["bytes"] // table["commits"], share=table["bytes"] / each["bytes"].sum()
     )

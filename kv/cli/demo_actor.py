@@ -42,6 +42,10 @@ class Tickets:
     def process(self) -> tuple[int, str]:
         return os.getpid(), ray.util.get_node_ip_address()
 
+    @ray.method(max_task_retries=0)  # with retries, Ray would print that this call has failed
+    def end(self) -> None:
+        ray.actor.exit_actor()
+
 
 def _is_restarted() -> bool:
     with head_timeout(TIMEOUT_S):
@@ -88,8 +92,7 @@ def run_tickets(store: kv.Client) -> TicketsOutcome:
         answered = len(ray.wait(calls, num_returns=CALL_COUNT, timeout=0)[0])
         say(f"Killed the actor (process {pid}) with {CALL_COUNT - answered} calls in flight. Ray restarts it.")
         tickets = ray.get(calls, timeout=TIMEOUT_S)
-        # A kill would lose the last recorded rows. With retries, Ray would report this call as failed.
-        ray.wait([actor.__ray_terminate__.options(max_task_retries=0).remote()], timeout=TIMEOUT_S)
+        ray.wait([actor.end.remote()], timeout=TIMEOUT_S)  # a kill would lose the last recorded rows
     finally:
         ray.kill(actor)
     return TicketsOutcome(tickets=tickets, stored=kv.read_durable(store, KEY)["issued"], killed_after=answered)

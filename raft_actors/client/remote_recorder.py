@@ -138,10 +138,12 @@ class RemoteRecorder:
                 with contextlib.suppress(RayError):  # send the rows anyway; the next round compares again
                     self._compare()
             if written or news or had_more != self._more_may_come or time.monotonic() >= self._heartbeat_at_s:
-                if has_heartbeats := self._heartbeat_at_s < math.inf:
+                batch = written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come
+                if self._heartbeat_at_s < math.inf:
                     self._heartbeat_at_s = time.monotonic() + HEARTBEAT_S
-                method = self._actor.append_with_heartbeat if has_heartbeats else self._actor.append
-                sent = method.remote(written, dict(news), boot_id(), self._bound_ns, self._name, self._more_may_come)
+                    sent = self._actor.append_with_heartbeat.remote(*batch)
+                else:
+                    sent = self._actor.append.remote(*batch)
                 result_of(sent, SEND_TIMEOUT_S)
 
     def close(self) -> None:

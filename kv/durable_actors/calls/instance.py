@@ -70,7 +70,7 @@ class DurableInstance(ObjectLifecycle):
         meter = self._builder.meter
         if not meter.observers and self.live is not None:  # the first build adds the observers
             return await self._admit(waiter, method, (args, kwargs), items, None)
-        measured = CallMeasurement(method.name or "__ray_call__")
+        measured = CallMeasurement(method.name or "<function>")
         try:
             ending = await self._admit(waiter, method, (args, kwargs), items, measured)
         except BaseException as failure:

@@ -83,7 +83,7 @@ class ActorCall:
     items: StreamItems | None = None
     """None: the call is no stream."""
     measured: CallMeasurement | None = None
-    """Shared by all runs of the call. None: nobody observes the actor, or this is no call of a method."""
+    """Shared by all runs of the call. None: the actor has no observer, or this is no call of a method."""
     open_blocks: int = 0
     """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
     has_blocks: bool = False

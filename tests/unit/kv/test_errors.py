@@ -28,7 +28,7 @@ EXPORTED = [*(getattr(each, name) for each in (raft_actors, kv) for name in each
 ALL = list(dict.fromkeys(each for each in EXPORTED if inspect.isclass(each) and issubclass(each, Exception)))
 REJECTIONS = [each for each in vars(errors).values() if isinstance(each, errors.Rejection)]
 UNKNOWN = {
-    "Interrupted",
+    *("Interrupted", "ChangesLost"),
     *("RaftActorsError", "StartFailed", "StartTimeout", "PeerFailed", "StorageError", "BucketError"),
     *("TaskFailed", "ResultDropped", "FlushFailed", "Timeout"),
 }

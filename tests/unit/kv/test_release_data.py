@@ -29,6 +29,8 @@ from tests.support.releases.replay import History, format_numbers, histories, ou
 ADD_DATA = "add it to tests/support/releases/workload.py, raise the version, and run `make release-data`"
 SUPERSEDED = {opcode for opcode in Opcode if f"{opcode.name}_V2" in Opcode.__members__}
 """The commands that only older logs hold."""
+COMMANDS = {opcode for opcode, (command, _) in machine._DISPATCH.items() if command is not machine._reject}
+"""The other opcodes are only queries, which are never stored."""
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -45,7 +47,8 @@ def test_numbers_keep_their_meaning_and_new_ones_raise_the_formats(release: str,
     released = facts["vocabulary"]
     for kind, numbers in released.items():
         assert numbers.items() <= vocabulary()[kind].items()
-    if released != vocabulary():
+    added = {(kind, name) for kind, names in vocabulary().items() for name in names.keys() - released.get(kind, {})}
+    if added - {("Opcode", opcode.name) for opcode in set(Opcode) - COMMANDS}:
         stale = [name for name, number in format_numbers().items() if number <= facts["formats"][name]]
         assert not stale, f"{release} would skip the new commands in silence: raise these format numbers"
 
@@ -59,7 +62,7 @@ class TestTheNewestData:
     @pytest.mark.parametrize("name", ["directory", "older snapshot"])
     def test_the_data_has_every_kind_of_command(self, found: dict[str, History], name: str) -> None:
         commands = found[name].commands()
-        handled = {opcode for opcode, (command, _) in machine._DISPATCH.items() if command is not machine._reject}
+        handled = set(COMMANDS)
         if name == "directory":  # a generation's first command lies before its snapshot
             handled.remove(Opcode.SKIP)
         assert handled - SUPERSEDED - {Opcode(command[0]) for command in commands} == set(), ADD_DATA

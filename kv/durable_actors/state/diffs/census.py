@@ -39,7 +39,7 @@ class Census:
 
     scalars: list[Any] = field(default_factory=list)
     object_count: int = 0
-    """Of all that is no scalar."""
+    """The number of objects that are not scalars."""
     identities: Counter[int] = field(default_factory=Counter)
     """The ids of the tuples, frozensets and records. A program may compare those with `is`."""
     names: Counter[str] = field(default_factory=Counter)

@@ -126,7 +126,7 @@ class TrackedContainers:
         self._until_search, self._searched_bytes = self._pause, size_bytes
         saved = {id(each.live) for each in self._saved.values()}
         large = [x for x in cpython.written_by(pickled.pickler) if type(x) in _CLASSES and len(x) >= ITEMS_MIN]
-        found = {id(each): each for each in large if id(each) not in saved and _looks_flat(each)}
+        found = {id(each): each for each in large if id(each) not in saved and _may_be_flat(each)}
         # A container that calls keep replacing is never found twice. A state that has doubled is written anyway.
         chosen = [found.pop(key) for key in list(found) if has_doubled or key in self._candidates]
         self._candidates = found
@@ -211,7 +211,7 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
     return sharing
 
 
-def _looks_flat(container: Any) -> bool:
+def _may_be_flat(container: Any) -> bool:
     """Tries the first items, which rules out most other containers at no cost."""
     try:
         take_census([list(islice(container.items() if type(container) is dict else container, 16))])
