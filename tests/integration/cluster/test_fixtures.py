@@ -85,6 +85,7 @@ class TestTheFixture:
 
 
 @pytest.mark.long
+@pytest.mark.slow_cluster
 def test_eight_tasks_make_400_distinct_trials_while_the_leader_is_killed(store: kv.Client) -> None:
     @ray.remote(num_cpus=0, max_retries=0)
     def search(storage: optuna.storages.JournalStorage) -> list[int]:

@@ -147,6 +147,7 @@ def test_a_paused_or_killed_relay_loses_and_repeats_no_call(group_name: str, dat
 
 
 @pytest.mark.long
+@pytest.mark.slow_cluster
 def test_a_burst_of_callers_returns_to_its_relay_after_the_leaders_death(group_name: str, data_dir: str) -> None:
     kv.start(group_name, data_dir=data_dir, config=kv.Config(raft=FAST)).close()
     callers = [FarCaller.remote(group_name, f"key-{number}") for number in range(BUSY_PROCESSES_MIN)]  # type: ignore[attr-defined]
