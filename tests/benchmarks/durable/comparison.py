@@ -30,6 +30,8 @@ from tests.benchmarks.shapes.turns import (
 BASE: Final = "base"
 SHORT_TURN: Final = 0.5
 """The share of a turn that gives a steady rate where no work is left for later."""
+LONG_TURN: Final = 1.5
+"""With write-behind, a turn has to span several commits."""
 WARM_UP_S: Final = 0.2
 
 
@@ -52,7 +54,7 @@ def run_durable(base: str | None, shapes: Sequence[str], size: Size, say: Callab
 def _measure(shape: DurableShape, sides: Mapping[str, SideProcess], size: Size) -> dict[str, list[Turn]]:
     here = sides[DURABLE]
     if shape.settings == WRITE_BEHIND:
-        contenders = {DURABLE: Contender(here, DURABLE)}
+        contenders = {DURABLE: Contender(here, DURABLE, LONG_TURN)}
     else:
         contenders = {label: Contender(side, DURABLE, SHORT_TURN) for label, side in sides.items()}
     if not shape.is_event:
