@@ -28,6 +28,10 @@ from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 
 GRACE_S: Final = 5.0
 """Calls wait once the oldest unsaved answer is older than `write_behind_s` plus this many seconds."""
+PACE_FACTOR: Final = 3
+PACED_DELAY_S_MAX: Final = 1.0
+"""No call runs during a snapshot. So that slow snapshots do not starve the calls, the timer waits at least `PACE_FACTOR`
+times as long as its last snapshot took, up to this many seconds."""
 RESULT_BYTES_MAX: Final = 16 * 1024
 """A larger result is worth a snapshot that shows whether the call has only read, and so needs no record."""
 UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
@@ -46,6 +50,7 @@ class WriteBehindObject(LiveObject):
         self.pause_until_s = 0.0
         """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
         self._delay_s = settings.write_behind_s
+        self._paced_delay_s = 0.0
         self._answered = (ActorCall(f"the answered calls of {cls.__name__}", is_open=False),)
         """Stands for the answered calls as an author, so that no other call gets the error that they have caused."""
         self._possible_read: str | None = None
@@ -135,7 +140,7 @@ class WriteBehindObject(LiveObject):
         if not self._is_timer_set or (self._timer_loop is not None and self._timer_loop.is_closed()):
             self._timer_loop = cpython.running_loop() if self.is_async else None
             try:
-                run_later(self._timer_loop, self._delay_s, self._commit_on_time)
+                run_later(self._timer_loop, max(self._delay_s, self._paced_delay_s), self._commit_on_time)
             except RuntimeError:  # the process can start no thread
                 return False
             self._is_timer_set = True
@@ -166,8 +171,9 @@ class WriteBehindObject(LiveObject):
         """Waits for the commit in flight first, so that checkpoints do not pile up in an outage."""
         await self.committer.drain(waiter)
         async with self._between_steps(waiter):
-            self._is_timer_set = False
+            self._is_timer_set, began_s = False, time.monotonic()
             self.take_shared()
+            self._paced_delay_s = min(PACE_FACTOR * (time.monotonic() - began_s), PACED_DELAY_S_MAX)
 
     async def commit_answered(self, waiter: CallWaiter, *, compares: bool = False) -> bool:
         """Commits the calls that have been answered, and returns False if any may be lost. Call without the mutex.

@@ -141,6 +141,8 @@ def under_kills(actor: Any, methods: list[Any], kills: int, rng: random.Random) 
         callers = [pool.submit(call_in_blocks, random.Random(rng.random())) for _ in range(CALLERS)]
         try:
             for kill in range(kills):
+                if kill and kill % 10 == 0:
+                    print(f"  {kill} of this actor's {kills} kills", flush=True)
                 pid = ray.get(actor.begin.remote(), timeout=TIMEOUT_S)
                 has_confirmed.clear()
                 assert has_confirmed.wait(TIMEOUT_S), "no block has finished"

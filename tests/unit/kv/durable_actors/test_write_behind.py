@@ -6,6 +6,7 @@ The timer of most classes here never fires, so that the test decides when a comm
 from __future__ import annotations
 
 import asyncio
+import itertools
 import pickle
 import random
 import sys
@@ -18,11 +19,12 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
+from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls import answering_early, ray_methods
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging, write_behind
-from raft_actors.kv.durable_actors.scheduling.waiting import run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, run_later
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -137,6 +139,20 @@ def test_calls_answer_without_the_store_and_share_one_commit_with_their_ids(rig:
     jobs = restarted(rig, jobs)
     assert call("b", jobs.add, "b") == 2
     assert jobs.jobs == ["a", "b", "c"]
+
+
+@pytest.mark.parametrize(("snapshot_s", "next_delay_s"), [(0.001, 0.05), (0.1, 0.3), (20, 1)])
+def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
+    rig: DurableRig, monkeypatch: pytest.MonkeyPatch, snapshot_s: float, next_delay_s: float
+) -> None:
+    timers: list[tuple[float, Any]] = []
+    monkeypatch.setattr(write_behind, "run_later", lambda _, *timer: timers.append(timer))
+    monkeypatch.setattr(write_behind, "time", mock.Mock(monotonic=itertools.count(0, snapshot_s).__next__))
+    jobs = durable(write_behind_s=0.05)()
+    jobs.add("a")
+    run(timers[0][1](Blocking()))
+    jobs.add("b")
+    assert [delay_s for delay_s, _ in timers] == pytest.approx([0.05, next_delay_s])
 
 
 def test_the_timer_commits_the_calls_of_many_threads_without_a_further_call(rig: DurableRig) -> None:
