@@ -30,8 +30,8 @@ GRACE_S: Final = 5.0
 """Calls wait once the oldest unsaved answer is older than `write_behind_s` plus this many seconds."""
 PACE_FACTOR: Final = 3
 PACED_DELAY_S_MAX: Final = 1.0
-"""No call runs during a snapshot. So that slow snapshots do not starve the calls, the timer waits at least `PACE_FACTOR`
-times as long as its last snapshot took, up to this many seconds."""
+"""No call runs during a snapshot. So that slow snapshots do not starve the calls, the timer waits at least
+`PACE_FACTOR` times as long as its last snapshot took, up to this many seconds."""
 RESULT_BYTES_MAX: Final = 16 * 1024
 """A larger result is worth a snapshot that shows whether the call has only read, and so needs no record."""
 UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
