@@ -82,7 +82,8 @@ def forkservers(count: int) -> Iterator[str]:
     with contextlib.ExitStack() as all_of_them:
         directory = Path(all_of_them.enter_context(tempfile.TemporaryDirectory()))  # socket paths must be short
         addresses = [str(directory / str(number)) for number in range(count)]
-        around = {**os.environ, "PYTHONPATH": f"{FOR_WORKERS}{os.pathsep}{REPOSITORY}"}  # the same as in the workers
+        path = os.pathsep.join(filter(None, (str(FOR_WORKERS), str(REPOSITORY), os.environ.get("PYTHONPATH"))))
+        around = {**os.environ, "PYTHONPATH": path}  # the same as in the workers
         for address in addresses:
             command = [sys.executable, str(FOR_WORKERS / "forkserver.py"), address]
             server = all_of_them.enter_context(subprocess.Popen(command, env=around, stdin=subprocess.PIPE))
