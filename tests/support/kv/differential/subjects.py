@@ -74,7 +74,9 @@ class Subject:
         ignored, members = self.transient + self.ignored, dict(vars(self.cls))
         if "__slots__" in members:
             bases, members = (self.cls,), {"__slots__": ()}
-        elif any("__class__" in each.__code__.co_freevars for each in members.values() if inspect.isfunction(each)):
+        elif any(
+            "__class__" in each.__code__.co_freevars for each in members.values() if inspect.isfunction(each)
+        ) or cached_property in map(type, members.values()):
             bases, members = (self.cls,), {}
         else:
             bases = self.cls.__bases__
