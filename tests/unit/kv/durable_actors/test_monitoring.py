@@ -162,8 +162,9 @@ class TestNotes:
         store.set_quota(1)
         writer, shelf = NotesWriter(()), Shelf()
         shelf.set()
-        for number in range(50):
-            advice.warn_once("%s", f"{number}\udc80" * 1000)
+        with mock.patch.object(advice.LOG, "disabled", new=True):  # a test's report has to be valid UTF-8
+            for number in range(50):
+                advice.warn_once("%s", f"{number}\udc80" * 1000)
         with pytest.raises(kv.StoreFull):
             writer.update(live(shelf))
         store.set_quota(10**6)
