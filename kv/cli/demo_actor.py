@@ -42,7 +42,8 @@ class Tickets:
     def process(self) -> tuple[int, str]:
         return os.getpid(), ray.util.get_node_ip_address()
 
-    @ray.method(max_task_retries=0)  # with retries, Ray would print that this call has failed
+    # With retries, Ray would print that this call has failed.
+    @ray.method(max_task_retries=0)  # type: ignore[untyped-decorator]
     def end(self) -> None:
         ray.actor.exit_actor()
 
