@@ -25,7 +25,7 @@ from contextvars import ContextVar, copy_context
 from enum import Enum, EnumType, Flag, IntFlag
 from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
-from typing import IO, Any, Final, NamedTuple, TypeAlias
+from typing import IO, Any, Final, NamedTuple, TypeAlias, cast
 
 from raft_actors import cpython
 from raft_actors.kv.protocol import classes, renamed, type_rules
@@ -76,23 +76,29 @@ def pickler(file: IO[bytes], reducer: Reducer = _no_reduction, *, is_state: bool
     """Returns a pickler, for several dumps that share objects. A plain `pickle.Unpickler` reads them.
 
     `is_state`: whether the rules for the state of a durable actor apply too."""
-    made: pickle.Pickler = _pickler_class(classes.library(), reducer, is_state)(file)
-    return made
+    made = _pickler_class(classes.library(), reducer, is_state)(file)
+    made.ordinary_classes = set()
+    return cast("pickle.Pickler", made)
 
 
 @cache
 def _pickler_class(library: Any, reducer: Reducer, is_state: bool) -> Any:
     class Pickler(library.Pickler):  # type: ignore[misc]
+        ordinary_classes: set[type]
+        """The classes that need no rule and no reduction of ours. A state may hold thousands of objects of each."""
+
         def reducer_override(self, obj: Any) -> Any:
-            if (reduction := reducer(obj)) is not NotImplemented:
+            if (reduction := reducer(obj)) is not NotImplemented or (kind := type(obj)) in self.ordinary_classes:
                 return reduction
-            kind = type(obj)
             if reducers_of(kind) and (reduction := reduce_by_rule(obj, is_state=is_state)) is not NotImplemented:
                 return reduction
             if kind is FunctionType:
                 return super().reducer_override(obj)
             if not issubclass(kind, type):
-                return NotImplemented if kind in copyreg.dispatch_table else _reduce_instance(obj)
+                reduce = None if kind in copyreg.dispatch_table else _replacement_for(kind)
+                if reduce is None and not reducers_of(kind):
+                    self.ordinary_classes.add(kind)
+                return NotImplemented if reduce is None else reduce(obj)
             if classes.is_importable(obj):
                 return NotImplemented
             return super().reducer_override(obj) if obj.__module__ == "builtins" else _reduce_class(obj, reducer)
@@ -148,23 +154,29 @@ def _definition_pickler_class(library: Any, reducer: Reducer) -> Any:
     return Pickler
 
 
-def _reduce_instance(obj: Any) -> Any:
-    """Replaces those of Python's own reductions that fail or mislead in another process."""
-    kind = type(obj)
-    if issubclass(kind, BaseException):
-        return _reduce_exception(obj)
-    if issubclass(kind, Enum):
-        return _reduce_member(obj)
-    if kind is MethodType:  # cloudpickle would store the method's code
-        name = getattr(obj.__func__, "__name__", "")
-        if getattr(type(obj.__self__), name, None) is obj.__func__:
-            return getattr, (obj.__self__, name)
-    elif "__slots__" in kind.__dict__:
-        if classes.is_pickled_by_position(kind):  # a new field in the middle would get the next field's value
-            return new_object, (kind, object), attributes_of(obj), None, None, fill_record
+def _replacement_for(kind: type) -> Reducer | None:
+    """Returns our reducer for the class's objects, if Python's own reduction fails or misleads in another process."""
+    for base, reduce in ((BaseException, _reduce_exception), (Enum, _reduce_member), (MethodType, _reduce_method)):
+        if issubclass(kind, base):
+            return reduce
+    if "__slots__" in kind.__dict__:
+        if classes.is_pickled_by_position(kind):
+            return _reduce_fields
         if kind.__dictoffset__ and not classes.is_importable(kind):
-            return _reduce_slots(obj)
-    return NotImplemented
+            return _reduce_slots
+    return None
+
+
+def _reduce_method(method: Any) -> Any:
+    """Stores a bound method by its name. cloudpickle would store the method's code."""
+    name = getattr(method.__func__, "__name__", "")
+    is_own = getattr(type(method.__self__), name, None) is method.__func__
+    return (getattr, (method.__self__, name)) if is_own else NotImplemented
+
+
+def _reduce_fields(obj: Any) -> Any:
+    """Stores the fields by name. By position, a new field in the middle would get the next field's value."""
+    return new_object, (type(obj), object), attributes_of(obj), None, None, fill_record
 
 
 def _reduce_member(member: Any) -> Any:
@@ -416,7 +428,7 @@ class _Forwarder:
     def reduce_instance(self, obj: Any) -> Any:
         if classes.is_pickled_by_position(self.cls):  # `copy` accepts no function that sets the state
             return _call, (new_record, self, attributes_of(obj))
-        reduction = _reduce_instance(obj)
+        reduction = (_replacement_for(type(obj)) or _no_reduction)(obj)
         if reduction is NotImplemented:
             reduction = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if isinstance(reduction, str):
