@@ -188,14 +188,17 @@ class ObjectSnapshots:
 
         changes: Changes = {}
         self._note_attributes(pickles, list(attributes), changes)
-        if pickled.classes and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
+        may_lose = bool(pickled.classes) and not self._is_restart  # a loaded value has nothing left to lose
+        if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
             warn_of_losses([(f"{self._class_name}.{name}", attributes[name]) for name in names], self._codec.actor)
         for key in self._tables.keys() - tables.keys():
             self._tables[key].remove(changes)
         self._tables, self._is_restart, self._references = tables, False, references
         self._stored_tables.clear()
-        self._constants = list(attributes.values()) if _CONSTANT.issuperset(map(type, attributes.values())) else None
+        # The shortcut for numbers updates no alias and no container, which data that looks like a reference can keep.
+        is_simple = not (aliases or self._containers.holders) and _CONSTANT.issuperset(map(type, attributes.values()))
+        self._constants = list(attributes.values()) if is_simple else None
         _save_entries(compared, authors, changes)
         for entries, _ in compared:
             entries.aliased.clear()
@@ -341,7 +344,7 @@ class ObjectSnapshots:
                 for name, pieces in self._pickles.items()
             )
             warn_once(
-                "each call of %s spends %.0f ms on pickling and comparing its attributes, of which %s is the largest "
+                "each save of %s spends %.0f ms on pickling and comparing its attributes, of which %s is the largest "
                 "(%s bytes): keep a large collection in a kv.Table, and list in transient= only what no call changes",
                 self._class_name,
                 1000 * seconds,

@@ -245,6 +245,18 @@ def test_an_item_with_a_mutable_part_ends_the_diffs(wrap: Any) -> None:
 
 
 @pytest.mark.usefixtures("saved")
+@pytest.mark.parametrize("change", [lambda x: x["a"].append(1), lambda x: x.update(a=[1]), lambda x: x.pop("a")])
+def test_an_entry_is_saved_while_data_looks_like_a_reference_to_its_container(change: Any) -> None:
+    state = SavedAttributes(data=b"j\x00\x01\x00\x00", batch=list(range(100)), done=kv.Table())
+    state.live.done["a"], state.live.batch = state.live.batch, None
+    state.save()
+    assert state.has_diffs
+    change(state.live.done)
+    expected = repr(dict(state.live.done))
+    assert repr(dict(state.reloaded().done)) == expected
+
+
+@pytest.mark.usefixtures("saved")
 @pytest.mark.parametrize("cls", [Reading, SlottedReading])
 def test_a_forced_change_of_a_frozen_dataclass_is_saved(cls: type) -> None:
     state = SavedAttributes(items=list(map(cls, range(100))))
