@@ -30,6 +30,8 @@ def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> 
     with shutting_down(NAME), kv.start(NAME, data_dir=data_dir, storage_path=data.storage_path) as store:
         assert (store.began, store.get("log/leased")) == ("restored", None)
         guests.check(store)
+        if release != "1.0.0":
+            guests.check_learner(store)
         check(store, "snapshot/")
         check(store, "log/")
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import closing
 
+import numpy as np
 from optuna import create_study, load_study
 from optuna.storages import JournalStorage
 
@@ -27,7 +29,39 @@ class Ledger:
         return self.balances[account]
 
 
+@kv.durable(store=NAME)
+class Learner:
+    """Has the stored forms that came with 1.1.0: diffs, buffers, a table's pages, and an alias of an entry."""
+
+    def __init__(self) -> None:
+        self.steps = list(range(10_000))
+        self.recent = deque(self.steps, maxlen=10_000)
+        self.seen = set(self.steps)
+        self.scores = dict.fromkeys(self.steps, 0)
+        self.replay = deque((np.full(size, size) for size in (10, 1_000, 2_000, 20_000)), maxlen=4)
+        self.episodes = kv.Table({number: [number] for number in range(2_000)})
+        self.episode = self.episodes[7]
+
+    def step(self) -> None:
+        self.steps.append(number := len(self.steps))
+        self.recent.append(number)
+        self.seen.add(number)
+        self.scores[number] = self.scores.pop(next(iter(self.scores))) + 1
+        self.replay.append(np.full(1_500, number))
+        self.episode.append(number)
+
+
+def check_learner(store: kv.Client) -> None:
+    Learner().step()
+    state, steps = kv.read_durable(store, "Learner"), list(range(10_002))
+    assert (state["steps"], list(state["recent"]), state["seen"]) == (steps, steps[2:], set(steps))
+    assert list(state["scores"].items()) == [(number, int(number >= 10_000)) for number in steps[2:]]
+    assert [each.mean() for each in state["replay"]] == [2_000, 20_000, 10_000, 10_001]
+    assert state["episodes"] == {number: [number] for number in range(2_000)} | {7: [7, 10_000, 10_001]}
+
+
 def leave(store: kv.Client) -> None:
+    Learner().step()
     ledger = Ledger()
     ledger.pay("first", "a", 5)
     ledger.pay("second", "a", 2)
