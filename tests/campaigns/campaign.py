@@ -258,7 +258,7 @@ class Campaign:
         rate = items_now / elapsed_s if elapsed_s else 0.0
         text = f"{self.name}: {state.items:,}{of} {self._noun}, {rate:,.1f}/s, finds: {len(state.findings)}"
         if (seconds_left := self._seconds_left(state, rate, elapsed_s)) is not None:
-            text += f", {seconds_left // 60:.0f} min {seconds_left % 60:02.0f} s left"
+            text += f", {seconds_left // 60:.0f} min {int(seconds_left) % 60:02} s left"
         if terminal:
             sys.stderr.write(f"\r{text:<{self._said_length}}")
             self._said_length = len(text)
