@@ -29,8 +29,16 @@ class PieceFile(list[bytes]):
         if type(data) is pickle.PickleBuffer:
             memory, piece_for = data.raw(), self._known.piece_for
             self.extend([piece_for(memory[at : at + CHUNK_BYTES]) for at in range(0, len(memory), CHUNK_BYTES)])
-        else:  # this copies a bytearray, which a thread could not resize as long as a view of it exists
+        elif type(data) is bytearray:
+            self._write_bytearray(bytes(data))  # a copy, because a thread could not resize it while a view exists
+        else:
             self.append(bytes(data))
+
+    def _write_bytearray(self, content: bytes) -> None:
+        """The previous piece ends with the length, but a thread may have resized the bytearray since that write."""
+        if self[-1][-9:-8] != pickle.BYTEARRAY8:
+            raise pickle.PicklingError("this Python writes a large bytearray in an unknown way; use bytes instead")
+        self[-1:] = self[-1][:-8] + len(content).to_bytes(8, "little"), content
 
     @cached_property
     def _known(self) -> _KnownPieces:

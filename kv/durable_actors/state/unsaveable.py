@@ -23,6 +23,10 @@ class Unsaveable(Exception):
         """The index of the value among those that were pickled together."""
         if isinstance(cause, RecursionError) or isinstance(cause.__cause__, RecursionError):
             cause = Rejected("it is nested too deeply", "keep the objects in a flat dict, and link them by their ids")
+        elif type(cause) is RuntimeError and str(cause).endswith("during iteration"):
+            cause = Rejected(
+                "it has changed while it was pickled", "let a thread change it only inside `with kv.atomic(self):`"
+            )
         self.reason = str(cause) if isinstance(cause, Rejected) else f"{type(cause).__name__}: {cause!s:.200}"
         self.advice = cause.advice if isinstance(cause, Rejected) else None
 

@@ -214,3 +214,33 @@ def test_a_damaged_part_is_an_error(part: str) -> None:
     for damage in ({key: stored[key][:-1]}, {key: 5}, {"a/x": stored["a/x"] | {part: []}}):
         with pytest.raises(kv.ValueUnreadable):
             chunks.ChunkedValues().read(stored | damage)
+
+
+def changing_after_the_first_write(monkeypatch: pytest.MonkeyPatch, change: Callable[[], object]) -> None:
+    """Plays a thread that runs between two writes of the pickler."""
+
+    def write(file: PieceFile, data: Any) -> None:
+        monkeypatch.setattr(PieceFile, "write", original)
+        original(file, data)
+        change()
+
+    original = PieceFile.write
+    monkeypatch.setattr(PieceFile, "write", write)
+
+
+@pytest.mark.parametrize("end", [b"", bytes(1000)], ids=["shrinks", "grows"])
+def test_a_bytearray_that_a_thread_resizes_stays_loadable(end: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = bytearray(100_000)
+    changing_after_the_first_write(monkeypatch, lambda: data.__setitem__(slice(-500, None), end))
+    pickle.dump([data, "after"], pieces := PieceFile(), pickle.HIGHEST_PROTOCOL)
+    assert pickle.loads(b"".join(pieces)) == [bytearray(99_500) + end, "after"]
+
+
+@pytest.mark.usefixtures("rig")
+@pytest.mark.parametrize("make", [dict.fromkeys, set, deque])
+def test_a_container_that_a_thread_resizes_gets_the_advice_of_kv_atomic(
+    make: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (actor := box()).keep(make(noise(seed, 100) for seed in range(3000)), "attribute")
+    with pytest.raises(kv.TypeMismatch, match=r"only inside `with kv.atomic\(self\):`$"):
+        actor.run(lambda self: changing_after_the_first_write(monkeypatch, self.kept("attribute").clear))
