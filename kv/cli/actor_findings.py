@@ -5,13 +5,15 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 from raft_actors import kv
-from raft_actors.errors import RaftActorsError
+from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
 from raft_actors.kv.durable_actors.layout import LoggedWarning
 from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors
+from raft_actors.network.actors import head_timeout
 from raft_actors.network.start_reports import WINDOW_S, StartReport, read_reports
 
 EVENT_S: Final = 3600
@@ -19,20 +21,28 @@ EVENT_S: Final = 3600
 KEYS_NAMED: Final = 3
 
 
-def start_findings(group: str) -> tuple[list[str], list[str]]:
-    """Returns the problems (crash loops, and actors without their state) and the risks (loops that have ended)."""
-    problems, risks = [], []
-    for report in read_reports(group):
-        actor = f"durable actor {report.key!r} ({report.class_name})"
-        if report.failure is not None and not report.is_dead():
-            problems.append(f"{actor} could not load its state, and tries again at each call: {cell(report.failure)}")
-        if report.is_looping():
-            problems.append(f"{actor} is in a crash loop: {_loop_text(report)}")
-        elif report.has_looped:
-            risks.append(
-                f"{actor} {'is dead after' if report.is_dead() else 'was in'} a crash loop: {_loop_text(report)}"
-            )
-    return problems, risks
+def start_findings(group: str, timeout_s: float) -> tuple[list[str], list[str]]:
+    """Returns the problems (crash loops, and actors without their state) and the risks (loops that have ended, and a
+    check that did not finish in time)."""
+    until_s, problems, risks = time.monotonic() + timeout_s, list[str](), list[str]()
+    with suppress(HeadUnreachable), head_timeout(timeout_s):
+        for report in read_reports(group):
+            if time.monotonic() >= until_s:
+                break
+            _judge(report, problems, risks)
+        else:
+            return problems, risks
+    return problems, [*risks, "Ray's head did not answer in time, so a durable actor's crash loop may be missing here"]
+
+
+def _judge(report: StartReport, problems: list[str], risks: list[str]) -> None:
+    actor = f"durable actor {report.key!r} ({report.class_name})"
+    if report.failure is not None and not report.is_dead():
+        problems.append(f"{actor} could not load its state, and tries again at each call: {cell(report.failure)}")
+    if report.is_looping():
+        problems.append(f"{actor} is in a crash loop: {_loop_text(report)}")
+    elif report.has_looped:
+        risks.append(f"{actor} {'is dead after' if report.is_dead() else 'was in'} a crash loop: {_loop_text(report)}")
 
 
 def _loop_text(report: StartReport) -> str:

@@ -18,6 +18,8 @@ from raft_actors.kv.durable_actors.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
 
 COLUMNS: Final = ("key", "class_name", "version", "status", "restarts", "size", "quota_use", "last_commit")
+PREVIEW_BITS_MAX: Final = 1024
+"""Python refuses to print a very long integer."""
 PREVIEW_CHARACTERS_MAX: Final = 60
 
 
@@ -116,6 +118,8 @@ class _Preview(reprlib.Repr):
     def repr1(self, x: Any, level: int) -> str:
         if isinstance(x, kv.Encoded):
             return "<pickle>"
+        if type(x) is int and x.bit_length() > PREVIEW_BITS_MAX:
+            return f"<int of {x.bit_length():,} bits>"
         return super().repr1(x[: self.maxother] if isinstance(x, bytes | bytearray) else x, level)
 
 

@@ -164,7 +164,7 @@ def _examine_group(found: Findings, timeout_s: float) -> None:
 def _examine_durable_actors(found: Findings, timeout_s: float) -> None:
     deadline_s = time.monotonic() + timeout_s
     with suppress(UnsupportedEnvironment):  # `_examine_ray` has reported it
-        problems, risks = start_findings(found.group)
+        problems, risks = start_findings(found.group, timeout_s)
         found.problems += problems
         found.risks += risks
     if any(row["role"] == "leader" for row in found.members):

@@ -128,7 +128,7 @@ def recorder_of(name: str, running: RunningOptions, timeout_s: float) -> RemoteR
     while running.get("record_dir", True):  # True: the keeper could not be asked
         is_late = running.get("recorded", True) or time.monotonic() > deadline_s
         try:
-            recorder = find_recorder(name)
+            recorder = find_recorder(name, timeout_s)
         except RecorderUnreachable:  # the actor may be registered by name, but not be running yet
             if is_late:
                 raise

@@ -193,7 +193,7 @@ def _flush_at_exit() -> None:
         recorder.flush()
 
 
-def find_recorder(group: str) -> RemoteRecorder | None:
+def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteRecorder | None:
     """Returns the `RemoteRecorder` shared by this process's clients of the group; None if it is not recorded.
 
     Raises `RecorderUnreachable`.
@@ -207,7 +207,7 @@ def find_recorder(group: str) -> RemoteRecorder | None:
             return known
         if actor is None:
             return None
-        return RemoteRecorder(group, actor, result_of(actor.clock.remote(), ANSWER_TIMEOUT_S))
+        return RemoteRecorder(group, actor, result_of(actor.clock.remote(), min(timeout_s, ANSWER_TIMEOUT_S)))
     except ActorDiedError:
         return None  # the run ended with its actor, and is marked incomplete
     except RayError as failure:

@@ -275,7 +275,7 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
 
     ray.kill(actor)
     eventually(lambda: status() == [("dead", 1)])
-    assert [bool(own(each)) for each in (*start_findings(STORE), logged_warnings(STORE, PATIENCE_S))] == [
+    assert [bool(own(each)) for each in (*start_findings(STORE, PATIENCE_S), logged_warnings(STORE, PATIENCE_S))] == [
         False,
         True,
         True,
@@ -287,7 +287,7 @@ def test_an_operator_sees_an_actor_that_is_busy_or_dead(
 
     ray.kill(cured)
     unfit = ray.remote(**RESTARTING)(counter_class(key="watched", version=2, migrate=lambda *_: 1 / 0)).remote()
-    eventually(lambda: "could not load its state" in own(start_findings(STORE)[0]))
+    eventually(lambda: "could not load its state" in own(start_findings(STORE, PATIENCE_S)[0]))
     kv.delete_durable(store, "watched")
     get(unfit.pid.remote())
-    eventually(lambda: not own(start_findings(STORE)[0]))
+    eventually(lambda: not own(start_findings(STORE, PATIENCE_S)[0]))

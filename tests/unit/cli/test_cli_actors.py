@@ -21,6 +21,9 @@ class Tracker:
         self.tasks = kv.Table({"a": Fraction(1, 2)})
         self.finished = 1
 
+    def finish(self, count: int) -> None:
+        self.finished += count
+
 
 @pytest.mark.usefixtures("kv_store")
 def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -42,6 +45,8 @@ def test_a_state_is_listed_printed_without_opening_its_pickles_and_deleted(monke
     assert "Fraction(1, 2)" in invoke("actor", "app/tracker", "--allow-pickle")[1]
     codes = [invoke("actor", "app/tracker", *more)[0] for more in (["--delete"], ["--delete"], [])]
     assert codes == [0, 1, 1]
+    Tracker().finish(1 << 20_000)
+    assert "<int of 20,001 bits>" in invoke("actor", "app/tracker")[1]
 
 
 @pytest.mark.parametrize(("tickets", "stored"), [([1, 2, 2], 3), ([1, 2, 4], 4), ([1, 2, 3], 4)])

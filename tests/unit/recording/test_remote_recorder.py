@@ -21,6 +21,7 @@ from ray.exceptions import GetTimeoutError
 
 from raft_actors import analysis
 from raft_actors.client import remote_recorder
+from raft_actors.client.discovery import recorder_of
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
 from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
@@ -158,6 +159,9 @@ class TestFindRecorder:
         monkeypatch.setattr(remote_recorder, "result_of", result_of)
         with pytest.raises(RecorderUnreachable, match="try again"):
             find_recorder("busy")
+        with pytest.raises(RecorderUnreachable) as raised:
+            recorder_of("busy", {}, 0.5)
+        assert "within 0.5 s" in str(raised.value.__cause__)
 
 
 @pytest.mark.parametrize(("rests", "cut_off"), [(False, 1), (True, 0)], ids=["killed at work", "killed at rest"])

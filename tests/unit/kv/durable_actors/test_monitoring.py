@@ -208,7 +208,7 @@ def test_a_crash_loop_is_five_recent_restarts(monkeypatch: pytest.MonkeyPatch) -
     def seen() -> list[float]:
         """The doctor's problems and risks, and the metrics of restarts and of loops."""
         return [
-            *map(len, start_findings("g")),
+            *map(len, start_findings("g", LONG_S)),
             *(value for *_, value in restart_samples(start_reports.read_reports("g"))),
         ]
 
@@ -219,13 +219,16 @@ def test_a_crash_loop_is_five_recent_restarts(monkeypatch: pytest.MonkeyPatch) -
     for actor_id in "234":
         write_report("g", StartReport(actor_id, "other", "Shelf", times_s[-1:]))
     assert seen() == [1, 0, 6, 1]
-    assert "after a rejected commit" in start_findings("g")[0][0]
+    assert "after a rejected commit" in start_findings("g", LONG_S)[0][0]
     with mock.patch.object(start_reports, "RECOVERED_S", 60):
         assert seen() == [0, 1, 6, 0]
     row.state = "DEAD"
     assert seen() == [0, 1, 6, 0]
     monkeypatch.setattr(start_reports, "WINDOW_S", 400)
     assert seen() == [0, 0, 5, 0]
+    assert "did not answer in time" in start_findings("g", 0)[1][0]
+    monkeypatch.setattr(ray_internals, "read_from_head", mock.Mock(side_effect=HeadUnreachable("silent")))
+    assert "did not answer in time" in start_findings("g", LONG_S)[1][0]
 
 
 def test_the_crash_history_keeps_the_times_of_all_restarts() -> None:
