@@ -64,5 +64,5 @@ def test_the_notebook_on_reading_a_run_has_no_error_and_a_picture(tmp_path: Path
     subprocess.run(command, cwd=tmp_path, check=True, timeout=PROGRAM_S)
     for notebook in (tmp_path / "out.ipynb", READING):
         outputs = [output for cell in json.loads(notebook.read_text())["cells"] for output in cell.get("outputs", ())]
-        assert len(outputs) == 9
+        assert len(outputs) == 10
         assert sum("image/png" in output["data"] for output in outputs) == 2
