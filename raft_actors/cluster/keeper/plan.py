@@ -444,11 +444,15 @@ def lost_learners(view: Membership) -> list[DirectoryId]:
 
 def lost_voters(view: Membership, silent_s: float) -> list[MemberView]:
     """Returns the voters that have been silent for `silent_s`, if the slots without an answering voter are a minority.
-    The target of a move is an additional slot, and is not counted."""
+
+    The target of a move counts as a slot only once it votes. A group of two then has three voters, and must replace a
+    lost one first: without the move's source, the answering voter would be no majority.
+    """
     voters = [member for member in view.members if member.voter and _is_silent(member, silent_s)]
     targets = {move.target for move in view.moves}
-    missing = len(voters) + sum(not member.voter and member.member_id not in targets for member in view.members)
-    return [] if missing > (view.size - 1) // 2 else voters
+    slots = [member for member in view.members if member.voter or member.member_id not in targets]
+    missing = len(voters) + sum(not member.voter for member in slots)
+    return [] if missing > (len(slots) - 1) // 2 else voters
 
 
 def _is_silent(member: MemberView, for_s: float) -> bool:

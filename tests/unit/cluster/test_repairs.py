@@ -80,6 +80,18 @@ TABLE: dict[str, tuple[str, str, str] | tuple[str, str, str, dict[str, Any]]] = 
     # -- a dead node
     "its member gets a grace time": ("H, A, C", "H, A, B silent=29", ""),
     "and is then replaced": ("H, A, C", "H, A, B silent=30", "empty 2"),
+    "also in a group of two, whose move cannot finish without it": (
+        "H, A stops=inf, C",
+        "H for=1, A, B silent=30",
+        "empty 2",
+        {"spread": 2},
+    ),
+    "or in a group of four that has lost two": (
+        "H, A stops=inf, D, E, F",
+        "H, A, B silent=30, C silent=30, D for=1",
+        "empty 2",
+        {"spread": 4},
+    ),
     "but never on another member's machine": ("H, A", "H, A, B silent=30", ""),
     "nor is its empty slot filled there": ("H, A", "H, A, empty", ""),
     "unless the members shared before": ("H, A", "H, A, empty", "2 on H", {"spread": 2}),
