@@ -180,10 +180,15 @@ class Rest:
         return transfers + counts["leader stepped down without application"] + counts["disk stalled for long"]
 
     def _lacking_calm(self) -> str | None:
-        """Reports a peer that still waits for calls that were lost before the healing.
+        """Reports a peer that still waits for calls that were lost before the healing, or that is still a candidate.
 
         While they take all slots to a member, it gets only probes, which may come less often than it has elections.
+        The candidate may be the target of an abandoned transfer, which was removed while its disk held up its request
+        for votes. That request still deposes the leader (dissertation §4.2.3).
         """
+        for member in self._world.everybody():
+            if member.engine is not None and member.engine.state.role is Role.CANDIDATE:
+                return f"member {member.name} is a candidate"
         before_us = self._world.timeline.now_us - self._world.options.config.rpc_deadline_ms * 1000
         whole = {member.member_id: member.peer for member in self._world.whole_members()}
         for member_id, peer in whole.items():
