@@ -83,6 +83,8 @@ class Disturbance(Generic[S]):
         self._begun: list[tuple[str, Begun]] = []
         self.failures: list[str] = []
         """The errors of faults that could not be started or ended."""
+        self.postponed: Counter[str] = Counter()
+        """Why faults found no target, and how often. This explains a run that is void for lack of one kind."""
 
     def run_for(self, seconds: float) -> None:
         """Injects faults for `seconds`, and then ends all that remain."""
@@ -112,7 +114,8 @@ class Disturbance(Generic[S]):
         kind = self._deck.deal()
         try:
             begun = kind(self._scene)
-        except (NotNow, TargetGone):
+        except (NotNow, TargetGone) as reason:
+            self.postponed[f"{name_of(kind)}: {reason}"] += 1
             self._deck.put_back(kind)
             return False
         except RaftActorsError as failure:

@@ -99,6 +99,8 @@ def _play(unit: int, minutes: float, seed: int, directory: Path) -> tuple[Found,
             for driver in drivers:
                 driver.go()
             disturbance.run_for(minutes * 60)
+            for reason, count in disturbance.postponed.most_common(3):
+                print(f"segment {unit}: postponed {count} times: {reason}", file=sys.stderr, flush=True)
             injector.heal()
             for driver in drivers:
                 driver.stop()
