@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
-from typing import Any, Final
+from typing import Final
 
 import click
 import ray
@@ -67,7 +67,10 @@ class Side:
         rates["enqueued by one thread"] = self._rate(count, lambda: ids.extend(self._enqueue(count)))
         rates["done from a backlog"] = self._rate(count, lambda: (self._replica.set_open.remote(True), self._wait(ids)))
         for number, task_id in enumerate(ids):
-            assert self._result(task_id) == number, "a task has another's result"
+            self._wait_for_success(task_id)
+            # Celery's first SUCCESS may lack the result (findings/ray-serve-task-succeeds-without-its-result.sh).
+            result = self._tasks.get_task_status_sync(task_id).result
+            assert result == number, f"task {number} of {type(self._tasks).__name__} has the result {result!r}"
         ids.clear()
         self._replica.set_open.remote(False).result()
         rates["enqueued by one thread, many at once"] = self._rate(count, lambda: ids.extend(self._enqueue_many(count)))
@@ -91,15 +94,14 @@ class Side:
     def _wait(self, ids: list[str]) -> None:
         """Tasks begin in order, so the last ones end last."""
         for task_id in reversed(ids[-CONCURRENCY:]):
-            self._result(task_id)
+            self._wait_for_success(task_id)
 
-    def _result(self, task_id: str) -> Any:
+    def _wait_for_success(self, task_id: str) -> None:
         until_s = time.monotonic() + TURN_S_MAX
         while (task := self._tasks.get_task_status_sync(task_id)).status != "SUCCESS":
             if time.monotonic() > until_s:
                 raise click.ClickException(f"a task is still {task.status} after {TURN_S_MAX:g} s")
             time.sleep(POLL_S)
-        return task.result
 
 
 @contextmanager
