@@ -38,7 +38,7 @@ class Constant:
     def restore(self, chunks): list(chunks)
 """
 LATER_JOB = """
-import raft_actors
+import raft_actors, time
 ray.init()
 for name in ("x", "own"):
     ray.kill(ray.get_actor(f"raft:{name}:keeper", namespace="raft_actors"), no_restart=False)
@@ -47,6 +47,9 @@ for pid in [pid for name in ("x", "own") for row in kv.status(name).members for 
 store = kv.start("x", start_timeout_s=200)
 report(began=store.began, value=store.get("k", timeout_s=60))
 report(applied=raft_actors.connect("own").submit(b"", timeout_s=60).decode())
+# The start has waited for a majority only, and a replacement needs both other members.
+while not all(row.state == "running" and row.leader is not None for row in kv.status("x").members):
+    time.sleep(0.5)
 kv.membership("x").replace(1, node="rack=late", timeout_s=200)
 report(nodes=[row.node for row in kv.status("x").members])
 """
