@@ -84,7 +84,7 @@ class Disturbance(Generic[S]):
         self.failures: list[str] = []
         """The errors of faults that could not be started or ended."""
         self.postponed: Counter[str] = Counter()
-        """Why faults found no target, and how often. This explains a run that is void for lack of one kind."""
+        """How often each kind of fault was postponed, keyed by "kind: reason"."""
 
     def run_for(self, seconds: float) -> None:
         """Injects faults for `seconds`, and then ends all that remain."""

@@ -43,7 +43,7 @@ def ineffective(log: Log) -> Begun:
 def rejected(log: Log) -> Begun:
     """A fault that finds no target."""
     log.events.append("rejected")
-    raise NotNow("nobody")
+    raise NotNow("no member is running")
 
 
 def failing(log: Log) -> Begun:
@@ -102,7 +102,7 @@ def test_every_lasting_fault_is_ended_and_frees_its_members(monkeypatch: pytest.
 @pytest.mark.slow
 def test_a_fault_without_a_target_does_not_block_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     log, loop = played(monkeypatch, rejected, brief)
-    assert loop.postponed["rejected: nobody"] == log.events.count("rejected") > 0
+    assert loop.postponed["rejected: no member is running"] == log.events.count("rejected") > 0
     assert log.events.count("brief") > 0
     assert set(loop.effective()) == {"brief"}
 

@@ -182,7 +182,8 @@ class Rest:
     def _lacking_calm(self) -> str | None:
         """Reports a peer that still waits for calls that were lost before the healing, or that is still a candidate.
 
-        While they take all slots to a member, it gets only probes, which may come less often than it has elections.
+        While lost calls fill the limit of calls to a member, that member gets only probes, and may start an election.
+
         The candidate may be the target of an abandoned transfer, which was removed while its disk held up its request
         for votes. That request still deposes the leader (dissertation §4.2.3).
         """
