@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 from importlib.metadata import version
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Any, Final
 
 import click
 import ray
@@ -58,6 +58,7 @@ class Side:
 
         self._replica = serve.run(Echo.bind(), name=config.queue_name, route_prefix=None)
         self._tasks = instantiate_adapter_from_config(config)
+        self._is_celery = isinstance(config.adapter_config, CeleryAdapterConfig)
 
     def turn(self, count: int) -> dict[str, float]:
         """Returns tasks a second, by shape."""
@@ -67,9 +68,10 @@ class Side:
         rates["enqueued by one thread"] = self._rate(count, lambda: ids.extend(self._enqueue(count)))
         rates["done from a backlog"] = self._rate(count, lambda: (self._replica.set_open.remote(True), self._wait(ids)))
         for number, task_id in enumerate(ids):
-            self._wait_for_success(task_id)
+            result = self._result(task_id)
             # Celery's first SUCCESS may lack the result (findings/ray-serve-task-succeeds-without-its-result.sh).
-            result = self._tasks.get_task_status_sync(task_id).result
+            if result is None and self._is_celery:
+                result = self._result(task_id)
             assert result == number, f"task {number} of {type(self._tasks).__name__} has the result {result!r}"
         ids.clear()
         self._replica.set_open.remote(False).result()
@@ -94,14 +96,15 @@ class Side:
     def _wait(self, ids: list[str]) -> None:
         """Tasks begin in order, so the last ones end last."""
         for task_id in reversed(ids[-CONCURRENCY:]):
-            self._wait_for_success(task_id)
+            self._result(task_id)
 
-    def _wait_for_success(self, task_id: str) -> None:
+    def _result(self, task_id: str) -> Any:
         until_s = time.monotonic() + TURN_S_MAX
         while (task := self._tasks.get_task_status_sync(task_id)).status != "SUCCESS":
             if time.monotonic() > until_s:
                 raise click.ClickException(f"a task is still {task.status} after {TURN_S_MAX:g} s")
             time.sleep(POLL_S)
+        return task.result
 
 
 @contextmanager
