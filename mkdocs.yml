@@ -131,6 +131,8 @@ nav:
           - reference/api/exceptions.md
   - Internals:
       - internals/architecture.md
+      - Design:
+          - internals/design/durable-actors.md
       - internals/invariants.md
       - internals/divergence.md
       - internals/formats.md

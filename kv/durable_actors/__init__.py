@@ -1,6 +1,7 @@
-"""Durable actors: classes whose attributes are committed with each call (docs/internals/adr/0041 and 0053).
+"""Durable actors: classes whose attributes are committed with each call.
 
-This folder runs in the user's actor, where it uses only the store's public calls.
+This folder runs in the user's actor, where it uses only the store's public calls. The design and its safety argument
+are in docs/internals/design/durable-actors.md.
 
 The files at the top are what users or stored data depend on:
 

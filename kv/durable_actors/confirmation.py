@@ -1,4 +1,4 @@
-"""`committed`: the caller's side of write-behind (docs/internals/adr/0062, rule 8).
+"""`committed`: the caller's side of write-behind.
 
 A single `flush()` call could not work: after a crash Ray would retry it in the new process, where nothing is unsaved.
 So the block asks twice. Its entry learns the id of the actor's object, and its exit asks that same object to commit.

@@ -1,4 +1,4 @@
-"""Lists the durable actors of a store, without calling an actor or downloading a state (docs/internals/adr/0066).
+"""Lists the durable actors of a store, without calling an actor or downloading a state.
 
 The *manifest* is the key that names a state's class and key prefixes. The *head* is the key that names the state's Ray
 actor, and has the time of the last commit. The *notes* are the key with that actor's warnings (layout.py).

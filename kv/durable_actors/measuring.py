@@ -1,7 +1,7 @@
 """Measures the calls, commits and loads of a durable actor, for a recorded run and for metrics.
 
 The call path fills in the measurements, and `ActorMeter` hands them to its *observers*. Without an observer nothing is
-measured. No commit and no answer depends on a measurement (docs/internals/adr/0065).
+measured. No commit and no answer depends on a measurement.
 
 A *snapshot* pickles the actor's state to find what has changed. A *checkpoint* holds such changes until their commit.
 """

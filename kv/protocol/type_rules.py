@@ -1,4 +1,4 @@
-"""The table of the types that are not pickled in their own way, and `kv.TypeRule`, with which users add rows (ADR 58).
+"""The table of the types that are not pickled in their own way, and `kv.TypeRule`, with which users add rows.
 
 For example, the row for `torch.Tensor` adds the gradient to a tensor's pickle. A row names its class as text, so that
 this file imports no library, and covers the subclasses. pickles.py asks `reducers_of` about each object.

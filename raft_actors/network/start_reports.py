@@ -1,7 +1,7 @@
 """The recent restarts and failed starts of a store's durable actors, in one key on Ray's head.
 
 A restarted process reports itself before it runs the user's code. `raft-kv doctor` and the keeper's metrics read the
-key to find crash loops. The key is not in the store, which may be full or down (docs/internals/adr/0066, rule 4).
+key to find crash loops. The key is not in the store, which may be full or down.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What write-behind adds to the path of a call (instance.py), and the actor's side of `kv.committed`.
 
-Here calls wait if too much is unsaved, a loss is noted for the next caller, and the process commits before it exits
-(docs/internals/adr/0062, rules 6 to 9). commit/write_behind.py decides which calls answer early, and commits them.
+Here calls wait if too much is unsaved, a loss is noted for the next caller, and the process commits before it exits.
+commit/write_behind.py decides which calls answer early, and commits them.
 """
 
 from __future__ import annotations

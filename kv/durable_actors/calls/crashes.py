@@ -2,7 +2,7 @@
 
 Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and retries the call, which kills the next
 process too. So a retried call is noted before its body begins, and the next process counts a death against it. At three
-deaths the call raises instead. Any other series of crashes only slows down (docs/internals/adr/0057, rules 4 and 5).
+deaths the call raises instead. Any other series of crashes only slows down, because no call can be blamed for it.
 
 With write-behind, the history also says why answered calls were lost, until a caller has been told.
 

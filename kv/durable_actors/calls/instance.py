@@ -2,7 +2,8 @@
 
 An *instance* is one durable actor in one process. If a checkpoint cannot be committed, the instance discards the user's
 object, builds a new one from the store, and runs the calls again that were not at fault. A call's *ending* is its
-result or exception. methods.py sends the calls here, and docs/internals/adr/0053 has the safety argument.
+result or exception. methods.py sends the calls here. The safety argument is in
+docs/internals/design/durable-actors.md.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """When an instance builds the user's object: at its start, and again after a failed commit.
 
 A build that fails is tried again by the next call. If the store is missing, a timer tries too, so that background work
-needs no call. An object that has left threads or child actors behind is replaced in a new process
-(docs/internals/adr/0057, rules 6 and 7). start/starting.py has the steps of one build.
+needs no call. An object that has left threads or child actors behind is replaced in a new process, because a second
+`__init__` would start new ones beside them. start/starting.py has the steps of one build.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Commits in the middle of a body: at a block of a sync `kv.resumable` method, and at each item of a stream.
 
-The call waits for such a commit without the mutex, so that a `stop()` call can reach a loop
-(docs/internals/adr/0056, rules 2 to 5).
+The call waits for such a commit without the mutex, so that a `stop()` call can reach a loop.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The body of a *stream*: a call of a generator method (docs/internals/adr/0056, rules 5 to 9).
+"""The body of a *stream*: a call of a generator method.
 
 A stream takes the path of every call (instance.py). Its body runs the generator up to the next `yield`, commits, and
 only then hands the item to the consumer, which is usually Ray (generators.py).

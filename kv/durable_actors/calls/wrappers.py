@@ -1,4 +1,4 @@
-"""How the methods of a durable class become calls (docs/internals/adr/0053, rule 5).
+"""How the methods of a durable class become calls.
 
 The object that Ray or a test creates is a *facade*. Its constructor builds an inner object of the same class, whose
 `__dict__` it shares, and methods always get the inner object as `self`. So a method that is invoked on the facade is a

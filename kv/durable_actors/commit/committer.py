@@ -1,7 +1,7 @@
 """The queue of checkpoints, and their commits, one at a time (hazards.md#commits-out-of-order).
 
 A *checkpoint* holds the changes, call records and queue items that must be committed before a call may answer.
-The safety argument is in docs/internals/adr/0041, rules 4 and 7, and 0053, rules 9 and 10.
+A commit carries a prefix of the queue, so the store always holds a state that the object has really had.
 
 The next call does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes
 leaves the queue without a commit, all later ones do too, and the committer is closed.

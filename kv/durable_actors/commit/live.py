@@ -6,7 +6,7 @@ snapshot, and hands a *checkpoint* to the committer: all changes since the last 
 author. So no commit holds a change without the record that keeps its call from running twice.
 
 If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store.
-The safety argument is in docs/internals/adr/0053, rules 6 to 10. Two subclasses let several calls share one snapshot:
+A discarded object queues no further checkpoint. Two subclasses let several calls share one snapshot:
 shared.py has the default one, and write_behind.py the one whose calls answer before their commit.
 """
 

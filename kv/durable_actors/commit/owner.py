@@ -2,7 +2,7 @@
 
 An *instance* is one process of a durable actor. When a restarted actor writes its own id to the head, every later
 commit of the old process fails its comparison. So two processes never both change the state.
-The safety argument is in docs/internals/adr/0041, rules 1, 2, 5 and 6.
+Each write also replaces the head's version, so a delayed duplicate of a commit can never apply after a later write.
 
 The calls block, and one thread at a time makes them: the one that loads, and afterwards the one that commits.
 """

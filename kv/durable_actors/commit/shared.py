@@ -1,7 +1,10 @@
 """The default kind of live object (live.py): each call waits for its commit, and overlapping calls share a snapshot.
 
 A *snapshot* pickles the actor's state to find what has changed. A call that ends while a commit is in flight may leave
-its snapshot for later. scheduling/sharing.py decides where that pays, and docs/internals/adr/0054 has the argument.
+its snapshot for later. scheduling/sharing.py decides where that pays.
+
+Sharing is safe because each such call stays an *author*, a call whose changes a snapshot may hold, until the shared
+snapshot is taken. So the call's record enters the same checkpoint as its changes, and the call waits for that commit.
 """
 
 from __future__ import annotations

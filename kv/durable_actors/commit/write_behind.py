@@ -4,7 +4,7 @@ Suppose that 200 calls end within 50 ms. Each adds its *record*, the id and resu
 A timer then takes one *snapshot*, which pickles the state to find what has changed, and commits the checkpoint.
 
 No checkpoint may hold a record without the call's changes, so `checkpoint` takes any snapshot that is still owed.
-docs/internals/adr/0062 has the whole argument.
+So a crash loses a call's record and its changes together, and no retry applies a call twice.
 """
 
 from __future__ import annotations

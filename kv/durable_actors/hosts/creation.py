@@ -1,4 +1,4 @@
-"""What `Actor.remote(...)` does for a durable class, so that Ray can restart the actor (docs/internals/adr/0057).
+"""What `Actor.remote(...)` does for a durable class, so that Ray can restart the actor.
 
 This runs in the creator's process. It supplies Ray's options for restarts and retries, keeps the constructor's
 arguments alive (kept_arguments.py), and sends raft-actors along with the class (package_files.py).

@@ -1,4 +1,4 @@
-"""Lets a process that has only Ray load a durable class (docs/internals/adr/0057, rule 2).
+"""Lets a process that has only Ray load a durable class.
 
 Ray unpickles an actor's class in the actor's process, and in every process that gets a handle. A durable class refers
 to raft-actors. So the creator stores the package's files on Ray's head, and the first step of the class's pickle

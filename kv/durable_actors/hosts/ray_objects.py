@@ -1,4 +1,4 @@
-"""What saving and loading an `ObjectRef` or an actor handle needs from Ray (docs/internals/adr/0055, rules 8 to 10)."""
+"""What saving and loading an `ObjectRef` or an actor handle needs from Ray."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs an object's code under its mutex, one *step* at a time, and knows whose step it is (docs/internals/adr/0053).
+"""Runs an object's code under its mutex, one *step* at a time, and knows whose step it is.
 
 A step is the code between two suspensions of a coroutine. An ordinary async method gives the mutex up at each
 suspension, so calls overlap as in the plain class. A *hold* keeps the mutex across suspensions, for one call and the

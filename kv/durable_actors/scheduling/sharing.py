@@ -1,4 +1,4 @@
-"""Which overlapping calls share one snapshot (docs/internals/adr/0054).
+"""Which overlapping calls share one snapshot.
 
 A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
 

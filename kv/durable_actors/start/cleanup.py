@@ -1,7 +1,4 @@
-"""Deletes the states that nothing can load again: those without a name or key whose actor or object has ended.
-
-See docs/internals/adr/0057, rules 9 and 10.
-"""
+"""Deletes the states that nothing can load again: those without a name or key whose actor or object has ended."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Gives a new object its state, after `__init__` has run (docs/internals/adr/0055, rules 1 to 5).
+"""Gives a new object its state, after `__init__` has run.
 
 At the first start, the object keeps what `__init__` has made (`keep_created`). At any other, the saved attributes
 replace those objects (`install_saved`). Both check that nothing would be left with a replaced object (holders.py).

@@ -1,4 +1,4 @@
-"""Takes ownership of a durable actor's stored state, and reads that state (docs/internals/adr/0041, rule 1).
+"""Takes ownership of a durable actor's stored state, and reads that state.
 
 The *head* is the key that names the one process which may write the state. A start "takes the head" by writing its own
 id there. The *manifest* is the key that names the state's class, version and key prefixes (layout.py).

@@ -1,6 +1,6 @@
 """Builds the object on which a durable actor's calls run: at a start, and again after a rejected commit.
 
-The steps, in `ObjectBuilder._give_state` (docs/internals/adr/0053, rule 4):
+The steps, in `ObjectBuilder._give_state`:
 
 1. Run `__init__`.
 2. If the state has another owner or version, try whether it loads, so that a broken release replaces no running actor.

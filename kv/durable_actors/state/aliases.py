@@ -1,4 +1,4 @@
-"""Finds the objects that the attributes share with the entries of tables (docs/internals/adr/0053, rule 2).
+"""Finds the objects that the attributes share with the entries of tables.
 
 Each entry is pickled alone, so a restart would turn a shared object into two. There are two cases:
 

@@ -1,4 +1,4 @@
-"""Loads the events, locks and queues of threads into the objects that `__init__` has made (ADR 55, rule 4).
+"""Loads the events, locks and queues of threads into the objects that `__init__` has made.
 
 `__init__` starts a thread that waits in `self.jobs.get()`. If the load replaced the queue, the thread would wait for
 ever. So such an object, if it is directly in an attribute, is pickled as `load_in_place("jobs", copy)`. A restart

@@ -1,4 +1,4 @@
-"""Warns, before any crash, of a value that would come back changed (ADR 58).
+"""Warns, before any crash, of a value that would come back changed.
 
 A library's `__getstate__` may leave out a part of its object, and no error says so. So at commits 1, 2, 4, 8 and so on,
 `LossCheck` pickles and loads the values once more, and differences.py compares each copy with the live value.

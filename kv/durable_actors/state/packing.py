@@ -1,4 +1,4 @@
-"""Takes the small buffers out of a pickle's frames, and puts them back (ADR 63).
+"""Takes the small buffers out of a pickle's frames, and puts them back.
 
 For example, the pickle of a deque of 1,000 arrays of 10 kB is divided into three parts:
 

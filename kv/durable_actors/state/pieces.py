@@ -1,4 +1,4 @@
-"""A pickle as a list of *pieces*, so that a large array is neither joined to the rest nor copied whole (ADR 63).
+"""A pickle as a list of *pieces*, so that a large array is neither joined to the rest nor copied whole.
 
 A pickler writes its opcodes in *frames* of about 64 KiB, and writes each larger buffer on its own. For example, an
 array of 100 MB becomes a frame, 1,526 pieces of the array's memory, and another frame. After a change of one cell,

@@ -1,4 +1,4 @@
-"""Follows the `ObjectRef`s in a state, so that no snapshot waits for a task (docs/internals/adr/0055, rules 8 and 9).
+"""Follows the `ObjectRef`s in a state, so that no snapshot waits for a task.
 
 After `self.open.append(work.remote())`, the reference is *pending*, and is pickled as lost. Once `poll` has found the
 reference ready, it is pickled as its value or error.

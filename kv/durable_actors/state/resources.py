@@ -1,4 +1,4 @@
-"""*Resources*: threads, tasks, executors, child actors and the like, which end with the process (ADR 55, rules 5 to 7).
+"""*Resources*: threads, tasks, executors, child actors and the like, which end with the process.
 
     self.pool = ThreadPoolExecutor()  # in `__init__`: not saved, because a restart's `__init__` makes it again
     self.jobs["a"].thread = Thread()  # anywhere else, a thread or task is saved as ended (ended.py)

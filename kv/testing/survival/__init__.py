@@ -1,4 +1,8 @@
-"""`assert_survives_crashes`: runs a user's scenario on a durable actor, with one crash in each run (ADR 59).
+"""`assert_survives_crashes`: runs a user's scenario on a durable actor, with one crash in each run.
+
+Each run is a Ray job with a driver process and a namespace of its own. So the scenario's globals and actor names are
+fresh, and a scenario that hangs can be killed. In such a job every store name means the test's store, so a scenario
+that connects to "prod" never reaches the real one.
 
 - assertion.py: the public function. failure.py: its error.
 - verdict.py: which runs are made, and what their results mean.

@@ -1,4 +1,4 @@
-"""Tests that members and durable actors can run on a node where only Ray is installed (ADR 52 and 57)."""
+"""Tests that members and durable actors can run on a node where only Ray is installed."""
 
 from __future__ import annotations
 

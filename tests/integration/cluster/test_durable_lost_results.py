@@ -1,4 +1,4 @@
-"""Tests that a durable actor's call takes effect once, although Ray runs it again to rebuild a lost result (ADR 57)."""
+"""Tests that a durable actor's call takes effect once, although Ray runs it again to rebuild a lost result."""
 
 from __future__ import annotations
 

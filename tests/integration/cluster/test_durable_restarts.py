@@ -1,4 +1,4 @@
-"""Tests that a durable actor survives SIGKILL without any option of Ray, and what it does if crashes repeat (ADR 57).
+"""Tests that a durable actor survives SIGKILL without any option of Ray, and what it does if crashes repeat.
 
 The classes are local, so that Ray pickles them by value, like those of a user's script.
 """
@@ -251,7 +251,7 @@ def test_rays_subclass_is_an_ordinary_object_in_a_driver_and_in_another_actor(st
     eventually(lambda: not kv.list_durable(store, ".unnamed/object-"))
 
 
-# -- write-behind (ADR 62) --------------------------------------------------------------------------------------------
+# -- write-behind -----------------------------------------------------------------------------------------------------
 
 SLOW = pytest.mark.slow_cluster
 

@@ -1,4 +1,4 @@
-"""A commit writes the buffers that have changed, and few keys for many small entries (docs/internals/adr/0063).
+"""A commit writes the buffers that have changed, and few keys for many small entries.
 
 The tests run without Ray. Each call of `box()` plays a restart.
 """

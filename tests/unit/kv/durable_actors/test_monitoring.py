@@ -1,4 +1,4 @@
-"""What an operator sees of durable actors: the listing, the notes, crash loops and metrics (ADR 66), without Ray.
+"""What an operator sees of durable actors: the listing, the notes, crash loops and metrics, without Ray.
 
 A second object of a class plays a restart, or a new actor after `rig.actor` has changed (tests/support/kv/durable.py).
 """

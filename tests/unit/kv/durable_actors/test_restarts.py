@@ -1,4 +1,4 @@
-"""Crash loops, planned restarts, and the deletion of states that nothing can load again (ADR 57), without Ray.
+"""Crash loops, planned restarts, and the deletion of states that nothing can load again, without Ray.
 
 A second object of a class plays a restart, and `Exited` plays the death of the process (tests/support/kv/durable.py).
 """

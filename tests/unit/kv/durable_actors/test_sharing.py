@@ -1,4 +1,4 @@
-"""Calls of a durable actor that end during a commit share one snapshot, and still take effect once each (ADR 54).
+"""Calls of a durable actor that end during a commit share one snapshot, and still take effect once each.
 
 The tests run without Ray, and a second object of a class plays a restart. `call(id, method)` and `begin(id, method)`
 make a call under a Ray task id. A fault in `rig.writes` strikes the next commit (tests/support/kv/durable.py).
