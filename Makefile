@@ -243,5 +243,6 @@ build/docs/.installed: pyproject.toml constraints.txt | $(STAMP)
 	$(PIP) --python build/docs/bin/python install --no-compile --constraint constraints.txt --requirement build/docs/requirements.txt
 	touch $@
 
-release-data: $(STAMP) ## Write this release's archive, backup and crashed data directory, which later releases must read.
+release-data: $(STAMP) ## Write this release's archive, backup, crashed data directory and pickles, which later releases must read.
 	$(BIN)/python -m tests.support.releases
+	$(BIN)/python -m tests.support.releases.pickles
