@@ -1,14 +1,12 @@
 """Reads the input files of `raft-kv load`, and produces the lines of `raft-kv dump`.
 
-The formats are CSV, JSON lines, plain text, and the *dump*: a whole store as JSON lines. load.py iterates over an
-`InputFile` and writes its items to the store.
+The formats are CSV, JSON lines, and the *dump*: a whole store as JSON lines. load.py iterates over an `InputFile`
+and writes its items to the store.
 
-The format and the caller's options determine how a file is read; nothing is guessed. CSV has no signature, so its first
-lines are inspected before any is used. A header decides the columns and the delimiter. Without a header each line is a
-key and a value, separated by a comma. If another delimiter fits all these lines too, or the first line looks like a
-header, the caller has to choose. The caller also has to choose for blanks around a field, which are data in some files
-and padding in others. Input that is loaded literally but may be a mistake, such as quotes in a text file, is reported
-in `InputFile.warnings`.
+The format and the caller's options determine how a file is read. Where a CSV file can be read in two ways, the caller
+has to choose: `price;1,5` needs a delimiter, a first line `id,name` may be a header or data, and the blank in `a, 1`
+may be data or padding. Input that is loaded literally but may be a mistake, such as a repeated header, is reported in
+`InputFile.warnings`.
 
 A dump's first line identifies it, and its last line shows that it is complete. docs/internals/formats.md describes the
 format. It depends on no other format, so a dump can carry data to a version in which the other formats have changed.
@@ -19,8 +17,7 @@ from __future__ import annotations
 import csv
 import json
 import re
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import PurePath
@@ -37,27 +34,21 @@ from raft_actors.kv.protocol.queues import TRIES_MAX, ItemDetails
 from raft_actors.kv.protocol.requests import key_ttl_ms
 from raft_actors.kv.protocol.values import opened
 
-INPUT_FORMATS: Final = ("csv", "jsonl", "text")
-SUFFIXES: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".txt": "text"}
+INPUT_FORMATS: Final = ("csv", "jsonl")
+SUFFIXES: Final = {".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
 
 LINE_BYTES_MAX: Final = 8 * BATCH_BYTES_LARGEST
 """Fits the longest line of the largest store: JSON needs up to 7 bytes per byte of a value (`false, `)."""
-DELIMITERS: Final = (",", ";", "\t", "|")
-"""Delimiters that are detected automatically in a CSV file with a header."""
+OTHER_DELIMITERS: Final = (";", "\t", "|")
+"""A CSV file with one of these in its first line is not read with the default delimiter, the comma."""
 COLUMNS: Final = ("key", "value")
 USUAL_NAMES: Final = frozenset({"code", "id", "k", "key", "name", "v", "val", "value"})
 """A first line made of two of these is ambiguous: probably a header, but possibly a key and its value."""
-FIRST_LINES: Final = 20
-FIRST_BYTES_MAX: Final = 1024 * 1024
-"""Limits of the lookahead at the start of a file, in lines and in bytes."""
 BLANK: Final = " \t\r\n"
 """White space, spelled out because Python's `strip` and `split` also match no-break spaces and more."""
 BLANKS: Final = ("keep", "strip")
 """What may be done with blanks and tabs around a CSV field that is not quoted."""
-TEXT_LINE: Final = re.compile(r"[ \t]*([^ \t]+)[ \t]+([^ \t].*)", re.DOTALL)
-QUOTES: Final = ('"', "'")
 SINGLE_QUOTED: Final = re.compile(r"\s*'.*'\s*")
-LONE_RETURN: Final = "the line has a carriage return outside of quotes: save the file with \\n or \\r\\n line endings"
 
 Pairs: TypeAlias = Iterator[tuple[str, object]]
 
@@ -83,12 +74,12 @@ class InputItem:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FileLayout:
-    """The caller's description of a file. All but the first field are for CSV, and `values_are_json` for text, too."""
+    """The caller's description of a file. All but the first field are for CSV."""
 
     input_format: str | None
     """None if unknown; then only a dump is accepted. A dump identifies itself and overrides this field."""
     delimiter: str | None = None
-    """None: the header's delimiter, or a comma if there is no header."""
+    """None: a comma, and a file with one of `OTHER_DELIMITERS` in its first line is rejected."""
     columns: tuple[str, str] | None = None
     """Names of the columns of keys and values in the first line. None: `key` and `value`, if they are there."""
     first_is_data: bool = False
@@ -110,20 +101,21 @@ class InputFile:
     """The keys and values of one file, read lazily."""
 
     def __init__(self, source: BinaryIO, layout: FileLayout, file_name: str) -> None:
-        """Inspects the first lines. Raises `FormatUnknown`, and `BadLine` if they are ambiguous."""
+        """Inspects the first line. Raises `FormatUnknown`, and `BadLine` if that line is ambiguous."""
         self._lines = _Lines(source)
         self._file_name = file_name
-        input_format = "dump" if next(iter(self._lines.ahead()), "").startswith(f'{{"{MARK}"') else layout.input_format
+        input_format = "dump" if self._lines.peek().startswith(f'{{"{MARK}"') else layout.input_format
         if input_format is None:
             raise FormatUnknown(
-                f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv, jsonl or text."
+                f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv or jsonl. For "
+                "a key, a space and a value on each line, give --input-format csv --delimiter ' '."
             )
         self._is_csv = input_format == "csv"
-        self._values_are_json = layout.values_are_json and input_format in ("csv", "text")
+        self._values_are_json = layout.values_are_json and self._is_csv
         with self._blaming(1):
             understood, self._pairs = _READERS[input_format](self._lines, layout)
         self.understood = understood
-        """A short description of how the first lines were interpreted."""
+        """A short description of how the first line was interpreted."""
         self.count = 0
         """Key-value pairs read so far, including repeated keys."""
         self.keys: set[str] = set()
@@ -182,7 +174,7 @@ def _why(failure: Exception) -> str:
         case RecursionError():
             return "the JSON value is nested too deeply: flatten it, or store it as a string"
         case csv.Error() if "new-line character" in str(failure):
-            return LONE_RETURN
+            return "the line has a carriage return outside of quotes: save the file with \\n or \\r\\n line endings"
         case _:
             return str(failure)
 
@@ -193,7 +185,7 @@ class _Lines:
 
     def __init__(self, source: BinaryIO) -> None:
         self._source = source
-        self._ahead: deque[bytes] = deque()
+        self._peeked = b""
         self.number = 0
         self.read_bytes = 0
         self.warnings: dict[str, tuple[int, int]] = {}
@@ -208,7 +200,7 @@ class _Lines:
         return self
 
     def __next__(self) -> str:
-        data = self._ahead.popleft() if self._ahead else self._read()
+        data, self._peeked = self._peeked or self._read(), b""
         if not data:
             raise StopIteration
         self.number += 1
@@ -229,13 +221,10 @@ class _Lines:
             )
         return text
 
-    def ahead(self) -> list[str]:
-        """Returns the first lines without consuming them. A bad line raises only when it is consumed."""
-        while (
-            len(self._ahead) < FIRST_LINES and sum(map(len, self._ahead)) < FIRST_BYTES_MAX and (data := self._read())
-        ):
-            self._ahead.append(data)
-        return [data.decode("utf-8-sig", errors="replace") for data in self._ahead]
+    def peek(self) -> str:
+        """Returns the next line without consuming it, or "" at the end. A bad line raises only when it is consumed."""
+        self._peeked = self._peeked or self._read()
+        return self._peeked.decode("utf-8-sig", errors="replace")
 
     def _read(self) -> bytes:
         return self._source.readline(LINE_BYTES_MAX + 1)
@@ -246,12 +235,10 @@ class _Lines:
 
 def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     csv.field_size_limit(LINE_BYTES_MAX)  # the default, 128 KiB, is less than a store's largest value
-    first = [line for line in lines.ahead() if line.strip("\r\n")]
-    delimiter, names = _header(first[0], layout) if first and not layout.first_is_data else (layout.delimiter, None)
-    if names is None and delimiter is None:
-        delimiter = ","
-        _require_sure(first, delimiter)
-    assert delimiter is not None
+    while (first := lines.peek()) in ("\n", "\r\n"):
+        next(lines)
+    delimiter = layout.delimiter or _default_delimiter(first)
+    names = _header(first, delimiter, layout.columns) if first and not layout.first_is_data else None
     records = _records(lines, delimiter, layout.blanks)
     description = f"CSV, separated by {_shown(delimiter)}"
     if names is None:
@@ -260,7 +247,7 @@ def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     if others := [name for name in names if name not in (key, value)]:
         description += f", without the column{'s' if len(others) > 1 else ''} {', '.join(map(repr, others))}"
     header = next(records)
-    if len(header) != len(names):  # `_fields` skips blanks before a quote, and the reader of the records does not
+    if len(header) != len(names):  # `_header` skips blanks before a quote, and the reader of the records does not
         raise ValueError("a quoted column name has a space before it: pass --blanks strip")
     pairs = _csv_pairs(lines, records, header, (names.index(key), names.index(value)), layout.blanks)
     return f"{description}; the first line names the columns", pairs
@@ -295,46 +282,37 @@ def _records(lines: _Lines, delimiter: str, blanks: str | None) -> Iterator[list
             yield fields
 
 
-def _header(line: str, layout: FileLayout) -> tuple[str | None, list[str] | None]:
-    """Returns the delimiter and the names of the columns, if this first line names them.
+def _default_delimiter(first_line: str) -> str:
+    """Returns the comma. Raises ValueError for a line such as `price;1,5`, which a comma may split wrongly."""
+    if others := [_shown(other) for other in OTHER_DELIMITERS if other in first_line]:
+        choices = ", or ".join(f"--delimiter {shown}" for shown in (*others, _shown(",")))
+        raise ValueError(f"cannot tell which character separates the fields: pass {choices}")
+    return ","
+
+
+def _header(first_line: str, delimiter: str, columns: tuple[str, str] | None) -> list[str] | None:
+    """Returns the names of the columns, or None if the first line is data.
 
     Raises ValueError if the line lacks the requested columns, or looks like a header with other names.
     """
-    for delimiter in [layout.delimiter] if layout.delimiter else DELIMITERS:
-        names = _fields([line], delimiter)[0]
-        if layout.columns is None:
-            names = [name.strip(BLANK).lower() for name in names]
-        if all(names.count(name) == 1 for name in layout.columns or COLUMNS):
-            return delimiter, names
-        if layout.columns is None and len(names) == 2 and USUAL_NAMES.issuperset(names):
-            raise ValueError(
-                f"cannot tell whether the first line is a header or data: pass --columns {' '.join(names)}, or "
-                "--no-header"
-            )
-    if layout.columns:
+    try:
+        names = next(csv.reader([first_line], delimiter=delimiter, skipinitialspace=True))
+    except csv.Error:  # reading the line as data gives the more exact error
+        names = []
+    if columns is None:
+        names = [name.strip(BLANK).lower() for name in names]
+    if all(names.count(name) == 1 for name in columns or COLUMNS):
+        return names
+    if columns:
         raise ValueError(
             "the header (the first line) must contain each name given in --columns exactly once: check the names and "
             "--delimiter"
         )
-    return layout.delimiter, None
-
-
-def _require_sure(first: Sequence[str], delimiter: str) -> None:
-    """Raises ValueError if another delimiter also splits each of these lines into a key and a value."""
-    for other in DELIMITERS:
-        if first and other != delimiter and all(len(fields) == 2 for fields in _fields(first, other)):
-            raise ValueError(
-                f"cannot tell whether the fields are separated by {_shown(other)} or by {_shown(delimiter)}: pass "
-                f"--delimiter {_shown(other)}, or --delimiter {_shown(delimiter)}"
-            )
-
-
-def _fields(lines: Sequence[str], delimiter: str) -> list[list[str]]:
-    """Splits lines by a delimiter that may be the wrong one. Returns one empty record if they do not parse."""
-    try:
-        return list(csv.reader(lines, delimiter=delimiter, skipinitialspace=True))
-    except csv.Error:
-        return [[]]
+    if len(names) == 2 and USUAL_NAMES.issuperset(names):
+        raise ValueError(
+            f"cannot tell whether the first line is a header or data: pass --columns {' '.join(names)}, or --no-header"
+        )
+    return None
 
 
 def _shown(delimiter: str) -> str:
@@ -352,10 +330,12 @@ def _csv_pairs(
     count = len(COLUMNS if header is None else header)
     for fields in records:
         if len(fields) != count:
-            raise ValueError(
-                f"expected {count} fields and found {len(fields)}; put double quotes around a field that contains the "
-                "delimiter"
+            advice = (
+                "put double quotes around a field that contains the delimiter"
+                if len(fields) > count
+                else "complete the line, or pass --delimiter with the character that separates the fields"
             )
+            raise ValueError(f"expected {count} fields and found {len(fields)}: {advice}")
         if fields == header:
             lines.warn("a repeated header is loaded as a key and its value")
         key, value = (fields[column] for column in columns)
@@ -379,7 +359,7 @@ def _text_of(field: _Field, blanks: str | None) -> str:
     return stripped
 
 
-# -- JSON lines, dumps, text -----------------------------------------------------------------------------------------
+# -- JSON lines and dumps --------------------------------------------------------------------------------------------
 
 
 def _read_jsonl(lines: _Lines, _: FileLayout) -> tuple[str, Pairs]:
@@ -450,31 +430,10 @@ def _dump_pairs(lines: _Lines) -> Pairs:
     raise ValueError("the dump is truncated (its last line is missing): copy the file again, or create a new dump")
 
 
-def _text_pairs(lines: _Lines, layout: FileLayout) -> Pairs:
-    for line in lines:
-        if line.strip(BLANK):
-            found = TEXT_LINE.fullmatch(line.removesuffix("\n").removesuffix("\r"))
-            if found is None:
-                raise ValueError("expected a key, white space and a value")
-            key, value = found.groups()
-            if "\r" in found[0]:
-                raise ValueError(LONE_RETURN)
-            if key.startswith("#"):
-                lines.warn("the text format has no comments: a word that begins with # is loaded as a key")
-            if key.startswith(QUOTES):
-                lines.warn("a key keeps its quote, and ends at the first blank: use CSV for keys with blanks")
-            if value.startswith(QUOTES) and not layout.values_are_json:
-                lines.warn("a value keeps its quotes: --json reads a value in double quotes as a string")
-            if value != value.rstrip(BLANK) and not layout.values_are_json:
-                lines.warn("a value keeps the blanks at its end")
-            yield key, value
-
-
 _READERS: Final[dict[str, Callable[[_Lines, FileLayout], tuple[str, Pairs]]]] = {
     "csv": _read_csv,
     "dump": _read_dump,
     "jsonl": _read_jsonl,
-    "text": lambda lines, layout: ("text, a key and its value on each line", _text_pairs(lines, layout)),
 }
 
 

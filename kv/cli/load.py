@@ -252,15 +252,15 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
 @click.option(
     "--input-format",
     type=click.Choice(INPUT_FORMATS),
-    help="Format of FILE. A dump is recognized without this option. [default: from FILE's suffix: .csv, .jsonl, "
-    ".ndjson or .txt]",
+    help="Format of FILE. A dump is recognized without this option. [default: from FILE's suffix: .csv, .jsonl "
+    "or .ndjson]",
 )
 @click.option(
     "--delimiter",
     callback=_delimiter,
     metavar="CHARACTER",
-    help="The character that separates the fields of a CSV file, or `tab`. [default: detected from the header, or "
-    "else a comma]",
+    help="The character that separates the fields of a CSV file, or `tab`. [default: a comma; stop with an error if "
+    "the first line has a semicolon, a tab or a vertical bar]",
 )
 @click.option(
     "--columns",
@@ -281,7 +281,7 @@ def _delimiter(_: click.Context, parameter: click.Parameter, value: str | None) 
     "--json",
     "is_json",
     is_flag=True,
-    help="Parse the values in a CSV or text file as JSON, instead of storing them as strings.",
+    help="Parse the values in a CSV file as JSON, instead of storing them as strings.",
 )
 @click.option(
     "--dry-run",
@@ -311,7 +311,6 @@ def load(
       csv    a header with the columns "key" and "value", or no header and
              two fields on each line
       jsonl  {"key": ..., "value": ...} on each line
-      text   a key, spaces or tabs, and the value on each line
       dump   the output of `raft-kv dump`, which may include queue items
 
     \b

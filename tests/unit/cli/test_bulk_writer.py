@@ -86,7 +86,7 @@ def items(*keys: str, size_bytes: int = 10) -> Iterator[InputItem]:
 
 
 def read(data: bytes, file_name: str) -> InputFile:
-    return InputFile(io.BytesIO(data), FileLayout(input_format="text"), file_name)
+    return InputFile(io.BytesIO(data), FileLayout(input_format="csv"), file_name)
 
 
 def load(store: Any, source: Iterable[InputItem]) -> int:
@@ -176,13 +176,13 @@ class TestWriting:
 
     def test_a_bad_line_ends_the_load_after_all_lines_before_it_were_written(self) -> None:
         store = FakeStore()
-        source = read(b"a 1\nb 2\nbad\nc 3\n", "words.txt")
-        with pytest.raises(LoadStopped, match=r"^words\.txt:3: expected .*\(written: 2, unknown: 0, not written: 0\)"):
+        source = read(b"a,1\nb,2\nbad\nc,3\n", "words.csv")
+        with pytest.raises(LoadStopped, match=r"^words\.csv:3: expected .*\(written: 2, unknown: 0, not written: 0\)"):
             load(store, source)
         assert store.values == {"a": "1", "b": "2"}
 
     def test_a_bad_line_does_not_hide_that_a_put_before_it_failed(self) -> None:
-        source = read(b"a 1\nbad\n", "in")
+        source = read(b"a,1\nbad\n", "in")
         with pytest.raises(LoadStopped, match=r"^in:2: expected .*; in:1: no leader \("):
             load(FakeStore(lambda _: NoQuorum("no leader")), source)
 

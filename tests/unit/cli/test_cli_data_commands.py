@@ -6,9 +6,11 @@ Click's `CliRunner` runs them against a fake client on a real state machine.
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -192,20 +194,42 @@ class TestScan:
 
 class TestLoad:
     def test_load_reports_duplicate_keys(self, store: Client) -> None:
-        result = run_ok("load", "-", "--input-format", "text", "--format", "json", stdin="a 1\na 2\nb 3\n")
+        result = run_ok("load", "-", "--input-format", "csv", "--format", "json", stdin="a,1\na,2\nb,3\n")
         assert json.loads(result.stdout) == {"file": "-", "written": 2}
         assert "3 values for 2 keys. The last value of each key wins." in result.stderr
         assert store.get("a") == "2"
 
     def test_a_dry_run_shows_what_is_understood_and_writes_nothing(self, store: Client) -> None:
         words = ["load", "-", "--input-format", "csv", "--dry-run", "--format", "json"]
-        result = run_ok(*words, stdin="value;key\n1,5;price\n" + "".join(f"{n};{n}\n" for n in range(20)))
+        result = run_ok(*words, stdin='value,key\n"1,5",price\n' + "".join(f"{n},{n}\n" for n in range(20)))
         assert json.loads(result.stdout)[0] == {"key": "price", "value": "1,5"}
-        assert result.stderr == "stdin: CSV, separated by ';'; the first line names the columns\n" + (
+        assert result.stderr == "stdin: CSV, separated by ','; the first line names the columns\n" + (
             "Only the first 10 are shown.\nKeys: 21. This was a dry run, so nothing was written.\n"
         )
         assert run(*words, stdin="a,1\nb\n").exit_code == 1
         assert not len(store.machine)
+
+    @pytest.mark.parametrize(
+        ("file_name", "text", "advice"),
+        [
+            ("in.csv", "price;1,5\n", "--delimiter ';'"),
+            ("in.csv", "key;value\nprice;1,5\n", "--delimiter ';'"),
+            ("in.csv", "Value\tKey\n1,5\tprice\n", "--delimiter tab"),
+            ("in.csv", "price|1,5\n", "--delimiter '|'"),
+            ("in.csv", 'key,value,a|b\nprice,"1,5",\n', "--delimiter ','"),
+            ("in.txt", "price 1,5\n", "--input-format csv --delimiter ' '"),
+        ],
+    )
+    def test_a_file_with_an_unclear_delimiter_loads_after_following_the_advice(
+        self, store: Client, tmp_path: Path, file_name: str, text: str, advice: str
+    ) -> None:
+        (file := tmp_path / file_name).write_text(text)
+        rejected = run("load", str(file))
+        assert rejected.exit_code != 0
+        assert advice in rejected.stderr
+        assert not len(store.machine)
+        run_ok("load", str(file), *shlex.split(advice))
+        assert store.scan() == {"price": "1,5"}
 
     def test_blanks_around_a_field_need_a_choice(self, store: Client) -> None:
         words, line = ["load", "-", "--input-format", "csv"], 'k1, "hello"\n'
@@ -217,14 +241,14 @@ class TestLoad:
 
     @pytest.mark.parametrize("end", ["", "bad\n"])
     def test_warnings_are_printed_even_if_the_load_fails_later(self, store: Client, end: str) -> None:
-        result = run("load", "-", "--input-format", "text", stdin=f'a "x"\n{end}')
-        assert "stdin:1: a value keeps its quotes" in result.stderr
-        assert store.get("a") == '"x"'
+        result = run("load", "-", "--input-format", "csv", stdin=f"a,'x'\n{end}")
+        assert "stdin:1: single quotes are loaded as data" in result.stderr
+        assert store.get("a") == "'x'"
 
     def test_invalid_layout_options_are_rejected(self, store: Client) -> None:
         for words in (["--delimiter", ";;"], ["--delimiter", '"'], ["--columns", "a", "b", "--no-header"]):
             assert run("load", "-", "--input-format", "csv", *words, stdin="a,1\n").exit_code == 2
-        assert run("load", "-", "--input-format", "text", "--delimiter", ";", stdin="a;1\n").exit_code == 2
+        assert run("load", "-", "--input-format", "jsonl", "--delimiter", ";", stdin="a;1\n").exit_code == 2
         run_ok("load", "-", "--input-format", "csv", "--delimiter", "tab", stdin="a\t1,5\n")
         assert store.get("a") == "1,5"
 

@@ -1,4 +1,4 @@
-"""`InputFile` parses the input of `raft-kv load` (CSV, text, JSON lines).
+"""`InputFile` parses the input of `raft-kv load` (CSV and JSON lines).
 
 Ambiguous input is rejected instead of guessed, and each error names its line.
 """
@@ -35,9 +35,6 @@ class TestFormats:
             ("csv", "a\u00a0,\u00a01\n", [("a\u00a0", "\u00a01")]),
             ("jsonl", '{"key": "a", "value": [1, null]}\n\n{"value": "x", "key": "b"}', [("a", [1, None]), ("b", "x")]),
             ("jsonl", '{"key": "a", "version": 7, "value": {"kv:tuple": []}}\r\n', [("a", ())]),
-            ("text", "a 1\n\n  b\ttwo words \r\n", [("a", "1"), ("b", "two words ")]),
-            ("text", "New\u00a0York 8\nNew\u00a0Jersey 9\n", [("New\u00a0York", "8"), ("New\u00a0Jersey", "9")]),
-            ("text", "", []),
         ],
     )
     def test_a_valid_file_gives_its_keys_and_values(
@@ -45,9 +42,8 @@ class TestFormats:
     ) -> None:
         assert pairs(text, input_format) == expected
 
-    def test_values_in_csv_and_text_can_be_json(self) -> None:
+    def test_values_in_csv_can_be_json(self) -> None:
         assert pairs('a,"[1,2]"\n', "csv", values_are_json=True) == [("a", [1, 2])]
-        assert pairs("a 7\n", "text", values_are_json=True) == [("a", 7)]
         assert pairs('{"key": "a", "value": "7"}', "jsonl", values_are_json=True) == [("a", "7")]
 
     def test_a_csv_value_may_be_as_large_as_a_store_takes(self) -> None:
@@ -57,7 +53,9 @@ class TestFormats:
         ("input_format", "text", "line", "why"),
         [
             ("csv", "a,1\nb\n", 2, "found 1"),
-            ("csv", "a,1\nb,2,3\n", 2, "found 3"),
+            ("csv", "a,1\nb,2,3\n", 2, "found 3: put double quotes"),
+            ("csv", "\n\r\na:1\n", 3, "found 1: .* pass --delimiter"),
+            ("csv", "a,1\rb,2\r", 1, "outside of quotes"),
             ("csv", "key,note,value\na,,1\nb,2\n", 3, "expected 3 fields and found 2"),
             ("csv", 'a,1\nb,"begun on line 2\nand never ended\n', 2, "unexpected end of data"),
             ("csv", "a,1\nb,2\rc,3\r", 2, "outside of quotes"),
@@ -68,10 +66,7 @@ class TestFormats:
             ("jsonl", "\n\n{", 3, "not JSON"),
             ("jsonl", "[" * 100_000, 1, "nested too deeply"),
             ("jsonl", '{"key": "a", "value": [0.0, -0e5]}\n{"key": "a", "value": 1e-400}', 2, "too small for a float"),
-            ("text", "a 1\rb 2\r", 1, "a carriage return"),
-            ("text", "a 1\nalone\n", 2, "a key, white space and a value"),
-            ("text", "a 1\nalone \t\n", 2, "a key, white space and a value"),
-            ("text", b"a 1\nb \xff\n", 2, "not UTF-8"),
+            ("csv", b"a,1\nb,\xff\n", 2, "not UTF-8"),
             ("csv", "ä,1\n".encode("latin-1"), 1, "not UTF-8"),
             ("csv", "a,1\n".encode("utf-16"), 1, "not UTF-8"),
             ("csv", "a,1\n".encode("utf-16-le"), 1, "probably UTF-16"),
@@ -92,14 +87,14 @@ class TestFormats:
                 return b"x" * size
 
         with pytest.raises(BadLine, match="more than"):
-            next(iter(InputFile(Endless(), FileLayout(input_format="text"), "in")))  # type: ignore[arg-type]
+            next(iter(InputFile(Endless(), FileLayout(input_format="csv"), "in")))  # type: ignore[arg-type]
 
     def test_an_unknown_format_is_not_guessed(self) -> None:
         with pytest.raises(FormatUnknown, match="Give --input-format"):
             read("a,1\n", None)
 
     def test_each_key_is_counted_once(self) -> None:
-        reading = read("a 1\nb 2\na 3\n", "text")
+        reading = read("a,1\nb,2\na,3\n", "csv")
         assert [item.place for item in reading] == ["in:1", "in:2", "in:3"]
         assert (reading.count, reading.keys) == (3, {"a", "b"})
 
@@ -117,9 +112,9 @@ class TestBlanksAroundACsvField:
     )
     def test_the_caller_has_to_choose(self, text: str, stripped: tuple[str, str], kept: tuple[str, str]) -> None:
         with pytest.raises(BadLine, match="pass --blanks strip, or --blanks keep"):
-            pairs(text, "csv")
-        assert pairs(text, "csv", blanks="strip") == [stripped]
-        assert pairs(text, "csv", blanks="keep") == [kept]
+            pairs(text, "csv", delimiter=",")
+        assert pairs(text, "csv", delimiter=",", blanks="strip") == [stripped]
+        assert pairs(text, "csv", delimiter=",", blanks="keep") == [kept]
 
     def test_blanks_within_quotes_or_in_other_columns_need_no_choice(self) -> None:
         assert pairs('note,key,value\n x ," a""","\tb "\n', "csv") == [(' a"', "\tb ")]
@@ -138,10 +133,6 @@ class TestWarnings:
             ("csv", "key,value\na,1\nkey,value\n", "in:3: a repeated header"),
             ("csv", "a,1\n\ufeffb,2\n", "in:2: a byte order mark"),
             ("csv", "a,'x'\n'b',y\nc,'z'\n", "in:1 and 2 more: single quotes"),
-            ("text", 'a 1\nb "x"\n', "in:2: a value keeps its quotes"),
-            ("text", '"New York" 8\n', "in:1: a key keeps its quote"),
-            ("text", "# the prices\n", "in:1: the text format has no comments"),
-            ("text", "a 1 \n", "in:1: a value keeps the blanks"),
             ("jsonl", '{"key": "a", "version": 7, "value": 1}', "in:1: the version is not loaded"),
         ],
     )
@@ -150,10 +141,6 @@ class TestWarnings:
         list(reading)
         (only,) = reading.warnings
         assert only.startswith(warning)
-
-    def test_json_values_in_text_get_no_warning(self) -> None:
-        reading = read('a "x" \n', "text", values_are_json=True)
-        assert ([item.value for item in reading], reading.warnings) == (["x"], [])
 
     def test_columns_that_are_left_out_are_named(self) -> None:
         assert "without the columns 'id', 'note'" in read("id,key,note,value\n", "csv").understood
@@ -166,8 +153,6 @@ class TestCsvHeaderAndDelimiter:
         ("text", "expected"),
         [
             ("value,key\n1,a\n", ("a", "1")),
-            ("key;value\nprice;1,5\n", ("price", "1,5")),
-            ("Value\tKey\n1,5\tprice\n", ("price", "1,5")),
             ("id,key,note,value\n7,a,x,1\n", ("a", "1")),
             ('"key","value"\na;b,1\n', ("a;b", "1")),
         ],
@@ -178,12 +163,12 @@ class TestCsvHeaderAndDelimiter:
         assert [(item.key, item.value) for item in reading] == [expected]
 
     def test_the_caller_may_name_the_columns(self) -> None:
-        assert pairs("name;id\nAnn;17\n", "csv", columns=("id", "name")) == [("17", "Ann")]
+        assert pairs("name,id\nAnn,17\n", "csv", columns=("id", "name")) == [("17", "Ann")]
         for text in ("ID,name\n17,Ann\n", "id,name,id\n", "17,Ann\n"):
             with pytest.raises(BadLine, match="must contain each name given in --columns"):
                 read(text, "csv", columns=("id", "name"))
 
-    @pytest.mark.parametrize("text", ["id,name\n17,Ann\n", "Name;Value\na;1\n"])
+    @pytest.mark.parametrize("text", ["id,name\n17,Ann\n", "Name,Value\na,1\n"])
     def test_a_first_line_that_may_be_a_header_needs_a_choice(self, text: str) -> None:
         with pytest.raises(BadLine, match=r"^in:1: .*pass --columns \w+ \w+, or --no-header"):
             read(text, "csv")
@@ -192,16 +177,16 @@ class TestCsvHeaderAndDelimiter:
         for text, first in (("id,name\na,1\n", ("id", "name")), ("key,value\na,1\n", ("key", "value"))):
             assert pairs(text, "csv", first_is_data=True) == [first, ("a", "1")]
 
-    @pytest.mark.parametrize("text", ["price;1,5\n", "price;1,5\nsize;2,5\n", "a;1\nb;2\n", "a|b,1\n", "a,b\t1\n"])
-    def test_an_ambiguous_delimiter_is_rejected(self, text: str) -> None:
+    @pytest.mark.parametrize("said", [{}, {"first_is_data": True}, {"columns": ("key", "value")}])
+    @pytest.mark.parametrize("text", ["price;1,5\n", "key;value\n", "\n\na;1\n", "a|b,1\nc,2\n", "a,b\t1\n"])
+    def test_another_delimiter_in_the_first_line_needs_a_choice(self, text: str, said: dict[str, Any]) -> None:
         with pytest.raises(BadLine, match=r"^in:1: .*pass --delimiter '?.+, or --delimiter ','$"):
-            read(text, "csv")
+            read(text, "csv", **said)
 
     def test_the_caller_decides_the_delimiter(self) -> None:
         assert pairs("price;1,5\n", "csv", delimiter=";") == [("price", "1,5")]
         assert pairs("price;1,5\n", "csv", delimiter=",") == [("price;1", "5")]
         assert pairs("key:value\na:1\n", "csv", delimiter=":") == [("a", "1")]
 
-    @pytest.mark.parametrize("text", ["a;b,1\nc,2\n", "a;b;c,1\n", 'a;"x\ry",1\nc,2\n', "a b,1\n", 'a;b,"1\n2"\nc,3\n'])
-    def test_an_unambiguous_file_is_accepted(self, text: str) -> None:
-        read(text, "csv")
+    def test_another_delimiter_in_a_later_line_is_data(self) -> None:
+        assert pairs("a b,1\nc;d,2|3\n", "csv") == [("a b", "1"), ("c;d", "2|3")]
