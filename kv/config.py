@@ -31,8 +31,8 @@ from raft_actors.protocol.codec import require_whole
 
 
 MACHINE_VERSION: Final = 7
-"""Version of the commands, the results and `apply`. It no longer changes: since 1.0.0, stored bytes keep their meaning
-(ADR 43)."""
+"""Version of the commands, the results and `apply`. It no longer changes: since 1.0.0, stored bytes keep their
+meaning."""
 
 CREATED_BY: Final = "created_by"
 """The field in the genesis settings that names the release that created the store. Every later release keeps this field

@@ -1,4 +1,4 @@
-"""The errors of the key-value store, and the rejections that its state machine can return (ADR 48).
+"""The errors of the key-value store, and the rejections that its state machine can return.
 
 The classes are what users catch; their bases are in raft_actors/errors.py. A `Rejection` is one specific reason, with
 its error class and message template.

@@ -28,7 +28,7 @@ from raft_actors._exports import lazy_exports
 from raft_actors._version import __version__ as __version__
 
 # These names are imported on first use, so that the modules that need no Ray load without Ray.
-# `kv` and `analysis` are symbolic links to top-level folders of the repository (docs/internals/adr/0019).
+# `kv` and `analysis` are symbolic links to top-level folders of the repository.
 if TYPE_CHECKING:
     from raft_actors import analysis as analysis
     from raft_actors import kv as kv

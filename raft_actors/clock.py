@@ -24,7 +24,8 @@ def _best_clock() -> int:
 
 
 LEASE_CLOCK: Final = _best_clock()
-"""The clock by which a holder judges its lease or read lease (hazards.md#stale-clock)."""
+"""The clock by which a holder judges its lease or read lease. By a clock that stops while the machine sleeps, a holder
+would trust a lease that has ended."""
 COUNTS_SLEEP: Final = LEASE_CLOCK != time.CLOCK_MONOTONIC
 """Whether `LEASE_CLOCK` keeps running while the machine sleeps."""
 

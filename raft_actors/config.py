@@ -198,7 +198,7 @@ class ArchiveOptions:
     start_id: str = field(default_factory=lambda: os.urandom(8).hex(), compare=False)
     """Identifies one start of a stopped group. Only members with this id upload under the owner number that this start
     acquires. Ray passes the id to a keeper or peer that it restarts, but a member started from a cloned disk does not
-    have it (hazards.md#cloned-disks)."""
+    have it."""
     recovers: str | None = field(default=None, compare=False)
     """In a recovery by the keeper: the id of the start whose arguments these options repeat."""
     about: Mapping[str, str] = field(default_factory=dict, compare=False)

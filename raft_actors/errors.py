@@ -1,4 +1,4 @@
-"""The root of the error tree, and the errors that every group can raise (ADR 48).
+"""The root of the error tree, and the errors that every group can raise.
 
 kv/errors.py, kv/durable_actors/errors.py and serve/errors.py add subclasses. A bug in the library raises AssertionError
 instead, which stops the member.

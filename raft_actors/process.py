@@ -48,8 +48,8 @@ def prefer_this_process() -> None:
     """Switch threads often, and raise this process's scheduling priority to normal.
 
     At Ray's niceness of 15 any busy driver starves a member, and a starved leader is deposed. Members are normally
-    started at 0 (docs/internals/adr/0023). Where they are not, this requests 0, which needs root or CAP_SYS_NICE. On
-    Linux niceness is per thread, and the threads that Ray has already started matter most: they carry every message.
+    started at 0. Where they are not, this requests 0, which needs root or CAP_SYS_NICE. On Linux niceness is per
+    thread, and the threads that Ray has already started matter most: they carry every message.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     with contextlib.suppress(OSError):

@@ -48,7 +48,7 @@ def require_calls() -> None:
 
 
 def _connect_locally() -> None:
-    """Does what a server does to reach its peer (docs/internals/adr/0008)."""
+    """Does what a server does to reach its peer."""
     address = f"\0raft-actors-{secrets.token_hex(16)}"
     with socket.socket(socket.AF_UNIX) as listener, socket.socket(socket.AF_UNIX) as caller:
         listener.bind(address)

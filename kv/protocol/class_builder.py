@@ -1,4 +1,4 @@
-"""Reads the classes that cloudpickle has written into a pickle, without changing a class of this process (ADR 46).
+"""Reads the classes that cloudpickle has written into a pickle, without changing a class of this process.
 
 cloudpickle would build each such class again, or overwrite the reader's. The unpickler of pickles.py calls
 `BUILDER_STEPS` in place of cloudpickle's functions. They take the reader's class of that name, or build a *stand-in*.

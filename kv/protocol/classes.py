@@ -1,4 +1,4 @@
-"""Finds the class in this process that a class name in a stored pickle refers to (ADR 46).
+"""Finds the class in this process that a class name in a stored pickle refers to.
 
 A value that one job has stored must be an instance of the reading job's own class, or `isinstance` and `==` fail. So
 pickles.py stores a class that cannot be imported as a `ClassName` (`name_of`), and resolves it with `find`. If the

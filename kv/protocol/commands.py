@@ -96,7 +96,7 @@ class Opcode(IntEnum):
     """The command sets the quota, and the query reads it."""
 
     # Clients send these instead of the commands without "_V2", which only clients before 1.0.0 sent. Those stay,
-    # because a restore by 1.0.0 copies them into a log of its own format (ADR 43).
+    # because a restore by 1.0.0 copies them into a log of its own format.
     ADD_V2 = 64
     """Like `ADD`, but the key keeps its lease."""
     APPEND_V2 = 65
@@ -603,7 +603,7 @@ def fields_of(command: bytes, *, least: int = 0) -> list[Any]:
 
 
 def require_count(count: int) -> None:
-    """Raises `InvalidArgument` if a command or query names more keys or items than one call may
-    (hazards.md#million-at-once)."""
+    """Raises `InvalidArgument` if a command or query names more keys or items than one call may. A larger call would
+    block every member while it is applied."""
     if count > CALL_KEYS_MAX:
         raise TOO_MANY_KEYS.of(count_max=CALL_KEYS_MAX)

@@ -1,8 +1,8 @@
 """Encodes and decodes the settings of a store's named objects: semaphores, barriers, queues and rate limiters.
 
 For example, `store.semaphore("gpu", permits=4)` returns a *handle* with the setting `permits`. Each command of the
-handle carries its settings as a `Declared`, so that the store can reject a handle that disagrees with the stored ones
-(hazards.md#changed-settings). The client calls the encoders; the state machine calls the decoders.
+handle carries its settings as a `Declared`, so that the store can reject a handle that disagrees with the stored ones.
+The client calls the encoders; the state machine calls the decoders.
 """
 
 from __future__ import annotations

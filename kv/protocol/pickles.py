@@ -1,4 +1,4 @@
-"""Pickles stored values so that a later job loads them as instances of its own classes (ADR 46).
+"""Pickles stored values so that a later job loads them as instances of its own classes.
 
 values.py and durable actors call `dumps` and `loads`. classes.py finds the reader's class for a stored name. If there
 is none, a *stand-in* class is built from the stored definition. Enums, exceptions and methods get special reductions,

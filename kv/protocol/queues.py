@@ -36,8 +36,8 @@ PROCESS_BYTES: Final = 8
 """Length of the random id that the waiters of one process share."""
 WAITER_TTL_MS: Final = 15_000
 INLINE_BYTES_MAX: Final = 4096
-"""Items that are larger together do not come with their claim, and are read afterwards: sessions keep results
-(hazards.md#session-window)."""
+"""Items that are larger together do not come with their claim, and are read afterwards: a session keeps each result
+until its client acknowledges it, and large results would fill the session's window."""
 PURGED_MAX: Final = 2_000
 """The most items that one purge command handles."""
 RESERVATIONS_MAX: Final = 1_000

@@ -1,7 +1,7 @@
 """Translates the names in a stored pickle, if a later release has moved the function or class that a name means.
 
 For example, release 1.0.0 pickled a `kv.Table` as a call of `pickling._table`, which is now `stored_names.load_table`.
-Rows are only ever added here, because stored data stays readable (ADR 43).
+Rows are only ever added here, because stored data stays readable.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ waiting.
 
 A lock that is granted after its caller gave up can be released again, but the opening of a barrier cannot be undone. So
 a party that cannot find out whether it was counted raises an error with the outcome "unknown", and never joins the next
-round automatically (hazards.md#late-verdict).
+round automatically.
 """
 
 from __future__ import annotations

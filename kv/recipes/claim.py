@@ -320,7 +320,7 @@ class HeldClaim(HeldLease):
             try:
                 self._ack = waiter.submit(request, timeout_s)
                 await waiter.result(self._ack)
-            except Overloaded:  # other callers' load must not cause a second delivery (hazards.md#starved-renewal)
+            except Overloaded:  # other callers' load must not cause a second delivery
                 request.is_urgent = True
                 self._ack = waiter.submit(request, timeout_s)
                 await waiter.result(self._ack)

@@ -35,7 +35,7 @@ class Handle:
 
 
 class NamedHandle(Handle):
-    """A handle to a named object whose settings the store keeps (hazards.md#changed-settings).
+    """A handle to a named object whose settings the store keeps.
 
     Each of the handle's commands carries its settings, from `_declared()`. Until `_note_settings_ok` runs, the store
     rejects a command whose settings differ from the stored ones. After that the stored settings take precedence, and

@@ -17,8 +17,8 @@ ENDED is final, and is only this process's view: the store may keep the lease a 
 passing through RELEASING is *lost*. `Lease`, `Permit` and `Claim` wrap a `HeldLease`, and expose only the methods that
 a user may call.
 
-A closing client marks all its leases as ended locally, but releases only those under which no work can be running
-(hazards.md#running-work). The store keeps the other leases until their holders release them or they expire.
+A closing client marks all its leases as ended locally, but releases only those under which no work can be running. The
+store keeps the other leases until their holders release them or they expire.
 """
 
 from __future__ import annotations

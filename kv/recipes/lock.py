@@ -6,7 +6,7 @@ Each caller that holds or waits (a contender) has a lease. A permit is the lease
 admitted, and releasing the permit ends that lease.
 
 A holder that stalls may resume and keep writing after another process has acquired the lock. So data under a lock is
-safe only if each write passes the permit as `fence=` (hazards.md#duplicate-fence).
+safe only if each write passes the permit as `fence=`.
 """
 
 from __future__ import annotations

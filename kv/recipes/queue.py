@@ -1,4 +1,4 @@
-"""Durable queues. Each item stays in the store until a consumer acknowledges it (hazards.md#lost-item).
+"""Durable queues. Each item stays in the store until a consumer acknowledges it.
 
 These are the public classes behind `store.queue`. queue_calls.py implements their calls.
 

@@ -1,4 +1,4 @@
-"""The implementation of a queue's calls, written once for threads and coroutines (docs/internals/adr/0027).
+"""The implementation of a queue's calls, written once for threads and coroutines.
 
 `Queue` and `AsyncQueue` (queue.py) inherit from `QueueCalls`. A consumer sends a claim command. If the queue is empty,
 the store grants it a *waiter* lease instead. When an item arrives, the store gives the first waiter a *reservation* and
@@ -6,7 +6,7 @@ notifies it, and the consumer claims again. Producers wait for free capacity in 
 
 A call has two time limits. It waits for an item, or for free capacity, until its deadline `until_s`. It waits for the
 answer to each command until that deadline too, but at least for the client's timeout. The store's answer, not the
-caller's clock, decides the result (hazards.md#late-verdict).
+caller's clock, decides the result, because the command may have taken effect just before the deadline.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rate limiters. One command checks for enough tokens and takes them (hazards.md#late-verdict).
+"""Rate limiters. One command checks for enough tokens and takes them.
 
 This is the client's side of `store.rate_limiter`. The token bucket itself is in the store (kv/server/rate_limits.py).
 

@@ -2,8 +2,7 @@
 
 A holder measures the TTL from before it sent the request that granted or renewed its lease, and the store waits longer
 than that (kv/server/leases.py). So the holder knows of an expiry before the store acts on it. Every check reads a clock
-that keeps running while the machine is suspended (hazards.md#stale-clock). No clock can reveal that a virtual machine
-was frozen from outside.
+that keeps running while the machine is suspended. No clock can reveal that a virtual machine was frozen from outside.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ POLL_S: Final = 0.5
 """Seconds between two checks by the renewal thread. A late check also reveals that this process stalled."""
 INTERVAL_S_MAX: Final = 5.0 - POLL_S
 """A renewal is due after this many seconds whatever the TTL, so that one is sent at least every 5 s: renewals are how a
-holder learns of a revocation or a restore (hazards.md#holder-of-another-generation)."""
+holder learns of a revocation or a restore."""
 TIMEOUT_S_MAX: Final = 30.0
 """The longest timeout of a renewal, so that only a few are in flight during an outage."""
 STALL_S: Final = 1.0

@@ -1,7 +1,7 @@
 """Runs a bulk operation, such as `delete_prefix`, as a series of small commands (*steps*) under one deadline.
 
-One command for a million keys would stall every member (hazards.md#million-at-once). If a step fails, the error says
-how many keys the earlier steps have handled.
+One command for a million keys would stall every member. If a step fails, the error says how many keys the earlier steps
+have handled.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""`transact`: runs a function in a transaction, and retries after each conflict (hazards.md#state-that-never-existed).
+"""`transact`: runs a function in a transaction, and retries after each conflict.
 
 A *conflict* means that a key which the function has read was changed before the commit (transaction.py).
 

@@ -8,7 +8,7 @@ definite outcome.
 All reads see the store at one point in time: that of the first read, which the server keeps for a while
 (kv/server/past.py). So the function only sees a state that really existed, an exception from it is final, and a
 transaction that wrote nothing needs no commit. If the server no longer has that point, the transaction moves to the
-current state, provided that all its reads are still valid there (hazards.md#state-that-never-existed).
+current state, provided that all its reads are still valid there.
 """
 
 from __future__ import annotations

@@ -1,15 +1,16 @@
-"""How a caller waits for a lock, a semaphore or a barrier (docs/internals/adr/0026).
+"""How a caller waits for a lock, a semaphore or a barrier.
 
 This is the client's side, and the base class of those in lock.py and barrier.py.
 
 The store keeps a wait queue for each name, and each caller in it (a contender) is a lease. `WaitQueue._contend` is the
 whole algorithm. The caller joins the wait queue with one command. Unless that command grants the request, the caller
 asks for its position after each notification. At the deadline, it withdraws with one command. Only the store's answers
-decide whether the request was granted (hazards.md#late-verdict). A caller that may not wait joins only if it is granted
-immediately, and otherwise leaves no trace (hazards.md#try-that-holds).
+decide whether the request was granted, because a grant may come just before the deadline. A caller that may not wait
+joins only if it is granted immediately, and otherwise leaves no trace: callers that joined only to leave again would
+keep a free lock from each other.
 
 Each acquisition has its own lease, so many threads and tasks may share one object. If a caller is interrupted or gets
-no answer, its lease is no longer renewed, and is ended as soon as possible (hazards.md#abandoned-waiter).
+no answer, its lease is no longer renewed, and is ended as soon as possible, so that it blocks no later caller.
 """
 
 from __future__ import annotations

@@ -4,13 +4,12 @@ This implements `store.watch` and `store.wait_for`. The changes arrive through a
 *write number* is like a revision in etcd: one counter numbers all writes, and a key's version is that number.
 
 A watch starts with the state at one point in time. To get that state, it reads the keys page by page, buffers
-concurrent changes, and applies them on top, up to a write number after the last page (hazards.md#paged-initial-state).
-Later changes follow.
+concurrent changes, and applies them on top, up to a write number after the last page. Later changes follow.
 
 If the servers have discarded changes that the watch has not seen (a gap), the watch reads the state again. It reports
-the differences, including deleted keys, as ordinary changes (hazards.md#missed-delete). So a loop that ignores gaps is
-still correct. A watch that resumes with `since` does not know which keys its reader has, and cannot compute those
-differences, so for such a watch a gap raises `HistoryGone`.
+the differences, including deleted keys, as ordinary changes. So a loop that ignores gaps is still correct. A watch that
+resumes with `since` does not know which keys its reader has, and cannot compute those differences, so for such a watch
+a gap raises `HistoryGone`.
 """
 
 from __future__ import annotations

@@ -4,10 +4,10 @@
 their *topics* (keys or prefixes). A watcher's *position* is the number of the last write that it has seen, like a
 revision in etcd. A restore begins a new *generation* of the store, in which old positions may be invalid.
 
-Only a server that has applied up to a watcher's position may judge that position (hazards.md#watch-position). A lagging
-server first catches up to a read index. A position that is still above its counter comes from another generation of the
-store, and one older than its history is gone: in both cases the watcher starts over. A server answers "no changes" only
-after a read index, every `HOLD_MS`, so that a partitioned server is not mistaken for an idle store.
+Only a server that has applied up to a watcher's position may judge that position. A lagging server first catches up to
+a read index. A position that is still above its counter comes from another generation of the store, and one older than
+its history is gone: in both cases the watcher starts over. A server answers "no changes" only after a read index, every
+`HOLD_MS`, so that a partitioned server is not mistaken for an idle store.
 """
 
 from __future__ import annotations

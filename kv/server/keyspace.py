@@ -4,10 +4,9 @@ machine.py makes every change of a key through `Keyspace`. One counter numbers a
 and a key's version is the number of its last write. Each change is also reported to watches (change_log.py), to
 transactions that read at an earlier write number (a *point*, past.py), and to snapshots in progress.
 
-The size is a formula over the keys and values, never a measurement, so that all members reject the same writes
-(hazards.md#counted-quota). A command that may grow the state adds up `growth_bytes` over its changes, and calls
-`require_capacity` before it changes anything. `write` itself rejects nothing: a claim or an expiry must pass a full
-store.
+The size is a formula over the keys and values, never a measurement, so that all members reject the same writes. A
+command that may grow the state adds up `growth_bytes` over its changes, and calls `require_capacity` before it changes
+anything. `write` itself rejects nothing: a claim or an expiry must pass a full store.
 """
 
 from __future__ import annotations
@@ -330,7 +329,7 @@ class Keyspace:
 
 
 def _work(key: bytes, body_bytes: int) -> int:
-    """Returns the cost of removing the key: 1 for a small one (hazards.md#million-at-once)."""
+    """Returns the cost of removing the key, which counts against a budget of work: 1 for a small key."""
     return 1 + (len(key) + body_bytes) // WORK_BYTES
 
 

@@ -8,11 +8,8 @@ A holder must know that its lease has expired before another process may act on 
 sent the request that granted or renewed the lease; the store counts 3 % more, from the entry that carries the request.
 So the store never expires a lease first if the clocks of holder and leader drift by at most 1 %.
 
-A restore or a recovery makes all leases void at once, and pauses grants (hazards.md#holder-of-another-generation). The
-keys of void leases go in bounded steps, like those of expired ones.
-
-The failures that these rules prevent are hazards.md#idle-log-time, hazards.md#abandoned-waiter,
-hazards.md#starved-renewal, hazards.md#stalled-group and hazards.md#old-lease.
+A restore or a recovery makes all leases void at once, and pauses grants, so that the earlier holders learn of the end
+before there are new holders. The keys of void leases go in bounded steps, like those of expired ones.
 """
 
 from __future__ import annotations

@@ -183,7 +183,8 @@ class KVMachine:
 
     def begin_entry(self, index: int, stamp_ms: int) -> None:
         """Starts the entry at `index`. What is due by its stamp expires before its commands run, within one budget:
-        leases first, keys last. The rest waits for the next entry (hazards.md#million-at-once)."""
+        leases first, keys last. The rest waits for the next entry, so that a million keys with one TTL do not block the
+        server."""
         self.now_ms = stamp_ms
         self._work_budget, self._ended_key_count = DUE_WORK_MAX, 0
         self._expire()
@@ -296,7 +297,7 @@ class KVMachine:
         return self._change(failed, changes)
 
     def _transact(self, command: bytes) -> bytes:
-        """Applies a commit and further writes, all or none (hazards.md#queue-in-a-commit)."""
+        """Applies a commit and further writes, all or none."""
         self._limits.check_batch(len(command))
         transact = transactions.decode_transact(command)
         failed, changes = self._choose_changes(transact.commit)
@@ -431,7 +432,7 @@ class KVMachine:
         return results.encode_found(version, value)
 
     def _read_at(self, query: bytes) -> bytes:
-        """Answers a transaction's read (hazards.md#state-that-never-existed)."""
+        """Answers a transaction's read at the point of its first read, so that all its reads see one state."""
         read = transactions.decode_read_at(query)
         point = self._keys.pin() if read.point is None else read.point
         view, failed = self._keys.at(point), self._failed(commands.decode_commit(read.compare)[0])
@@ -510,7 +511,7 @@ class KVMachine:
         """Ends a lease for any command. Returns the write number of its end, or 0 if it had already ended.
 
         One log entry may end many large leases. Once the entry's work budget is used up, a lease still ends now, but
-        its keys and items are removed by a later entry (hazards.md#million-at-once).
+        its keys and items are removed by a later entry.
         """
         is_revoked = release is REVOKED
         key_count = self._leases.key_count(lease_id, with_queue_keys=is_revoked)

@@ -2,7 +2,7 @@
 
 A queue's settings, and any that `configure` has set, are *lasting*: `NameTable` keeps them under an internal key until
 the object is deleted. Other settings exist only while the object is in use. Each command also carries the settings of
-the client's object (its *handle*), which `merged` checks against the stored ones (hazards.md#changed-settings).
+the client's object (its *handle*), which `merged` checks against the stored ones.
 """
 
 from __future__ import annotations

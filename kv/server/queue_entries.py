@@ -1,4 +1,4 @@
-"""Stores the contents of the durable queues as internal keys of the key-value store (docs/internals/adr/0027).
+"""Stores the contents of the durable queues as internal keys of the key-value store.
 
 A queue *entry* is an item, or a *waiter*: a blocked consumer or producer. As keys, entries are covered by snapshots and
 the quota without further code. queues.py decides when an entry changes its state, for example from waiting to claimed.

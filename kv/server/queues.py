@@ -1,13 +1,13 @@
-"""The state machine's logic for durable queues: enqueue, claim, acknowledge, retry (docs/internals/adr/0027).
+"""The state machine's logic for durable queues: enqueue, claim, acknowledge, retry.
 
 machine.py calls `QueueTable`, and queue_entries.py stores the data. A *claim* is a consumer's lease on items.
 
 An item stays until its claim is acknowledged. A claim that ends otherwise returns the item to its old position, or
-makes it a dead letter after its last try. So an item may be processed twice, but is never lost (hazards.md#lost-item).
+makes it a dead letter after its last try. So an item may be processed twice, but is never lost.
 
 A *waiter* is a blocked consumer or producer. It may have died, so it is not handed an item, but a *reservation*: a
-short-lived right to claim or add one (hazards.md#dead-waiter). Each change ends with `give_reservations`, which matches
-the available items and free capacity with the first waiters.
+short-lived right to claim or add one. Each change ends with `give_reservations`, which matches the available items and
+free capacity with the first waiters.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ class QueueTable:
         return key is not None and parse_entry(key).state == EntryState.CLAIMED
 
     def _claimed_by(self, lease_id: int) -> list[QueueEntry]:
-        """Returns the items of a claim. Raises `ClaimLost`: only the claim in force counts (hazards.md#lost-item)."""
+        """Returns the items of a claim. Raises `ClaimLost`: after a claim has ended, another consumer may hold them."""
         entries = list(map(parse_entry, self._leases.queue_keys(lease_id)))
         if not entries or entries[0].state != EntryState.CLAIMED:
             raise CLAIM_LOST.of()

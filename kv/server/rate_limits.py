@@ -1,4 +1,4 @@
-"""Rate limiters in the store's state machine: one token bucket per name (hazards.md#late-verdict).
+"""Rate limiters in the store's state machine: one token bucket per name.
 
 machine.py calls `RateTable`. Buckets refill by *log time*, the timestamps of log entries, so all members agree.
 

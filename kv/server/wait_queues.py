@@ -1,4 +1,4 @@
-"""The wait queues of locks, semaphores and barriers in the state machine (docs/internals/adr/0026).
+"""The wait queues of locks, semaphores and barriers in the state machine.
 
 machine.py calls these tables to decide who holds a lock and when a barrier opens. A *contender* is a caller that holds
 or waits, and is represented by a lease, so it leaves the queue if its process dies. An *entry* (`Enter`) is a request

@@ -3,8 +3,8 @@
 It drives both the store's replicated clock (*log time*) and the clock by which clients check their leases. Timeouts
 stay in real seconds, so that a call that cannot succeed still ends.
 
-The clock advances in steps (docs/internals/adr/0040). A step ends when the next event is due in a store, and never
-later than the next renewal. So events happen in the order of their times, and the lease of a live holder never expires.
+The clock advances in steps. A step ends when the next event is due in a store, and never later than the next renewal.
+So events happen in the order of their times, and the lease of a live holder never expires.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The Ray actor that hosts one member's state machine and serves clients' calls (docs/internals/adr/0005).
+"""The Ray actor that hosts one member's state machine and serves clients' calls.
 
 This actor is the member's *application*, or server. Raft runs in a second actor on the same node, the *peer*. The
 application *attaches* to the peer over a Unix socket, under a random *epoch* that identifies the connection. It then
@@ -513,7 +513,7 @@ class ApplicationActor:
             self._propose_and_deliver()
 
     async def read_state(self, asked: application_messages.AskSlice) -> tuple[Slice, bytes] | None:
-        """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot (ADR 30)."""
+        """Returns a slice of the state in memory, for a backup of a member that cannot write a snapshot."""
         is_sound = not (self._peer_has_failed or self._apply_failed)
         return await self._backups.export(self._host if is_sound else None, asked)
 

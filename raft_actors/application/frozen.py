@@ -1,4 +1,4 @@
-"""Two containers that let a snapshot be read while the state keeps changing (docs/internals/adr/0011).
+"""Two containers that let a snapshot be read while the state keeps changing.
 
 `SortedKeys` is a sorted set of byte strings. `Frozen` is a copy-on-write view of such keys and their values at one
 moment. The client sessions (sessions.py) and the key-value store (kv/server) use both.

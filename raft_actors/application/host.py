@@ -207,7 +207,7 @@ class ApplicationHost:
         """Apply the new entries, provided that they leave no gap and belong to the current epoch.
 
         `is_time_up` is asked after each entry, and after each query call that waited for one. If it says so, the result
-        is None, and a later call with the same request continues from there (hazards.md#million-at-once).
+        is None, and a later call with the same request continues from there.
 
         Raises `ApplicationStopped` if the machine raises, and on every later call: the failed command may be partly
         applied.

@@ -1,8 +1,7 @@
 """The Unix socket over which a member's application (its state machine's process) talks to its Raft peer.
 
-`PeerLink` sends proposals and reads, and passes the peer's messages to actor.py (docs/internals/adr/0008). `PeerEnd`
-notices that the peer's process has died and tells the other members, so that they can elect a new leader without
-waiting for a timeout (docs/internals/adr/0020).
+`PeerLink` sends proposals and reads, and passes the peer's messages to actor.py. `PeerEnd` notices that the peer's
+process has died and tells the other members, so that they can elect a new leader without waiting for a timeout.
 
 Ray reports an actor's death after 1.3 to 1.9 s; the kernel reports it at once. A closed socket proves nothing, because
 a live peer disconnects a lagging application. But a process that ends always closes its socket, so from then on we poll

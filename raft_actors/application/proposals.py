@@ -58,8 +58,8 @@ class Proposal:
 
 
 class EndedAttempts:
-    """Attempts that were answered, so that a late duplicate of one is not proposed (hazards.md#reopened-session,
-    hazards.md#resent-batch).
+    """Attempts that were answered, so that a late duplicate of one is not proposed: the client may have been told that
+    the attempt had no effect.
 
     All hosts of a process share one instance: the host may be created or replaced between a call and its duplicate.
     """

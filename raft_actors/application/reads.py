@@ -161,9 +161,9 @@ WANTED_MS: Final = 5_000
 
 
 class ReadLease:
-    """The server's read lease, which is valid for one connection to its peer (docs/internals/adr/0034).
+    """The server's read lease, which is valid for one connection to its peer.
 
-    `now_ms` is read for each call, from a clock that runs while the machine sleeps (hazards.md#stale-clock).
+    `now_ms` is read for each call, from a clock that runs while the machine sleeps.
     """
 
     def __init__(self) -> None:

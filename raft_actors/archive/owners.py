@@ -37,7 +37,7 @@ moment, but only for entries that B has too. B follows A1 and A2 for its own flu
 B and the next owner.
 
 Both orders are necessary. If A checked before it uploaded, or if B listed before it created its marker, each could miss
-the other's write (hazards.md#flush-and-successor).
+the other's write.
 
 Related cases
 -------------
@@ -186,7 +186,7 @@ async def find_generation(bucket: Bucket, cluster_id: bytes, options: ArchiveOpt
     """Returns the record of the generation that this start began, or None. Raises `ArchiveTooNew`, `BucketError`.
 
     The record is identified by its start id. The cluster id is not enough, because a cluster that runs on clones of the
-    members' disks has the same cluster id (hazards.md#cloned-disks).
+    members' disks has the same cluster id.
     """
     names = [name for name in Listing(await bucket.list(OWNERS)).records if name.cluster_id == cluster_id]
     for name in reversed(names[-_LATER_GENERATIONS_MAX:]):

@@ -9,7 +9,7 @@ the size limits, the older ones are *thinned*: only one snapshot per hour and ea
 
 The uploader deletes garbage only if it finds no higher owner *after* the survey. A delete request may still take effect
 at any later time, even after a new owner has started. That is harmless: all garbage is older than the survey's newest
-restore point, and no later newest restore point needs an object that old (hazards.md#late-delete).
+restore point, and no later newest restore point needs an object that old.
 """
 
 from __future__ import annotations

@@ -58,8 +58,7 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
     The log and the archive are already known to agree up to `proven_index`.
 
     Raises `ArchiveDamaged` if the archive has entries that the source lacks. The source is then a deposed Raft leader,
-    or its data directory was replaced by an older copy (hazards.md#archive-ahead). Also raises `BucketError`,
-    `ArchiveTooNew`.
+    or its data directory was replaced by an older copy. Also raises `BucketError`, `ArchiveTooNew`.
     """
     point, before = found.newest, found.own.predecessor
     own_generations = {record.generation for record in found.listing.records if record.cluster_id == cluster_id}

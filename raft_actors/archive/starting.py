@@ -125,7 +125,7 @@ class StartPlan:
     """Whether the new generation's log continues the newest restore point, and so needs no snapshot of its own.
 
     An older restore point cannot be continued, because a delayed delete by an earlier owner may still remove its
-    objects (hazards.md#late-delete).
+    objects.
     """
     is_deferred: bool = False
     """Whether the members start without ownership. Their leader then acquires ownership before it uploads anything."""

@@ -5,8 +5,8 @@ batches and retries them. The fast path saves the two thread switches. While the
 which allows one caller at a time to make a call. If that call does not succeed at once, the engine takes the operation
 over and retries it. The engine can close ("recall") the fast path at any moment.
 
-Ctrl-C may interrupt a caller at any line, so each change of state is a single compare-and-set (hazards.md#ctrl-c). In
-this diagram, `s` is the session's next sequence number:
+Ctrl-C may interrupt a caller at any line, so each change of state is a single compare-and-set. In this diagram, `s` is
+the session's next sequence number:
 
     Free(s) --take--> DirectAttempt(s) --give_back--> Free(s + 1) --take--> ...
        |                    |

@@ -675,7 +675,7 @@ class ClientEngine:
 
     def _give_up(self, batch: PendingBatch, now_ms: int) -> None:
         """Stop retrying the batch. If a late duplicate of the batch could still be applied, schedule a barrier write to
-        prevent that (hazards.md#late-write)."""
+        prevent that: the duplicate could overwrite a newer value."""
         if batch.session is self._session and batch.can_still_happen:
             if not self._session.owes_barrier_write:
                 self._barrier_from_ms = now_ms + self._limits.attempt_ms

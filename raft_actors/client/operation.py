@@ -18,8 +18,7 @@ These are the client's rules, with what would go wrong without each:
 3. If the group reports that a session has expired, the client never uses that id again, because unfinished batches may
    have been applied under it. If a session was merely idle, the client keeps the id and its `acked_below`: a new
    session would not stop the late duplicates of batches that were given up.
-4. The window counts all commands from `acked_below` onward, answered or not, just as `apply` counts them
-   (hazards.md#session-window).
+4. The window counts all commands from `acked_below` onward, answered or not, just as `apply` counts them.
 """
 
 from __future__ import annotations
@@ -201,7 +200,7 @@ class Request(Generic[T]):
     """The keys that a write affects. A write does not overtake an earlier write of the same key in another class."""
     count = 1
     """The maximum number of keys or items that the request touches. The sum of these counts limits the size of batches
-    and log entries (hazards.md#million-at-once)."""
+    and log entries, so that applying one never blocks a server for long."""
     generation: SameGeneration | None = None
     """Shared by the requests of a call that needs several requests, such as a paged scan."""
 
@@ -299,7 +298,8 @@ class Operation:
 class PendingBatch:
     """Operations that are sent and retried together, until the last of them has an outcome.
 
-    Every retry of a batch of commands sends the same bytes as the first attempt (hazards.md#resent-batch).
+    Every retry of a batch of commands sends the same bytes as the first attempt. Under a new sequence number, the
+    commands could be applied twice.
     """
 
     number: int

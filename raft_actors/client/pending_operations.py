@@ -20,8 +20,8 @@ from raft_actors.retry import RetryTimer
 
 SPREAD_MS: Final = 1_000
 SPREAD_SHARE: Final = 10
-"""Deadlines in one batch differ by at most a second or a tenth of the shortest timeout, whichever is more
-(hazards.md#late-write)."""
+"""Deadlines in one batch differ by at most a second or a tenth of the shortest timeout, whichever is more. A batch is
+retried until its last deadline, and must not apply a write long after its caller gave up."""
 
 
 class PendingOperations:
@@ -89,9 +89,9 @@ class PendingOperations:
         """Dequeue the next batch from among the first `count_max` operations. The list is empty if none are waiting.
 
         These operations are skipped, and keep their position in the queue: operations whose deadline is too far from
-        the others' deadlines, operations of another write class than the first (hazards.md#way-out-behind-the-limit),
-        and later writes to the keys of the latter. An operation that exceeds `batch_bytes_max` or `batch_keys_max` is
-        sent alone.
+        the others' deadlines, operations of another write class than the first (a full disk rejects a batch by its
+        class), and later writes to the keys of the latter. An operation that exceeds `batch_bytes_max` or
+        `batch_keys_max` is sent alone.
         """
         waiting, bytes_left, keys_left = self.waiting, self._limits.batch_bytes_max, self._limits.batch_keys_max
         if not waiting:

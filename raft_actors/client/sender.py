@@ -5,8 +5,8 @@ batches. Sharing a session is safe, because a session only serves to tell comman
 assigned in one place.
 
 A calling thread encodes its operation and queues it. Only the sender thread touches the engine, so Ctrl-C cannot
-corrupt the engine's state (hazards.md#ctrl-c). While the sender thread sleeps, a blocking caller may use the fast path,
-and send the first attempt itself (direct.py).
+corrupt the engine's state. While the sender thread sleeps, a blocking caller may use the fast path, and send the first
+attempt itself (direct.py).
 
 The *engine* (engine.py) decides what to batch, where to send it and when to retry; ray_servers.py makes the calls.
 """
@@ -186,7 +186,7 @@ def _pools(limits: ClientLimits) -> dict[OperationKind, _Pool]:
     queries = _Pool("queries", limits.queries_max, limits.waiting_bytes_max)
     return dict.fromkeys(OperationKind, queries) | {
         OperationKind.COMMAND: _Pool("commands", limits.commands_max, limits.waiting_bytes_max),
-        # Urgent commands are small, and must not wait behind a backlog (hazards.md#starved-renewal).
+        # Urgent commands are small, and must not wait behind a backlog.
         OperationKind.URGENT: _Pool("urgent commands", limits.urgent_max, math.inf),
     }
 

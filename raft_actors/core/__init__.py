@@ -18,8 +18,6 @@ our additions       incarnations (process restarts), log_time (time that the gro
                     read_lease (reads that trust clocks, on request), standby and latency (thrifty replication)
 what must be true   invariants of a state and of a step; outbox: nothing leaves before its write is durable
 
-"hazards.md#bootstrap", "bug B5" and "RF3" in comments are explained in docs/internals/hazards.md.
-
 This file imports nothing: a server needs only types and entries, and importing the rules would slow its start.
 """
 

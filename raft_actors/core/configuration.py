@@ -99,7 +99,7 @@ class Configurations:
 def majority(voter_count: int) -> int:
     """How many of `voter_count` voters make a majority: more than half (Raft §5.2).
 
-    Two majorities of one set share a member, for even sizes too; Ruaft's fault RF1 was `n // 2` for them.
+    Two majorities of one set share a member, for even sizes too. Two halves would not.
     """
     assert voter_count > 0, "no majority: the configuration in force has no voter"
     return voter_count // 2 + 1

@@ -7,8 +7,8 @@ no majority answers steps down. step.py calls these functions; each changes `sta
 Why pre-vote, stickiness and check quorum come together. Pre-vote keeps a peer that was away from raising the term.
 Stickiness keeps a peer with a hiccup from deposing a healthy leader. Stickiness alone would protect a leader that can
 send but not commit; check quorum makes that leader give up. Terms are adopted from pre-vote *replies*, never from
-requests: without the first, a peer with the longer log and one with the higher term reject each other for ever
-(Ruaft's fault RF3); with the second, any peer that was away would raise everybody's term.
+requests: without the first, a peer with the longer log and one with the higher term reject each other for ever; with
+the second, any peer that was away would raise everybody's term.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def _ask(state: State, voters: list[MemberId], out: list[Effect]) -> None:
 
 
 def own_vote_durable(state: State, now_ms: int, out: list[Effect]) -> None:
-    """Count a candidate's own vote once it is durable, and no sooner (dissertation §10.2.1, bug A1)."""
+    """Count a candidate's own vote once it is durable, since a crash could erase it before (dissertation §10.2.1)."""
     if state.role is Role.CANDIDATE and state.durable_seq >= state.hard_state_seq:
         _count_vote(state, state.directory_id, now_ms, out)
 
@@ -104,8 +104,8 @@ def own_vote_durable(state: State, now_ms: int, out: list[Effect]) -> None:
 def _count_vote(state: State, directory_id: DirectoryId, now_ms: int, out: list[Effect]) -> None:
     """Add a vote to the set; move on with a majority of the voters in force.
 
-    Only voters count, by directory: a wiped disk at a voter's address has broken the promises that the old one made
-    (bug A3), and a learner made none (hazards.md#learners).
+    Only voters count, by directory: a wiped disk at a voter's address has broken the promises that the old one made,
+    and a learner made none.
     """
     configuration = state.configurations.in_force
     if configuration.is_voter(directory_id):
@@ -156,7 +156,7 @@ def _become_leader(state: State, now_ms: int, out: list[Effect]) -> None:
 
 
 def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply:
-    """Say whether the sender would get our vote. Changes no term, vote or timer (dissertation §9.6; bug A11)."""
+    """Say whether the sender would get our vote. Changes no term, vote or timer (dissertation §9.6)."""
     granted = (
         request.term >= state.current_term
         and at_least_as_up_to_date(request.last_entry, state.log.last)
@@ -168,7 +168,8 @@ def handle_pre_vote(state: State, request: PreVote, now_ms: int) -> PreVoteReply
 def _hears_leader(state: State, now_ms: int) -> bool:
     """Stickiness (dissertation §4.2.3): a leader of our own term was heard within the minimum election timeout.
 
-    A leader counts as hearing itself until check quorum makes it step down (hazards.md#endless-elections).
+    A leader counts as hearing itself until check quorum makes it step down. If a leader granted pre-votes, two members
+    could depose each other in turn.
     """
     if state.role is Role.LEADER:
         return True
@@ -182,8 +183,8 @@ def handle_request_vote(
 
     There is no stickiness here: a candidate has won its pre-vote, or its leader hands over to it (transfer.py).
     The vote goes to a directory, and the reply waits for it to be durable. Learners answer too: a candidate may know
-    of our promotion before we do (hazards.md#learners). A repeated request gets the same vote again, but does not
-    restart the election timer: a candidate that does not hear our answers would keep us from campaigning.
+    of our promotion before we do. A repeated request gets the same vote again, but does not restart the election timer:
+    a candidate that does not hear our answers would keep us from campaigning.
     """
     if request.term > state.current_term:
         adopt_term(state, request.term, out)
@@ -213,7 +214,7 @@ def handle_pre_vote_reply(
 def handle_request_vote_reply(
     state: State, directory: DirectoryId, reply: RequestVoteReply, now_ms: int, out: list[Effect]
 ) -> None:
-    """Count a vote of the present term (bug A5: a grant of an older term is ignored).
+    """Count a vote of the present term (a grant of an older term is ignored).
 
     RequestVote is sent only once our own vote is durable. An earlier reply cannot answer it, and must not make us
     leader in a term that a crash could undo.

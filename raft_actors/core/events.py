@@ -100,8 +100,7 @@ class Proposed:
     proposal_id: int
     data: bytes
     is_urgent: bool = False
-    """Whether it may use the capacity reserved for commands that must not wait under load, like renewals
-    (hazards.md#starved-renewal)."""
+    """Whether it may use the capacity reserved for commands that must not wait under load, like renewals."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -171,8 +170,7 @@ class StepDownRequested:
 class SnapshotStored:
     """A snapshot is durable in a local file, either taken from our own application or fetched from a leader.
 
-    Storing may take long, so the core decides what the snapshot means only when this event arrives
-    (hazards.md#late-snapshot, case a).
+    Storing may take long, so the core decides what the snapshot means only when this event arrives.
     """
 
     now_ms: int
@@ -188,7 +186,7 @@ class ReleaseRequested:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CompactionRequested:
-    """The log is too large: it is to begin at the newest snapshot instead of the one before (ADR 10)."""
+    """The log is too large: it is to begin at the newest snapshot instead of the one before."""
 
     now_ms: int
 
@@ -261,7 +259,7 @@ class ChangeRequested:
     now_ms: int
     question_id: int
     made_for: LogIndex
-    """Index of the configuration in force that the caller has seen (hazards.md#duplicate-change)."""
+    """Index of the configuration in force that the caller has seen. A late duplicate names an old one."""
     change: Change
 
 

@@ -41,7 +41,7 @@ def handle_append_entries(
     if covered == state.log.last.index:
         hear_log_time(state, state.log.last, request.log_time_ms)
     # 5. "commitIndex = min(leaderCommit, index of last new entry)". The last entry that the *request* covers, never
-    # our own end: what follows it may be another leader's (bug B3).
+    # our own end: what follows it may be another leader's.
     commit(state, min(request.leader_commit, covered), out)
     return _reply(state, request, success=True, match_index=covered, declined=held_count < len(request.entries))
 

@@ -2,7 +2,7 @@
 
 An *incarnation* is one run of a peer's process: the id of its data directory plus a start counter. Every message
 carries it, and step.py passes it here. If the leader's incarnation is gone, the voters campaign without waiting for the
-election timeout (docs/internals/adr/0020). The rules of the election itself do not change.
+election timeout. The rules of the election itself do not change.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from raft_actors.core.types import Incarnation, MemberId
 def note_incarnation(state: State, incarnation: Incarnation, out: list[Effect]) -> bool:
     """Record a listed directory's start counter. Returns False if a newer incarnation is already known.
 
-    A start counter not above the known value changes nothing (hazards.md#endless-elections). A higher counter means a
-    new process. If the process was our follower, we probe it again. If it was our leader, the group has no leader now,
-    so the election may begin without waiting for the timeout.
+    A start counter not above the known value changes nothing, so a late message deposes no healthy leader. A higher
+    counter means a new process. If the process was our follower, we probe it again. If it was our leader, the group has
+    no leader now, so the election may begin without waiting for the timeout.
     """
     directory_id, start_count = incarnation.directory_id, incarnation.start_count
     leader = state.leader

@@ -147,7 +147,7 @@ def _check_membership(state: State, leading: Leading) -> None:
         pending = configurations.uncommitted(state.commit_index)
         assert pending <= 1, f"{pending} configurations under way at once (dissertation §4.1)"
         assert state.log.term_at(state.commit_index) == state.current_term, (
-            f"configuration {index} was made before an entry of term {state.current_term} was committed (D1)"
+            f"configuration {index} was made before an entry of term {state.current_term} was committed"
         )
         before = configurations.before
         old, new = ({each.directory_id for each in one.voters()} for one in (before or in_force, in_force))

@@ -5,8 +5,8 @@ expire the same things at the same entry. If the group is down for a minute, log
 not renew their leases in that minute, and must not lose them.
 
 This file has the rules by which a leader advances the clock and followers remember it. The *server* is the process that
-holds a member's state machine and receives the clients' calls. The failures that the rules prevent are
-hazards.md#session-eviction, hazards.md#idle-log-time, hazards.md#stalled-group and hazards.md#stalled-servers.
+holds a member's state machine and receives the clients' calls. The rules prevent two failures: a lease that expires
+while its holder cannot renew it, and a dead holder's lease that never expires in an idle store.
 
 - *Only the leader's clock advances log time.* The leader reads it at each heartbeat and each new entry. A follower
   counts nothing, so the time between its leader's last message and its own election is not counted.
@@ -34,12 +34,12 @@ So a stall of peers costs lease holders at most `election_timeout_ms_min` of the
 servers at most `SERVED_MS` from the last such report. Lower caps would make log time lag only because the machine is
 busy. Time that was not counted is never made up: every TTL, delay and refill is a lower limit in real time.
 
-Between two entries, log time never advances more than real time (hazards.md#idle-log-time). The invariant: a leader's
-log time exceeds its last entry's stamp by at most the real time since that entry was stamped. This holds at the
-election, because the leader continues from that stamp or from the report of another leader that kept the invariant;
-afterwards log time grows no faster than real time. So each stamp exceeds the previous stamp by at most the real time
-between the two, and these bounds add up along the log. A time not tied to an entry could come from a leader that lacks
-the receiver's last entry and runs ahead of the leader that stamped it.
+Between two entries, log time never advances more than real time. The invariant: a leader's log time exceeds its last
+entry's stamp by at most the real time since that entry was stamped. This holds at the election, because the leader
+continues from that stamp or from the report of another leader that kept the invariant; afterwards log time grows no
+faster than real time. So each stamp exceeds the previous stamp by at most the real time between the two, and these
+bounds add up along the log. A time not tied to an entry could come from a leader that lacks the receiver's last entry
+and runs ahead of the leader that stamped it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Membership of the group, changed one member at a time (dissertation §4.1 to §4.3; Raft §6 in its simpler form).
 
 step.py calls this file to compute the next configuration, to decide whether the leader may append it, and to make a
-removed leader step down. A member's *slot* is its number in the group; its *directory* is the id of its disk. Labels
-such as "D4" name known Raft bugs, listed in docs/internals/hazards.md.
+removed leader step down. A member's *slot* is its number in the group; its *directory* is the id of its disk.
 
 The argument. A configuration entry is in force in each log that holds it, from its append on, until it is truncated
 (configuration.py). So members may disagree about it, and two leaders could be elected, or one elected that lacks what
@@ -14,12 +13,12 @@ member. Three rules keep that from happening; each alone is not enough.
    exceeds |D|, the number of all voters. A change adds a learner (no voter changes), promotes a learner, or removes
    a member; it cannot name two members. So adjacent configurations are safe, whichever a peer uses.
 
-2. One change at a time (D4). A leader appends a change only when the configuration in force is committed. A majority of
-   that configuration then holds it durably, and the winner of a later election has it or a newer one (Leader
-   Completeness, §5.4.1: voters reject a candidate whose log ends before theirs). Older configurations can no longer win
-   an election; only this configuration and its successors can.
+2. One change at a time. A leader appends a change only when the configuration in force is committed. A majority of that
+   configuration then holds it durably, and the winner of a later election has it or a newer one (Leader Completeness,
+   §5.4.1: voters reject a candidate whose log ends before theirs). Older configurations can no longer win an election;
+   only this configuration and its successors can.
 
-3. An entry of the new term first (D1; Ongaro, raft-dev, 10 July 2015). Rules 1 and 2 do not cover siblings: S1
+3. An entry of the new term first (Ongaro, raft-dev, 10 July 2015). Rules 1 and 2 do not cover siblings: S1
    appends D = C + 5 in term 1, no majority has it; S2, which never saw it, is elected in term 2 by C and appends
    E = C - 1. D and E both follow C and are two voters apart: a majority of D and one of E need not meet, and S1,
    elected once more in term 3 by a majority of D, would overwrite what a majority of E committed. So before a leader
@@ -31,21 +30,21 @@ member. Three rules keep that from happening; each alone is not enough.
 
 By induction over the committed configurations, no schedule has two configurations that can win and do not share a
 voter between their majorities. That suffices, because a peer counts everything (votes, replicas, rounds of a read,
-check quorum) among the voters of its own configuration in force, by directory (hazards.md#learners).
+check quorum) among the voters of its own configuration in force, by directory.
 
-Stale changes. A change names the index of the configuration it was made for, and is rejected under any other
-(hazards.md#duplicate-change). Ray runs held calls after a partition heals, so a duplicate of "remove directory D, add
-D'" could otherwise undo later changes. The index also rejects a change made for a truncated configuration, unless the
-replacement has the same index. Then the directories decide, since a change names directories, never slots alone.
+Stale changes. A change names the index of the configuration it was made for, and is rejected under any other. Ray runs
+held calls after a partition heals, so a duplicate of "remove directory D, add D'" could otherwise undo later changes.
+The index also rejects a change made for a truncated configuration, unless the replacement has the same index. Then the
+directories decide, since a change names directories, never slots alone.
 
 A member that returns with another disk is another voter: the smaller group first removes the old directory, then adds
 the new directory. Both at once would change two voters. In between the slot is empty: a member without a directory,
 vote or address. An empty slot changes no majority. It records in the log that the slot needs a directory, even if the
-process that requested the replacement has since ended (docs/internals/adr/0013). A move in progress and the keeper's
-annotations are recorded in the same way, and change no majority either (docs/internals/adr/0050).
+process that requested the replacement has since ended. A move in progress and the keeper's annotations are recorded in
+the same way, and change no majority either (docs/internals/adr/0050).
 
-Progress (D9). The leader keeps progress for exactly the members of the configuration in force, by directory. At the
-append it forgets a removed member and starts a new member from scratch, whatever that slot held before.
+Progress. The leader keeps progress for exactly the members of the configuration in force, by directory. At the append
+it forgets a removed member and starts a new member from scratch, whatever that slot held before.
 
 Removal (D11's other half). The remaining voters must commit a removal. If too few of them answer, the removal stays in
 force but never commits, and the group stalls although the previous configuration could have continued. So the leader
@@ -53,18 +52,17 @@ removes a voter only if a majority of the remaining voters (itself included, if 
 leader has heard from no voter yet, and rejects until enough have answered. That case arises when a leader is replaced
 while another voter is dead: leadership moves first, and the successor is asked at once.
 
-Promotion (D8). A voter that lacks half the log stops the group the moment another one is lost: the majority then needs
-it, and it cannot follow. So the leader promotes a member only if it confirmed that it is within `promotion_lag_max`
-entries of the commit index, and answered within the shortest election timeout. A guess is no confirmation.
+Promotion. A voter that lacks half the log stops the group the moment another one is lost: the majority then needs it,
+and it cannot follow. So the leader promotes a member only if it confirmed that it is within `promotion_lag_max` entries
+of the commit index, and answered within the shortest election timeout. A guess is no confirmation.
 
-The leader's own removal (§4.2.2, D6). The leader stays until the entry is committed, because the others may need it to
-replicate the entry. It does not count itself (hazards.md#learners, case b), as the new configuration excludes it. It
-then broadcasts the commit index and steps down. It will not campaign: it knows that its removal is committed
-(hazards.md#removed-member-must-lead). If it steps down before the entry is committed, it may campaign, since it may
-hold the only log that can win.
+The leader's own removal (§4.2.2). The leader stays until the entry is committed, because the others may need it to
+replicate the entry. It does not count itself, as the new configuration excludes it. It then broadcasts the commit index
+and steps down. It will not campaign: it knows that its removal is committed. If it steps down before the entry is
+committed, it may campaign, since it may hold the only log that can win.
 
 A removed follower is not notified: the leader forgets it at the append. It keeps asking for pre-votes and gets none,
-because the others hear their leader or have newer logs (§4.2.3, D7).
+because the others hear their leader or have newer logs (§4.2.3).
 """
 
 from __future__ import annotations
@@ -115,7 +113,7 @@ def after_change(configuration: Configuration, change: Change) -> Configuration 
             listed = configuration.find_directory(directory_id)
             if listed is None:
                 return ChangeRejection.NOT_MEMBER
-            if configuration.voters() == (listed,):  # without a voter, nothing could be committed again (bug D12)
+            if configuration.voters() == (listed,):  # without a voter, nothing could be committed again
                 return ChangeRejection.LAST_VOTER
             return _with_member(configuration, _empty_slot(listed.member_id) if keep_slot else None, instead_of=listed)
         case RemoveSlot(member_id=member_id):
@@ -182,11 +180,11 @@ def _validate_change(state: State, leading: Leading, request: ChangeRequested) -
     if leading.transfer is not None:
         return ChangeRejection.TRANSFERRING
     in_force_index = state.configurations.in_force_index
-    if request.made_for != in_force_index:  # hazards.md#duplicate-change
+    if request.made_for != in_force_index:  # the request is stale, or a late duplicate
         return ChangeRejection.OTHER_CONFIGURATION
-    if in_force_index > state.commit_index:  # rule 2; bug D4
+    if in_force_index > state.commit_index:  # rule 2: one change at a time
         return ChangeRejection.CHANGE_NOT_COMMITTED
-    if state.log.term_at(state.commit_index) != state.current_term:  # rule 3; bug D1
+    if state.log.term_at(state.commit_index) != state.current_term:  # rule 3: the new term first
         return ChangeRejection.TERM_NOT_COMMITTED
     following = after_change(state.configurations.in_force, request.change)
     if isinstance(following, ChangeRejection):
@@ -201,13 +199,13 @@ def _validate_change(state: State, leading: Leading, request: ChangeRequested) -
 
 
 def _lags(state: State, progress: Progress, now_ms: int) -> bool:
-    """Whether the member lags (bug D8). A probed member's position is unconfirmed: it may be new, or restarted."""
+    """Whether the member lags. A probed member's position is unconfirmed: it may be new, or restarted."""
     far = progress.match_index + state.settings.promotion_lag_max < state.commit_index
     return far or progress.probing or _is_silent(state, progress, now_ms)
 
 
 def _why_it_stalls(state: State, leading: Leading, following: Configuration, now_ms: int) -> ChangeRejection | None:
-    """Returns a rejection if too few of the remaining voters answer to commit the removal (D11), else None."""
+    """Returns a rejection if too few of the remaining voters answer to commit the removal, else None."""
     voters = following.voters()
     others = [leading.progress[voter.directory_id] for voter in voters if voter.directory_id != state.directory_id]
     needed = majority(len(voters)) - (len(voters) - len(others))

@@ -31,7 +31,8 @@ class PreVote:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PreVoteReply:
-    """A voter's answer. The pre-candidate adopts a higher term from it, which avoids Ruaft's deadlock RF3."""
+    """A voter's answer. The pre-candidate adopts a higher term from it. Otherwise a member with the longer log and one
+    with the higher term would reject each other forever."""
 
     term: Term
     vote_granted: bool

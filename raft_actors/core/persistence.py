@@ -58,7 +58,7 @@ def truncate_log(state: State, from_index: LogIndex, out: list[Effect]) -> None:
     """Truncate in memory, issue the write, and roll back any truncated configuration.
 
     The truncated indexes stop counting as durable, even when an older write in flight completes: its bytes may reach
-    the disk, but they are not those of the current log (the ABA of asynchronous appends, bug B10).
+    the disk, but they are not those of the current log (the ABA problem of asynchronous appends).
     """
     assert from_index > state.commit_index, f"truncating {from_index}, committed is {state.commit_index}"
     state.log.truncate_from(from_index)
@@ -74,8 +74,8 @@ def truncate_log(state: State, from_index: LogIndex, out: list[Effect]) -> None:
 def reset_log(state: State, snapshot: SnapshotMeta, out: list[Effect]) -> None:
     """Reset the log to a snapshot, and put the snapshot's configuration in force (Raft Fig. 13, 7. and 8.).
 
-    The snapshot's file is durable, and recovery would reset the log to it anyway (ADR 10). So the log is durable up to
-    the snapshot now, and no older write in flight changes that.
+    The snapshot's file is durable, and recovery would reset the log to it anyway. So the log is durable up to the
+    snapshot now, and no older write in flight changes that.
     """
     state.log.reset(snapshot.last, snapshot.stamp_ms)
     _persist(state, Reset(base=snapshot.last), out)

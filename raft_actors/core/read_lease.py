@@ -1,4 +1,4 @@
-"""Read leases: for half a second the leader may answer reads without asking a majority (docs/internals/adr/0034).
+"""Read leases: for half a second the leader may answer reads without asking a majority.
 
 The lease's *holder* is the leader's *server*, the process with the state machine (raft_actors/application/reads.py);
 its *peer* is the process that runs Raft. reads.py grants leases. This file tracks when they end, and which commits must
@@ -13,10 +13,10 @@ misses nothing that any process has applied:
 2. *No later leader commits during the lease.* It holds E (Leader Completeness, Raft §5.4), and waits before its first
    commit. Votes play no part, so elections may be as quick as they like.
 3. *The holder is the first to learn of a commit.* The leader that granted the lease continues to commit, but announces
-   only what the holder has applied, and lets no other server attach (hazards.md#paused-holder).
+   only what the holder has applied, and lets no other server attach.
 
 No lease is taken back: a paused holder would not notice. If no lease is asked for, every entry says 0 and nothing
-waits.
+waits. docs/internals/adr/0034-read-leases.md has the full proof.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ The argument. A read that arrives at leader L of term T must see every write ack
    the read arrived, and the commit index taken at its arrival is new enough.
 Hence messages carry the number of the round (`beat`) that was current when they were sent, a read notes the next
 round's number, and only answers that echo this number or a later one confirm it. An answer to an older message, held
-back by the network until after the read arrived, carries an older number (Ruaft's delayed commit consistency; E3).
+back by the network until after the read arrived, carries an older number.
 """
 
 from __future__ import annotations

@@ -57,8 +57,8 @@ def _has_space(state: State, proposed: Proposed) -> bool:
 
 def append_when_due(state: State, leading: Leading, entry_due_ms: int | None, now_ms: int, out: list[Effect]) -> None:
     """Append an empty entry when log time reaches `entry_due_ms`: the state machine learns the time only from stamps,
-    and clients may write nothing (hazards.md#idle-log-time). Until then, append an empty entry every `KEPT_MS`: the
-    next leader may know the time only from the log (log_time.py)."""
+    and clients may write nothing. Until then, append an empty entry every `KEPT_MS`: the next leader may know the time
+    only from the log (log_time.py)."""
     count_log_time(state, leading, now_ms)
     if entry_due_ms is None or leading.is_log_closed:
         return
@@ -80,8 +80,8 @@ def unsettled_bytes(state: State) -> int:
 
 
 def append_as_leader(state: State, leading: Leading, payload: Payload, now_ms: int, out: list[Effect]) -> EntryId:
-    """Append one entry of our term, stamped with log time: never wall time, never falling
-    (hazards.md#session-eviction)."""
+    """Append one entry of our term, stamped with log time: never falling, and never wall time, by which one clock that
+    is a day ahead would expire every session."""
     count_log_time(state, leading, now_ms)
     entry_id = EntryId(state.current_term, LogIndex(state.log.last.index + 1))
     entry = Entry(
@@ -98,7 +98,7 @@ def advance_commit_index(state: State, leading: Leading, out: list[Effect]) -> N
 
     "Only log entries from the leader's current term are committed by counting replicas" (Raft §5.4.2, Fig. 8). The
     leader's own log is one of the replicas only as far as it is durable, and only if the leader is a voter in force
-    (dissertation §4.2.2, §10.2.1; hazards.md#learners).
+    (dissertation §4.2.2, §10.2.1).
     """
     if leading.waits_until_ms is not None:  # read_lease.py
         return
@@ -225,9 +225,9 @@ def handle_follower_reply(
 ) -> DropReason | None:
     """Advance match_index on success, back up on failure (Raft §5.3). Returns why the reply is dropped, or None.
 
-    A reply counts only if both it and its request are of the current term (bug B5) and we track its directory. A reply
-    to a snapshot offer reports the member's progress and counts as a success. While the member is still too far behind,
-    the next heartbeat repeats the offer.
+    A reply counts only if both it and its request are of the current term and we track its directory. A reply to a
+    snapshot offer reports the member's progress and counts as a success. While the member is still too far behind, the
+    next heartbeat repeats the offer.
     """
     leading = state.leading
     if leading is None or reply.request_term != state.current_term or reply.term != state.current_term:
@@ -276,8 +276,7 @@ def _back_up(state: State, progress: Progress, prev_index: LogIndex, conflict: E
     """ "The leader can decrement nextIndex to bypass all of the conflicting entries in that term" (Raft §5.3, end).
 
     The hint is the follower's newest entry that can still match; we skip our own entries that cannot match it. A stale
-    rejection does not move the guess (bug B7) and returns False: resending at once what was just rejected would loop
-    for ever.
+    rejection does not move the guess and returns False: resending at once what was just rejected would loop for ever.
     """
     stale = prev_index <= progress.match_index or (progress.probing and prev_index != progress.next_index - 1)
     if stale:

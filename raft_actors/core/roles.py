@@ -63,7 +63,7 @@ def stop_election_timer(state: State, out: list[Effect]) -> None:
 def adopt_term(state: State, term: Term, out: list[Effect]) -> None:
     """ "If RPC request or response contains term T > currentTerm: set currentTerm = T, convert to follower" (Fig. 2).
 
-    The election timer restarts only if we led: a stream of rejected candidates must not keep it from firing (bug A16).
+    The election timer restarts only if we led: a stream of rejected candidates must not keep it from firing.
     """
     assert term > state.current_term, f"adopting {term} in term {state.current_term}"
     state.current_term = term
@@ -77,7 +77,7 @@ def become_follower(state: State, out: list[Effect], *, why: str) -> None:
     led = state.leading
     state.leading = None
     state.leader = None
-    state.last_heard_ms = None  # only messages of this term count as hearing a leader (hazards.md#endless-elections)
+    state.last_heard_ms = None  # only messages of this term count as hearing a leader
     state.votes.clear()
     change_role(state, Role.FOLLOWER, out, why=why)
     if led is not None:
@@ -111,7 +111,8 @@ def follow(state: State, envelope: Envelope, now_ms: int, out: list[Effect]) -> 
 
 
 def step_down(state: State, request: StepDownRequested, out: list[Effect]) -> None:
-    """Stop leading within the term; for `hold_off_ms` do not campaign (hazards.md#endless-elections)."""
+    """Stop leading within the term; for `hold_off_ms` do not campaign, or a member that cannot serve could win again
+    and again."""
     if state.role is Role.LEADER:
         state.campaign_not_before_ms = request.now_ms + request.hold_off_ms
         become_follower(state, out, why=request.why)

@@ -6,7 +6,7 @@ snapshot's metadata; the *shell* (raft_actors/peer/) takes, fetches and writes t
 The argument. A snapshot holds committed entries only. So a peer that holds the snapshot's last entry, or knows that it
 is committed, has everything in the snapshot (Log Matching, Raft §5.3), and says so without fetching. Any other peer
 fetches the snapshot, which may take long. The log may change meanwhile, so the peer decides again once the snapshot is
-durable (hazards.md#late-snapshot, case a):
+durable:
 
 - If the peer holds or has committed the snapshot's last entry, the snapshot becomes its newest, and no acknowledged
   entry is touched. The commit index rises to that entry if it was lower.
@@ -20,9 +20,9 @@ there. If only the newest snapshot counted, a follower under load would fetch on
 Everything acknowledged is durable: the file before the core learns of it, and the log or the reset before the reply
 leaves (`SendReply.after`).
 
-The log begins at the snapshot before the newest (ADR 10), which leaves slow members a snapshot's worth of entries. An
-idle log that is too large for that begins at the newest, and so does the log on a disk that is low on free space. In
-memory it begins at the newest as soon as no member is known to need more (ADR 36).
+The log begins at the snapshot before the newest, which leaves slow members a snapshot's worth of entries. An idle log
+that is too large for that begins at the newest, and so does the log on a disk that is low on free space. In memory it
+begins at the newest as soon as no member is known to need more (ADR 36).
 """
 
 from __future__ import annotations

@@ -251,8 +251,8 @@ class State:
 
 
 def per_voter(state: State, leading: Leading, ours: int, theirs: Callable[[Progress], int]) -> list[int]:
-    """Returns one number per voter in force. `ours` is included only if this peer is a voter
-    (hazards.md#learners)."""
+    """Returns one number per voter in force. `ours` is included only if this peer is a voter: a leader that removes
+    itself must not count itself."""
     directory_id, progress = state.incarnation.directory_id, leading.progress
     return [
         ours if voter.directory_id == directory_id else theirs(progress[voter.directory_id])

@@ -33,7 +33,7 @@ RequestId = NewType("RequestId", int)
 DIRECTORY_ID_BYTES: Final = 16
 
 EMPTY_SLOT: Final = DirectoryId(bytes(DIRECTORY_ID_BYTES))
-"""The directory id of an empty slot in a configuration. No real directory ever gets it (docs/internals/adr/0013)."""
+"""The directory id of an empty slot in a configuration. No real directory ever gets it."""
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -67,13 +67,13 @@ class Role(Enum):
 
 
 class WriteClass(Enum):
-    """Which limits a write may pass (docs/internals/adr/0030). A batch or an entry holds writes of one class."""
+    """Which limits a write may pass. A batch or an entry holds writes of one class."""
 
     ORDINARY = 0
     URGENT = 1
-    """Must not wait for a backlog, like a renewal (hazards.md#starved-renewal), and is the last to be rejected."""
+    """Must not wait for a backlog, like a renewal, and is the last to be rejected."""
     EXEMPT = 2
-    """Frees space, like a delete, and passes a full log or disk (hazards.md#way-out-behind-the-limit)."""
+    """Frees space, like a delete, and passes a full log or disk."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -233,7 +233,7 @@ def inherited_environment() -> Mapping[str, Any]:
 def normal_priority() -> dict[str, str]:
     """Returns the variables with which a worker keeps the priority of its node; none if this job sets its own.
 
-    Only root can raise a priority again, but any user can ask Ray not to lower it (docs/internals/adr/0023).
+    Only root can raise a priority again, but any user can ask Ray not to lower it.
     """
     return {} if NICENESS_VARIABLE in (inherited_environment().get("env_vars") or {}) else {NICENESS_VARIABLE: "0"}
 

@@ -1,4 +1,4 @@
-"""Stores Optuna's journal as a queue whose items are never claimed (docs/internals/adr/0040).
+"""Stores Optuna's journal as a queue whose items are never claimed.
 
 A queue orders its items without conflicts between writers, and ignores a second item with the same key. So an append is
 a single command however many workers write, leaves no gap, and can be repeated if its outcome is unknown.

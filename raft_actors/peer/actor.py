@@ -285,7 +285,7 @@ administrative methods, which are in no group."""
 def peer_actor_options(name: str) -> dict[str, Any]:
     """Returns the options of every peer actor, each with its reason. Placement is decided elsewhere."""
     return {
-        **detached(name, max_restarts=-1),  # Ray restarts it wherever its pin allows (docs/internals/adr/0004)
+        **detached(name, max_restarts=-1),  # Ray restarts it wherever its pin allows
         "max_concurrency": 3,  # for methods that are in no group
         # Calls to a stopped peer must not exhaust its keeper's memory. Ray (2.60) does not limit handles looked up by
         # name, so those callers count their own calls (window.py).

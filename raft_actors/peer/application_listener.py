@@ -1,8 +1,7 @@
 """The Unix socket on which a Raft peer serves its *application*, the process with the member's state machine.
 
 The application connects (*attaches*), and sends proposals and read requests, which this file passes to runtime.py. The
-peer sends back committed entries (docs/internals/adr/0008). The *engine thread* is the thread that is running the Raft
-logic at the moment.
+peer sends back committed entries. The *engine thread* is the thread that is running the Raft logic at the moment.
 
 One thread writes at a time. Once the peer runs, that is the apply command daemon, or the engine thread on its behalf
 (work_queues.py). Before that it is the reader thread, the only thread that knows the connection yet. So frames never

@@ -144,7 +144,7 @@ class ArchiveControl:
         """Why the last step failed; None after a success."""
         self.is_pending = is_pending
         """True until this member learns that its generation is restorable. Until then it serves no caller, because a
-        restore would return to an earlier generation (hazards.md#unborn-owner)."""
+        restore would return to an earlier generation."""
         self._snapshot_floor = 0
         self._asking: set[MemberId] = set()
         """Members that have been asked whether the generation is restorable, and have not replied yet."""

@@ -1,8 +1,8 @@
 """Computes how many more bytes of log entries a member can accept before its disk or its log is full.
 
 A member frees space by taking a snapshot, which itself needs space. So writes that *grow* the state are rejected early,
-while deletes and lease renewals still pass (docs/internals/adr/0030). The *reserve* is disk space that the member has
-allocated in advance. engine.py calls `Capacity.update` and passes the result to core/free_space.py.
+while deletes and lease renewals still pass. The *reserve* is disk space that the member has allocated in advance.
+engine.py calls `Capacity.update` and passes the result to core/free_space.py.
 """
 
 from __future__ import annotations

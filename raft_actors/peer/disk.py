@@ -4,7 +4,7 @@ The peer's engine queues the writes. All queued log writes form one *group* with
 when they are durable. When the log is idle, a *synced mark* is appended for crash recovery.
 
 A thread that answers another peer must wait for the disk anyway. If no other thread is writing, it takes the disk's
-mutex and does the write, saving two thread hand-offs per AppendEntries (ADR 9). This is as safe as a single thread:
+mutex and does the write, saving two thread hand-offs per AppendEntries. This is as safe as a single thread:
 
 - Only the thread that holds the mutex dequeues writes. So they are done in order, one group at a time, and reported in
   that order before the mutex is released.

@@ -424,7 +424,7 @@ class PeerEngine:
 
     def _pump_application(self) -> None:
         if self.feed.epoch is not None and self.feed.next_index <= self.state.log.base.index:
-            self.application_gone()  # the entries it needs are compacted (hazards.md#message-never-sent, case b)
+            self.application_gone()  # the entries it needs are compacted, so it must restore a snapshot
             self._ports.cut_application()
         while (call := self.feed.next_call(self.state.log, self.state.commit_index, self._clock.now_ms())) is not None:
             self._ports.apply(call)

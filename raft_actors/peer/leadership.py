@@ -104,7 +104,7 @@ HAND_OVER_PAUSE_MS: Final = 3_000
 
 
 class Successor:
-    """Finds a successor for a leader that lacks free space while a majority has some (docs/internals/adr/0030)."""
+    """Finds a successor for a leader that lacks free space while a majority has some."""
 
     def __init__(self) -> None:
         self._paused_until_ms = 0

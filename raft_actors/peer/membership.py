@@ -47,7 +47,7 @@ class Membership:
     leader: MemberId
     term: Term
     index: LogIndex
-    """Index of the configuration in force: a change names it (hazards.md#duplicate-change)."""
+    """Index of the configuration in force: a change names it, so that a late duplicate is rejected."""
     committed: bool
     """Whether that configuration is committed; until then the leader accepts no other change."""
     commit_index: LogIndex

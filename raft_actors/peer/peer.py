@@ -234,8 +234,8 @@ class Peer:
     def bootstrap(self, data: bytes) -> str | None:
         """Adopt the genesis record. Returns None if it is adopted or already was, else why not (nothing changed).
 
-        The record is adopted only if this directory is empty and the record names it for this member
-        (hazards.md#bootstrap).
+        The record is adopted only if this directory is empty and the record names it for this member, so a second start
+        can never overwrite a group's data.
         """
         try:
             genesis = decode_genesis(data)
@@ -247,11 +247,10 @@ class Peer:
         return rejection
 
     def join(self, data: bytes) -> None:
-        """Accept a leader's invitation if this directory is empty; otherwise ignore it (hazards.md#message-never-sent,
-        case a).
+        """Accept a leader's invitation if this directory is empty; otherwise ignore it.
 
         The genesis record's entry for this slot is irrelevant: a directory added later does not appear in it, and
-        counts towards no majority until the log says so (hazards.md#removed-member-must-lead).
+        counts towards no majority until the log says so.
         """
         try:
             join = decode_join(data)

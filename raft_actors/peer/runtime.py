@@ -324,7 +324,7 @@ class Runtime:
     def read_snapshot(self, data: bytes) -> tuple[Slice, bytes] | None:
         """Returns a slice of a local snapshot, for another peer or our application; None without that snapshot.
 
-        An unreadable file ends the process; the restart then recovers from the previous snapshot (ADR 10).
+        An unreadable file ends the process; the restart then recovers from the previous snapshot.
         """
         request = self._decoded(SLICE_REQUEST.decode, data)
         if request is None:

@@ -1,4 +1,4 @@
-"""Decides how a member that is low on disk space uses snapshots to free some (ADR 30).
+"""Decides how a member that is low on disk space uses snapshots to free some.
 
 For example, a user deletes half of the keys. The space comes back only when a snapshot of the smaller state replaces
 the old snapshot and its log. But writing that snapshot needs space too. capacity.py computes the `DiskBudget`.

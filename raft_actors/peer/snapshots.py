@@ -11,8 +11,8 @@ The argument.
 
 - A local snapshot stands for a prefix of the log. Its first slice names the last applied entry, and it gets a
   `SnapshotMeta` only if that entry is committed here, held by our log, and above every snapshot we have.
-- A file gets its name only once all writes issued up to that first slice are durable (ADR 10): they include the term in
-  which its entries were committed. For an offered snapshot, the core names the write to wait for.
+- A file gets its name only once all writes issued up to that first slice are durable: they include the term in which
+  its entries were committed. For an offered snapshot, the core names the write to wait for.
 - Late and duplicate messages change nothing: only the requested slice of the current job is accepted, and reports of
   finished jobs are ignored.
 - Every job ends. A job that receives nothing for STALL_TIMEOUT_MS is abandoned, whatever the application or the other
@@ -21,9 +21,8 @@ The argument.
 - An idle log shrinks to its target size. A burst of writes beside a slow snapshot leaves it larger, and no further
   growth comes to trigger the next snapshot. So that snapshot is taken anyway. If the newest snapshot covers the whole
   log, there is no next one to take, and the log is compacted up to the newest.
-- A member that is low on disk space frees some (ADR 30). It takes a snapshot when its state has shrunk or its log has
-  used a part of what is left, and then keeps only that snapshot. It spends its reserve only on one that is likely to
-  fit.
+- A member that is low on disk space frees some. It takes a snapshot when its state has shrunk or its log has used a
+  part of what is left, and then keeps only that snapshot. It spends its reserve only on one that is likely to fit.
 """
 
 from __future__ import annotations

@@ -7,10 +7,9 @@ Every application hashes each entry *and its results* into a state hash. Members
 every multiple of 1,024. A value is *agreed* when a majority of the voters reports it at one index. Only members that
 differ from an agreed value fail: an early minority may be right. A state restored from a snapshot is attributed to the
 directory that computed it until the next agreed point, and each directory counts once. Otherwise one wrong member and
-those that restored its snapshot could outvote the correct members (hazards.md#copied-state, case a). A value that all
-voters report is agreed too, regardless of its origin, since no voter is outvoted. While reports differ and none is
-agreed, the leader rejects proposals and reads but keeps replicating, so that a lagging member can catch up and break
-the tie.
+those that restored its snapshot could outvote the correct members. A value that all voters report is agreed too,
+regardless of its origin, since no voter is outvoted. While reports differ and none is agreed, the leader rejects
+proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
 """
 
 from __future__ import annotations

@@ -258,8 +258,7 @@ class PeerStatus:
         return encode_header(SnapshotHeader(identity=identity, genesis=self.genesis, meta=meta))[0]
 
     def why_not_bootstrapped(self, genesis: Genesis) -> str | None:
-        """Returns why this directory cannot be bootstrapped with `genesis`, or None if it can
-        (hazards.md#bootstrap)."""
+        """Returns why this directory cannot be bootstrapped with `genesis`, or None if it can."""
         member = f"member {self.options.member_id}"
         if self.genesis is not None:
             return f"{member} belongs to another cluster already"

@@ -5,8 +5,8 @@ connection. From then on it sends proposals and read requests, and the peer send
 calls at a time. Either side may retry a call: entries are numbered, so nothing is applied twice.
 
 Every write crosses between the two processes twice. A call through Ray costs nearly a millisecond of processor time in
-all, a frame on a Unix socket some tens of microseconds (docs/internals/adr/0008); and a socket ends the moment its
-process does, where Ray takes more than a second to report a crash.
+all, a frame on a Unix socket some tens of microseconds; and a socket ends the moment its process does, where Ray takes
+more than a second to report a crash.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Checkpoint:
 class Provenance:
     """Which member computed a state.
 
-    A restored copy is no independent evidence of correctness (hazards.md#copied-state).
+    A restored copy is no independent evidence of correctness.
     """
 
     computed_by: DirectoryId

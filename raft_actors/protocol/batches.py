@@ -1,8 +1,8 @@
 """Encodes a client's batch of commands, the log entry that holds many batches, and the outcome of applying a batch.
 
 A batch carries its client's id and a sequence number, by which application/sessions.py recognises a retry. The client
-builds (*cuts*) a batch once, and every retry sends the same bytes (hazards.md#resent-batch). So server, log and disk
-pass the batch on unchanged, and only `apply` decodes it. *Fragments* are a msgpack list of byte strings (codec.py).
+builds (*cuts*) a batch once, and every retry sends the same bytes. So server, log and disk pass the batch on unchanged,
+and only `apply` decodes it. *Fragments* are a msgpack list of byte strings (codec.py).
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ def _read_numbers(data: bytes | memoryview) -> tuple[ClientId, int, int, int]:
 
 def join_batches(batches: Iterable[bytes]) -> bytes:
     """Returns the payload of one log entry (core's `Command.data`). Each batch is framed here, so that no batch can
-    dictate where the next begins (hazards.md#malformed-batch)."""
+    dictate where the next begins."""
     parts: list[bytes] = []
     for batch in batches:
         parts += (_FRAME.pack(len(batch), checksum_of(batch)), batch)

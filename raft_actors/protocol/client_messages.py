@@ -62,13 +62,13 @@ class Attempt:
 
     key: AttemptKey
     """The attempt number rises with every retry, and travels outside the batch, whose bytes never change. A second
-    request with the same number is a network duplicate, which a server does not propose (hazards.md#reopened-session,
-    hazards.md#resent-batch)."""
+    request with the same number is a network duplicate, which a server does not propose: the first may have been
+    answered as "not done"."""
     batch: bytes
     """The commands, encoded by `batches.encode_batch`."""
     command_count: int
     key_count: int = 0
-    """The most keys or items that the commands touch, as their client counts them (hazards.md#million-at-once)."""
+    """The most keys or items that the commands touch, as their client counts them."""
     write_class: WriteClass = WriteClass.ORDINARY
 
     @property

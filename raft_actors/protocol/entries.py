@@ -115,8 +115,7 @@ def decode_entry(data: bytes) -> Entry:
 def read_entry(data: bytes, at: int, end: int) -> tuple[Entry, int]:
     """Returns the entry at offset `at`, and the offset after it. Reads nothing from `end` on.
 
-    The entry owns its bytes: it keeps nothing of `data`, which may be a message of many megabytes
-    (hazards.md#pinned-buffer).
+    The entry owns its bytes: it keeps nothing of `data`, which may be a message of many megabytes.
     Raises `CodecError`.
     """
     body = at + _ENTRY.size
@@ -227,7 +226,7 @@ def cluster_id_of(group: str, members: Iterable[Member], settings: bytes) -> byt
 
 
 def successor_cluster_id(old: bytes, group: str, members: Iterable[Member], settings: bytes) -> bytes:
-    """The 16 bytes that name a cluster restored from the state of an older one with the id `old` (ADR 14).
+    """The 16 bytes that name a cluster restored from the state of an older one with the id `old`.
 
     The id is a hash of `old` and of what the cluster starts with. Each restored directory gets a new random id, so no
     two successors have the same cluster id.

@@ -94,7 +94,7 @@ class PeerEnded:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Join:
-    """A leader sends it to a member that has no log yet (hazards.md#message-never-sent, case a); it needs no answer."""
+    """A leader sends it to a member that has no log yet; it needs no answer."""
 
     directory_id: DirectoryId
     """The addressee. Any other directory in that member's slot ignores the join."""

@@ -134,7 +134,7 @@ SILENT_S: Final = 10.0
 
 class RowBuffer:
     """Buffers up to `rows_max` rows; each key in a row's `parts` counts as a further row. Thread-safe without a
-    lock: a user's thread records its own operations, and may be interrupted at any line (hazards.md#ctrl-c)."""
+    lock: a user's thread records its own operations, and may be interrupted at any line."""
 
     def __init__(self, rows_max: int) -> None:
         assert rows_max > 0, f"a buffer of {rows_max} rows holds nothing"

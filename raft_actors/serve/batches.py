@@ -1,4 +1,4 @@
-"""Finishes Serve tasks one by one, although their queue items were claimed together (docs/internals/adr/0042).
+"""Finishes Serve tasks one by one, although their queue items were claimed together.
 
 A *claim* is a consumer's exclusive, expiring hold on queue items. A commit that is *fenced* by the claim fails once the
 claim has ended. consumer.py wraps each claim in a `TaskBatch`; tasks that end at the same time share a commit.

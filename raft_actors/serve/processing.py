@@ -1,4 +1,4 @@
-"""Processes one claimed task: runs it, and then finishes it or schedules a retry (docs/internals/adr/0042).
+"""Processes one claimed task: runs it, and then finishes it or schedules a retry.
 
 The consumer in a Ray Serve replica (consumer.py) creates one `ClaimedTask` per task. A task is a queue *item* with the
 arguments, plus a *record*, a key with the status and result. A *claim* is the replica's expiring hold on the item.
@@ -11,8 +11,8 @@ fails once the claim has ended.
 succeeds, returns to the queue for a retry, or fails. A *dead letter* reports a failed task to another queue.
 
 A single commit finishes a task: it stores the result, removes the queue item, and enqueues the dead letter if
-there is one. Until that commit the item stays in the queue, so a consumer may crash at any line without losing the task
-(hazards.md#task-that-kills).
+there is one. Until that commit the item stays in the queue, so a consumer may crash at any line without losing the
+task.
 
 The claim is not used as an `async with` block, because the block would cancel the handler when the local clock says
 that the claim has expired. Only the store decides that. A claim survives an outage of any length, so the handler keeps
@@ -295,7 +295,7 @@ class ClaimedTask:
 
     async def _finish(self, ended: TaskRecord, letter: _DeadLetter | None = None) -> None:
         """Finishes the task. If the store has no space for the result or the dead letter, stores a shortened record
-        instead (hazards.md#full-of-tasks)."""
+        instead, because only the end of a task frees space."""
 
         async def finish() -> TaskRecord:
             try:

@@ -1,4 +1,4 @@
-"""Starts and stops a consumer with its Serve replica, by wrapping two of its methods (docs/internals/adr/0042).
+"""Starts and stops a consumer with its Serve replica, by wrapping two of its methods.
 
 The *consumer* is the thread that takes tasks from the store's queue and runs them (consumer.py).
 

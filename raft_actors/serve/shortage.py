@@ -1,4 +1,4 @@
-"""Limits how long a Serve task consumer waits when the store is too full for its results (hazards.md#full-of-tasks).
+"""Limits how long a Serve task consumer waits when the store is too full for its results.
 
 processing.py asks `may_wait` after each rejection. Once the answer is no, it drops the result, so that the queue
 drains.

@@ -79,7 +79,7 @@ class DataDirectory:
     naming: threading.Lock = field(default_factory=threading.Lock, compare=False)
     """A mutex that is held from creating or renaming a file until the directory is synced. Without it, the log thread's
     sync could fail on the snapshot thread's name, and the snapshot thread's own sync would then report success although
-    that name is not durable (hazards.md#readable-not-durable).
+    that name is not durable.
     """
 
     def open(self, name: str, flags: int) -> int:
@@ -384,8 +384,7 @@ def read_identity(files: Files, directory: int, path: str, group: str, member_id
 
 
 def _draw_identity(files: Files, directory: int, path: str, group: str, member_id: MemberId) -> Identity:
-    """Writes a new IDENTITY, at each start until a log exists: a readable IDENTITY may not be durable
-    (hazards.md#readable-not-durable)."""
+    """Writes a new IDENTITY, at each start until a log exists: a readable IDENTITY may not be durable."""
     drawn = DirectoryId(files.random_bytes(DIRECTORY_ID_BYTES))
     identity = Identity(directory_id=drawn, group=group, member_id=member_id)
     sync_ancestors(files, path)

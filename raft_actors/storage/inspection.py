@@ -246,7 +246,7 @@ def _in_force(log: RecoveredLog) -> tuple[int, Configuration | None]:
 
 
 def delete_directory(path: str, *, group: str, member_id: MemberId) -> bool:
-    """Deletes a member's directory under its lock (hazards.md#duplicate-change). Returns False if the member has none
+    """Deletes a member's directory under its lock, so never under a running peer. Returns False if the member has none
     at `path`.
 
     Raises what opening it raises: `DirectoryLocked` while a process of the member is still running.

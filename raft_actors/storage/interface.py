@@ -13,7 +13,7 @@ tests/unit/storage/contract.py checks every implementation for these guarantees:
    It raises, too, if the directory was taken away meanwhile: a start would not find it (files only).
 3. Recovery returns exactly what was written and synced, or a prefix of the groups that were not; or it raises
    `LogDamaged`. It never returns changed data, and it never drops a group that a synced mark says was synced.
-   It joins the log to the newest good snapshot, as ADR 10 says: a log that ends below it, or differs there, is reset.
+   It joins the log to the newest good snapshot: a log that ends below it, or differs there, is reset.
 4. `mark_synced` durably records that the last group was synced. Calling it twice writes once.
 5. Once `SnapshotWriter.commit` returns, the snapshot is durable and complete. Before that, or if it raises, the
    snapshot is either absent or complete. `compact` discards only what a durable snapshot covers.

@@ -52,7 +52,7 @@ class LogState:
         return 0 < position <= len(self.entries) and self.entries[position - 1].id == entry_id
 
     def reset_to(self, snapshot: SnapshotMeta | None) -> Reset | None:
-        """Returns the reset that joins the log to the newest good snapshot; None if the log continues it (ADR 10).
+        """Returns the reset that joins the log to the newest good snapshot; None if the log continues it.
 
         Raises `ImpossibleRecord` if entries before the log's beginning are not covered by the snapshot.
         """

@@ -45,7 +45,7 @@ READABLE_FORMATS: Final = range(3, FORMAT_VERSION + 1)
 """Release 1.0.0 writes format 3. A lower format is from a development version, and raises `StorageError`.
 
 A directory may hold files of several formats. Each start begins a new segment, and a reader looks at the newest segment
-first. So an earlier release rejects a directory before it meets a command that it does not know (ADR 43)."""
+first. So an earlier release rejects a directory before it meets a command that it does not know."""
 
 GROUP_NAME_BYTES_MAX: Final = 255
 SEGMENT_HEADER_BYTES_MAX: Final = 1024

@@ -22,8 +22,8 @@ it would have repeated is still where its `continues` points. Files not reachabl
 hold, so a removed file that reappears after a power cut changes nothing. A header and its file's name are synced before
 anything else is written to the file, so a mark in a file without a complete header is damage. A missing file is
 detected because the next file names it. If a good snapshot covers everything before some later file, the log begins at
-that file instead (`_cut`), as the compaction intended (ADR 10). Such a file may truncate entries from before its
-beginning; they are absent, and the snapshot covers them.
+that file instead (`_cut`), as the compaction intended. Such a file may truncate entries from before its beginning; they
+are absent, and the snapshot covers them.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ def recover(directory: DataDirectory) -> RecoveredLog:
 
 
 def _continue_snapshot(directory: DataDirectory, log: RecoveredLog, chain: list[Segment]) -> None:
-    """Join the log to the newest good snapshot, as the table of ADR 10 says. Raises `LogDamaged`."""
+    """Join the log to the newest good snapshot, with a reset if the log does not continue it. Raises `LogDamaged`."""
     state, found = log.state, log.snapshots
     if found.names and not chain:
         newest = segment_name(max(log.number, 1))

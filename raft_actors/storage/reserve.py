@@ -1,4 +1,4 @@
-"""Disk space that a member holds back, so that it can still write its log when another program fills the disk (ADR 30).
+"""Disk space that a member holds back, so that it can still write its log when another program fills the disk.
 
 The reserve is a file without a name and without data. Recovery never sees it, and it is free again when the process
 ends, which lets the next process start.
@@ -66,7 +66,8 @@ class Reserve:
     def retry_if_full(self, write: Callable[[], T], size_bytes: int) -> T:
         """Calls `write`. While it finds the disk full, frees `size_bytes` of the reserve and calls it again.
 
-        `write` must be safe to repeat, so it must not sync (hazards.md#readable-not-durable). Raises its OSError.
+        `write` must be safe to repeat, so it must not sync: after a failed sync, the next one reports success although
+        the data is lost. Raises its OSError.
         """
         while True:
             try:

@@ -1,4 +1,4 @@
-"""Restores a data directory from an old cluster's state, for the first member of a new cluster (ADR 14).
+"""Restores a data directory from an old cluster's state, for the first member of a new cluster.
 
 The state comes from a backup, an archive or a surviving member; raft_actors/cluster/restore calls this file. The
 *genesis* is the log's record at index 0, which lists the first members by number (*slot*). The directory is written
@@ -8,8 +8,8 @@ under a temporary name and then renamed:
                         cluster's first command (ADR 16); term, no vote
     <path>              the same, under its name
 
-The genesis names one voter, the directory itself, and leaves the other slots empty (ADR 13). Its cluster id is
-derived from the old cluster's, and neither cluster accepts the other's messages.
+The genesis names one voter, the directory itself, and leaves the other slots empty. Its cluster id is derived from the
+old cluster's, and neither cluster accepts the other's messages.
 
 **A crash** at any moment leaves the path either unchanged or holding the complete restored directory. All writes go
 through `Storage`, the term last: a directory without a term is incomplete (`is_restored`). Once complete and synced,

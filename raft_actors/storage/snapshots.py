@@ -8,8 +8,8 @@ each with a checksum:
 
 A file gets its final name only after it is fully synced, and nothing relies on it until the name is synced too. So an
 incomplete file under a final name is damaged, never torn. A name that a start *finds* may not be durable: its sync may
-have failed, and later syncs do not repair that (hazards.md#readable-not-durable). So a start gives the snapshot that it
-relies on a new name, with the next serial number. The writer and readers may run in threads other than the log's.
+have failed, and later syncs do not repair that. So a start gives the snapshot that it relies on a new name, with the
+next serial number. The writer and readers may run in threads other than the log's.
 """
 
 from __future__ import annotations

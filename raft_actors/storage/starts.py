@@ -3,7 +3,7 @@
 A *start* is one launch of the group, and has a random id. Suppose that a volume snapshot clones the disks, and the
 clone uploads newer writes to the group's archive (its bucket at `storage_path`). The original disks have the same
 cluster id, but must not resume as if those writes were theirs. archive/starting.py notices that, because the start that
-uploaded last is missing from their STARTS file (hazards.md#cloned-disks).
+uploaded last is missing from their STARTS file.
 """
 
 from __future__ import annotations

@@ -293,7 +293,7 @@ def _is_a_crash(failure: BaseException) -> bool:
 
 def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:
     """Ray's `retry_exceptions` repeats a call under its old id. Only the process that has raised the exception knows
-    that this is such a retry, and not a repeat after a lost answer (hazards.md#forgotten-call)."""
+    that this is such a retry, and not a repeat after a lost answer."""
     return recorded.was_raised and call.arguments is None and not call.is_duplicate
 
 

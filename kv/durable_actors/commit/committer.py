@@ -1,4 +1,4 @@
-"""The queue of checkpoints, and their commits, one at a time (hazards.md#commits-out-of-order).
+"""The queue of checkpoints, and their commits, one at a time.
 
 A *checkpoint* holds the changes, call records and queue items that must be committed before a call may answer.
 A commit carries a prefix of the queue, so the store always holds a state that the object has really had.

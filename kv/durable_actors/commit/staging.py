@@ -1,4 +1,4 @@
-"""Changes that are too large for one commit, and still take effect at one moment (hazards.md#unseen-change).
+"""Changes that are too large for one commit, and still take effect at one moment.
 
 1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
 2. One commit writes a marker, with the queue items. From here on the change has taken effect.

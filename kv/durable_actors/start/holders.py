@@ -1,4 +1,4 @@
-"""The check that nothing still uses an object which a load has replaced (hazards.md#durable-constructor).
+"""The check that nothing still uses an object which a load has replaced.
 
 `__init__` creates a model, and gives its parameters to an optimizer that is transient. Then the load replaces the
 model. The optimizer would continue to train the old one, without any error. The same happens to a list that `__init__`

@@ -1,4 +1,4 @@
-"""Which entries of a table have changed since the last snapshot (hazards.md#unseen-change).
+"""Which entries of a table have changed since the last snapshot.
 
 A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
 

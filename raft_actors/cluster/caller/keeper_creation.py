@@ -72,11 +72,11 @@ RAY_KEEPER: Final[Any] = ray.remote(from_fragments(Keeper))
 def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) -> tuple[Any, bool]:
     """Returns the keeper (None if it exited at once) and whether this call created it. Raises `StartTimeout`.
 
-    A group belongs to the cluster, not to the job that starts it (docs/internals/adr/0017). Ray gives each actor its
-    creator's runtime environment, with no way to opt out. Members inherit from the keeper, not from the job, so only
-    the keeper must be created without an environment. If this job has one, a short-lived helper process creates the
-    keeper: a driver without an environment, in the folder `/`. The helper needs our packages but none of the user's,
-    because it never unpickles the options.
+    A group belongs to the cluster, not to the job that starts it. Ray gives each actor its creator's runtime
+    environment, with no way to opt out. Members inherit from the keeper, not from the job, so only the keeper must be
+    created without an environment. If this job has one, a short-lived helper process creates the keeper: a driver
+    without an environment, in the folder `/`. The helper needs our packages but none of the user's, because it never
+    unpickles the options.
 
     The keeper does get the packages that a node lacks, as this process has them (docs/internals/adr/0052).
     """

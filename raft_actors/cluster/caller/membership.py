@@ -4,9 +4,10 @@ A *configuration* is the log entry that lists the members. A *slot* is a member'
 data directory. The *keeper* is the actor that supervises the members. core/membership.py decides which changes are
 safe.
 
-The caller reads the configuration, and then asks the leader to change exactly that configuration
-(hazards.md#duplicate-change). The change is complete once it is committed. If the leader does not answer, it may still
-have appended the change. So the caller reads the configuration again, and retries only if the change is missing.
+The caller reads the configuration, and then asks the leader to change exactly that configuration, so that a late
+duplicate of the request cannot undo a later change. The change is complete once it is committed. If the leader does not
+answer, it may still have appended the change. So the caller reads the configuration again, and retries only if the
+change is missing.
 
 The keeper creates and kills the actors on the nodes. The calls in this module wait for the keeper and report progress.
 """

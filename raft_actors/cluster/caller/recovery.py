@@ -1,4 +1,4 @@
-"""Recovers a group that has permanently lost its quorum, as a new cluster built from one member's data (ADR 14).
+"""Recovers a group that has permanently lost its quorum, as a new cluster built from one member's data.
 
 This is disaster recovery, like etcd's `--force-new-cluster`: writes that the chosen member lacks are lost.
 `plan_recovery` shows what each member holds and changes nothing. `carry_out` stops the group and rewrites the chosen

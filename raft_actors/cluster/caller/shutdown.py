@@ -76,8 +76,8 @@ def stop_group(
 ) -> None:
     """Shuts every member down by calling its peer's `kill()`.
 
-    The keeper is told to stop first, or it would restart the members (hazards.md#duplicate-change). The keeper's actor
-    is killed last: while it holds the group's name, no start can succeed and adopt members that are shutting down.
+    The keeper is told to stop first, or it would restart the members. The keeper's actor is killed last: while it holds
+    the group's name, no start can succeed and adopt members that are shutting down.
 
     `timeout_s` limits each step except the flush, which `flush_timeout_s` limits.
 
