@@ -278,7 +278,7 @@ def public_classes(file: Source) -> set[str]:
 
 
 def public_errors(file: Source) -> set[str]:
-    """The classes of an errors.py, except those below its heading "not public" (ADR 48)."""
+    """The classes of an errors.py, except those below its heading "not public"."""
     return set(re.findall(r"^class ([A-Z]\w*)", file.text.partition("\n# -- not public")[0], re.MULTILINE))
 
 

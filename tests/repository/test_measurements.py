@@ -1,4 +1,4 @@
-"""The SQLite experiment of ADR 2 still runs, and still shows that a flipped bit loses committed rows unnoticed."""
+"""The SQLite experiment still runs, and still shows that a flipped bit loses committed rows unnoticed."""
 
 from __future__ import annotations
 

@@ -1,7 +1,6 @@
 """The log replication tests of MIT's Raft labs and of Ruaft. Each function is one test, which drives a `Lab` (lab.py).
 
-`lab.one(by=3)` commits one command, and waits until three members have applied it. "RF14" and the like are known faults
-of Ruaft, listed in docs/internals/hazards.md.
+`lab.one(by=3)` commits one command, and waits until three members have applied it.
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ def rpc_bytes(lab: Lab) -> None:
 
 def bytes_beside_a_slow_follower(lab: Lab) -> None:
     """A hundred commands, one after the other, while one follower answers late, though in time: each goes to it once,
-    and not with all after it again (RF14). The limit is that of `rpc_bytes`: a copy for each member, and one more."""
+    and not with all after it again. The limit is that of `rpc_bytes`: a copy for each member, and one more."""
     lab.one(by=3)
     leader = lab.check_one_leader()
     slow = lab.others(leader)[0]
@@ -55,9 +54,9 @@ def bytes_beside_a_slow_follower(lab: Lab) -> None:
 
 
 def bytes_beside_a_follower_that_was_away(lab: Lab) -> None:
-    """A hundred commands at once, one follower away and back: it is sent what it lacks, not everything again and again
-    (RF14). Where messages overtake each other, the last commands go out once for each append that was under way, three
-    at most to a follower."""
+    """A hundred commands at once, one follower away and back: it is sent what it lacks, not everything again and again.
+    Where messages overtake each other, the last commands go out once for each append that was under way, three at most
+    to a follower."""
     lab.one(by=3)
     leader = lab.check_one_leader()
     lab.disconnect(lab.others(leader)[0])
@@ -245,7 +244,7 @@ def unreliable_agree(lab: Lab) -> None:
 
 
 def even_group(lab: Lab) -> None:
-    """Four agree without one of them, and not without two (RF1)."""
+    """Four agree without one of them, and not without two."""
     lab.one(by=4)
     leader = lab.check_one_leader()
     first, second, _ = lab.others(leader)
@@ -260,7 +259,7 @@ def even_group(lab: Lab) -> None:
 
 
 def alone(lab: Lab) -> None:
-    """One member is a group: it leads, agrees with itself, and has everything after a crash (RF2)."""
+    """One member is a group: it leads, agrees with itself, and has everything after a crash."""
     index = lab.one(by=1)
     lab.crash(0)
     lab.restart(0)

@@ -66,7 +66,7 @@ def snapshot_init(lab: Lab) -> None:
 
 def no_ping_pong(lab: Lab) -> None:
     """A follower has taken a snapshot of all that it has, and lacks what was committed since; the leader has taken
-    none. It is sent what it lacks, and then nothing but heartbeats (RF4)."""
+    none. It is sent what it lacks, and then nothing but heartbeats."""
     lab.agree(lab.next_commands(5), by=3)
     leader = lab.check_one_leader()
     behind, other = lab.others(leader)
@@ -86,7 +86,7 @@ def no_ping_pong(lab: Lab) -> None:
 
 def restart_behind_an_installed_snapshot(lab: Lab) -> None:
     """A leader that was cut off has entries that nobody else has; a snapshot takes their place. They are gone, and are
-    not there again when it is started again (RF5)."""
+    not there again when it is started again."""
     _commit_and_snapshot(lab, by=3)
     old = lab.check_one_leader()
     lab.disconnect(old)

@@ -1,1 +1,1 @@
-"""A campaign that fills the small, real disks of a store on three nodes (docs/internals/adr/0030)."""
+"""A campaign that fills the small, real disks of a store on three nodes."""

@@ -50,7 +50,7 @@ def _without_data_sync(path: str, segment_bytes_max: int) -> FileStorage:
 
 
 def _trusts_the_page_cache(path: str, segment_bytes_max: int) -> FileStorage:
-    """What a start reads and answers is not made durable (schedule 4); what is written later is."""
+    """What a start reads and answers is not made durable; what is written later is."""
     files = _FilesThatSyncLater()
     storage = FileStorage.open(path, group=GROUP, member_id=MEMBER, segment_bytes_max=segment_bytes_max, files=files)
     files.syncs = True

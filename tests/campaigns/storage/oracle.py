@@ -72,7 +72,7 @@ class Model:
         return model
 
     def joined(self) -> Model:
-        """What a start makes of it: the log is reset when it does not hold what the snapshot ends with (ADR 10)."""
+        """What a start makes of it: the log is reset when it does not hold what the snapshot ends with."""
         if self.snapshot is None or self.id_at(self.snapshot.last.index) == self.snapshot.last:
             return self
         return replace(self, base=self.snapshot.last, entries=())

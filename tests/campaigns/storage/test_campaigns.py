@@ -88,7 +88,7 @@ class TestCrashes:
         assert rules(outcome) <= found | {"the workload itself failed", "half a group", "genesis lost or changed"}
 
     def test_a_start_that_trusts_the_page_cache_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Schedule 4: what a start reads and tells may be in the page cache alone."""
+        """What a start reads and tells may be in the page cache alone."""
         monkeypatch.setattr(FileStorage, "_begin", begin_without_syncing)
         found = {rule for unit in range(3) for rule in rules(crashes.run_unit(unit, images=600))}
         assert found & {"acknowledged entry lost", "term back", "vote changed", "start counter repeated"}
@@ -237,7 +237,7 @@ class TestFailures:
         assert rules(failures.run_unit(1)) & {"an error went unnoticed", "acknowledged entry lost", "term back"}
 
     def test_a_failed_sync_that_is_tried_again_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """The second sync succeeds, but the bytes are lost (bug F3)."""
+        """The second sync succeeds, but the bytes are lost."""
         sync = FaultyFiles.sync_data
 
         def sync_twice(self: FaultyFiles, descriptor: int) -> None:

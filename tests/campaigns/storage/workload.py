@@ -110,7 +110,7 @@ def draw(rng: random.Random, step_count: int, *, snapshots: bool = True) -> Work
             model = model.joined()
     segment_bytes_max = rng.choice(SEGMENT_SIZES)
     if snapshots and model.genesis is not None and model.last.index > model.committed and rng.random() < 0.5:
-        # The log falls idle and is compacted to its end, which may begin a segment (ADR 10).
+        # The log falls idle and is compacted to its end, which may begin a segment.
         steps += [_take_at(rng, model.last), Compact(model.last.index), rng.choice((Move.RESTART, Move.POWER_CUT))]
     return Workload(segment_bytes_max, tuple(steps))
 

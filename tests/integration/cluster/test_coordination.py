@@ -1,7 +1,4 @@
-"""Tests locks, elections, queues and barriers on real Ray, while holders or servers are killed or suspended.
-
-docs/internals/hazards.md describes these failures (schedules 24 to 33).
-"""
+"""Tests locks, elections, queues and barriers on real Ray, while holders or servers are killed or suspended."""
 
 from __future__ import annotations
 
@@ -142,7 +139,8 @@ class TestHolderFailures:
             assert [change.version for change in seen] == sorted({change.version for change in seen})
 
     def test_a_holder_keeps_its_leases_while_all_servers_are_suspended(self, store: kv.Client) -> None:
-        """See hazards.md#stalled-servers. Only a holder that checks `alive` during the stall gives its lease up."""
+        """Log time stops while no server takes renewals. Only a holder that checks `alive` during the stall gives its
+        lease up."""
         store.queue("stalled").put("job")
         holder = Holder.remote("stalled")
         ray.get(holder.pid.remote(), timeout=SLOW_S)

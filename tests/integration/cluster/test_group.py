@@ -84,7 +84,7 @@ class TestAReplicatedCounterLosesNothing:
         self.kill_and_check(group, member_with_role(role, group).pid)
 
     def test_the_leaders_application_reports_its_peers_death_to_the_followers(self, group: raft_actors.Group) -> None:
-        """Without the report, the followers would wait for their election timeout (ADR 20)."""
+        """Without the report, the followers would wait for their election timeout."""
 
         def told() -> int:
             journals = ray.get([peer.events.remote(0, 0) for peer in followers], timeout=10)

@@ -1,4 +1,4 @@
-"""Tests that a store outlives the placement group and the job that started it (ADR 17)."""
+"""Tests that a store outlives the placement group and the job that started it."""
 
 from __future__ import annotations
 

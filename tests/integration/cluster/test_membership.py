@@ -138,7 +138,7 @@ class TestALostDisk:
     def test_a_restarted_keeper_completes_an_interrupted_replacement(
         self, counted: Counted, module_data_dir: str
     ) -> None:
-        """The caller times out and the keeper dies while the slot is empty (ADR 13)."""
+        """The caller times out and the keeper dies while the slot is empty."""
         name, members = counted.group.name, counted.members
         lost = follower(members)
         aside = Path(module_data_dir) / name / f"{lost}.aside"

@@ -1,4 +1,4 @@
-"""Tests that the data directory, archive and backup written by each release since 1.0.0 still load (ADR 43)."""
+"""Tests that the data directory, archive and backup written by each release since 1.0.0 still load."""
 
 from __future__ import annotations
 

@@ -494,7 +494,7 @@ class LeaseHolder:
 
 class TestLeases:
     def test_a_killed_holders_keys_expire_in_an_idle_store_across_a_failover(self, store: kv.Client) -> None:
-        """Schedule 23 of docs/internals/hazards.md."""
+        """No client writes, so only the leaders can carry log time forward."""
         holder = LeaseHolder.remote()
         assert ray.get(holder.write.remote("leased"), timeout=3 * SLOW_S) == "held"
         ray.kill(holder)

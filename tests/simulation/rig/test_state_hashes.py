@@ -1,7 +1,7 @@
 """Tests that comparing state hashes detects and stops a member whose state machine has diverged.
 
-The group is driven step by step (rig.py). This is schedule 8 of docs/internals/hazards.md. Members report their hashes
-to the leader, and a hash is *agreed* once a majority has reported it.
+The group is driven step by step (rig.py). Members report their hashes to the leader, and a hash is *agreed* once a
+majority has reported it.
 """
 
 from __future__ import annotations

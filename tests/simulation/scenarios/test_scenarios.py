@@ -8,8 +8,6 @@ defined in commands.py, disk_commands.py and change_commands.py. The notation:
     c1, c1#2      the first command of client c, and its second attempt
     2/5           the entry of term 2 at index 5
     log=[1 1 2]   the terms of a log's entries
-    Schedule 4    a section of docs/internals/hazards.md
-    Bug B16       a known Raft bug, listed in the same document
 
 `RAFT_SCENARIOS_REWRITE=1 pytest tests/simulation/scenarios` rewrites the expected output. Review the diff.
 """

@@ -62,7 +62,7 @@ class Administration:
             return
         configurations = state.configurations
         if made_for != found:
-            raise Violation(RULE, f"{change} was made for {made_for}, {found} was in force (schedule 12)")
+            raise Violation(RULE, f"{change} was made for {made_for}, {found} was in force")
         if answer.index != configurations.in_force_index:
             raise Violation(RULE, f"{change} stands at {answer.index}, {configurations.in_force_index} is in force")
         if isinstance(change, Promote):

@@ -144,8 +144,8 @@ class Administrator:
         return PeerState.RUNNING if member.is_listed else PeerState.RECOVERING
 
     def _end(self, number: MemberId, seen: Seen) -> None:
-        """Quarantines the slot's directory if it is still the one seen, and starts an empty one (ADR 13). A deposed
-        leader may have added it where that is not committed: as a learner, which will never answer.
+        """Quarantines the slot's directory if it is still the one seen, and starts an empty one. A deposed leader may
+        have added it where that is not committed: as a learner, which will never answer.
         """
         member = self._world.members[number]
         if seen.state in (None, PeerState.UNINITIALISED) or member.directory_id != seen.directory_id:

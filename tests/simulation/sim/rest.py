@@ -133,7 +133,7 @@ class Rest:
         return None if len(ends) == 1 else f"logs differ: {sorted(ends)}"
 
     def _lacking_small_logs(self) -> str | None:
-        """An idle log shrinks to `snapshot_log_bytes`, however the writes and snapshots before were timed (ADR 10)."""
+        """An idle log shrinks to `snapshot_log_bytes`, however the writes and snapshots before were timed."""
         for member in self._world.whole_members():
             target = self._world.config_of(member.number).snapshot_log_bytes
             limit = max(target, self._world.options.segment_bytes_max, EMPTY_LOG_BYTES)  # only whole files go
@@ -153,7 +153,7 @@ class Rest:
         return None
 
     def _lacking_end_of_leases(self) -> str | None:
-        """Nobody renews any more, and nobody writes: all leases end by time alone (schedule 23)."""
+        """Nobody renews any more, and nobody writes: all leases end by time alone."""
         for member in self._world.whole_members():
             watched = None if member.server is None else member.server.machine
             if watched is None:

@@ -285,7 +285,7 @@ class TestCommits:
             group.checks.done(1, term, group.state(number).directory_id, f"application {number}")
 
     def test_detects_an_old_leader_acknowledging_the_next_leaders_commit(self) -> None:
-        """Schedule 22: that leader's application may lag, and answer a read by lease without it."""
+        """The next leader's application may lag, and answer a lease read without that write."""
         group = group_at_rest()
         second_entry(group)
         group.deliver(src=1, dst=2, method="append_entries")

@@ -191,7 +191,7 @@ class TestCompactedLogs:
             run_checks(group, 2)
 
     def test_detects_a_recovery_that_drops_acknowledged_entries_for_a_snapshot(self) -> None:
-        """Schedule 5 a: what a slow installation would drop."""
+        """These are the entries that a slow installation would drop."""
         group = group_with_snapshots()
         group.isolate(3)
         group.propose(1, b"y")

@@ -1,4 +1,4 @@
-"""Tests in the simulator that a store rejects growth when its disks fill up, and recovers through deletes (ADR 30)."""
+"""Tests in the simulator that a store rejects growth when its disks fill up, and recovers through deletes."""
 
 from __future__ import annotations
 

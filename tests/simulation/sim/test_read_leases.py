@@ -126,7 +126,7 @@ def test_only_the_attached_server_gets_a_lease() -> None:
 
 
 def test_no_follower_runs_ahead_of_a_paused_holder() -> None:
-    """hazards.md#paused-holder"""
+    """Otherwise a watcher at a follower would see a write that the holder misses in its next lease read."""
     store = Store()
     leader, before = store.leader, store.leader.engine.state.commit_index
     leader.server.paused = True

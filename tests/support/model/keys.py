@@ -1,4 +1,4 @@
-"""The reference model of keys with leases and expiries, as transactions write them (ADRs 28 and 29)."""
+"""The reference model of keys with leases and expiries, as transactions write them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reference model of a rate limiter, with which tests compare the store (docs/internals/adr/0031)."""
+"""The reference model of a rate limiter, with which tests compare the store."""
 
 from __future__ import annotations
 

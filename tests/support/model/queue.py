@@ -1,4 +1,4 @@
-"""The reference model of a queue, with which tests compare the store (docs/internals/adr/0027)."""
+"""The reference model of a queue, with which tests compare the store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The reference models of a semaphore or lock, and of a barrier (docs/internals/adr/0026)."""
+"""The reference models of a semaphore or lock, and of a barrier."""
 
 from __future__ import annotations
 

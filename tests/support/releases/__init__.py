@@ -1,4 +1,4 @@
-"""The data that each release has left: a copy, a backup and a crashed directory of one store (ADR 43).
+"""The data that each release has left: a copy, a backup and a crashed directory of one store.
 
 `make release-data` writes this release's. An archive is never written again once its release is out.
 """

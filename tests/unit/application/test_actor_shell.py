@@ -1,7 +1,7 @@
 """`ApplicationActor` hosts a member's state machine: attaching to its peer, serving commands and reads, reconnecting.
 
 `run_with_actor` (running.py) runs the actor without Ray, and the test plays the peer over a real socket. Each
-attachment to the peer has a new *epoch*. Labels such as "schedule 14" refer to docs/internals/hazards.md.
+attachment to the peer has a new *epoch*.
 """
 
 from __future__ import annotations
@@ -180,7 +180,7 @@ class TestFailuresThatRepeat:
 
 
 class TestALongApplyCall:
-    """Applying many entries must not block the event loop (hazards.md#million-at-once)."""
+    """Applying many entries must not block the event loop."""
 
     @pytest.fixture(autouse=True)
     def every_step_uses_up_a_turn(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -339,7 +339,7 @@ class TestCommands:
         run_with_actor(scenario)
 
     def test_a_batch_that_was_rejected_is_proposed_when_it_is_tried_again(self) -> None:
-        """The retry has the same bytes and a new attempt number, unlike a network duplicate (schedule 14)."""
+        """The retry has the same bytes and a new attempt number, unlike a network duplicate."""
         given = encode_batch(batch(1, opens=0))
         first, second = (encode_submit(given, timeout_ms=LONG_MS, attempt=number) for number in (1, 2))
 
@@ -360,7 +360,7 @@ class TestCommands:
         run_with_actor(scenario)
 
     def test_a_duplicate_of_an_attempt_rejected_before_attaching_is_not_proposed(self) -> None:
-        """Schedule 14: its client was told for certain that nothing happened."""
+        """The client was told for certain that nothing happened."""
         data = encode_submit(encode_batch(batch(1, opens=0)), timeout_ms=LONG_MS, attempt=1)
 
         async def scenario(pair: Pair) -> None:

@@ -1,7 +1,6 @@
 """`ApplicationHost` applies committed entries to a state machine, once and in order, and serves reads. It does no I/O.
 
-An *epoch* identifies one attachment to the peer. `Journal` is a state machine that records its commands. Labels such as
-"schedule 17" refer to docs/internals/hazards.md.
+An *epoch* identifies one attachment to the peer. `Journal` is a state machine that records its commands.
 """
 
 from __future__ import annotations
@@ -123,7 +122,7 @@ class TestOrder:
 
 
 class TestAnUnreadableBatch:
-    """Schedule 17: one that is cut off, of another version, or foreign, and the neighbours in its entry."""
+    """A batch that is cut off, of another version, or foreign must not affect the other batches of its entry."""
 
     GOOD = encode_batch(batch(1, opens=0))
 

@@ -1,7 +1,6 @@
 """`read_snapshot` fetches a snapshot from the peer in slices, through Ray's object store or else inline.
 
-The object store may lose any object. `World` fakes Ray, the clock and the peer. Labels such as "bug C15" refer to
-docs/internals/hazards.md.
+The object store may lose any object. `World` fakes Ray, the clock and the peer.
 """
 
 from __future__ import annotations
@@ -173,7 +172,7 @@ class TestReading:
             read(world)
 
     def test_a_damaged_slice_is_rejected(self, world: World) -> None:
-        """No damaged byte may reach the state machine (bug C15)."""
+        """No damaged byte may reach the state machine."""
         world.going_wrong = ["damaged"]
         fragments = read_snapshot(world, RESTORE)
         with pytest.raises(Malformed, match="checksum"):

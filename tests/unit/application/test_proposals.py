@@ -1,8 +1,7 @@
 """`ApplicationHost` turns clients' batches into proposals, and gives each caller exactly one correct answer.
 
 The tests play both sides: `submit` is a client's call, `propose` takes the next proposal as the peer would, and `apply`
-commits it. An *attempt* is one try of a batch, and a *copy* is a network duplicate of an attempt. Labels such as
-"schedule 22" refer to docs/internals/hazards.md.
+commits it. An *attempt* is one try of a batch, and a *copy* is a network duplicate of an attempt.
 """
 
 from __future__ import annotations
@@ -70,7 +69,7 @@ class TestAnswers:
         assert answers(host) == {1: done(b"1", 1), 2: done(b"2", 1)}
 
     def test_the_same_batch_committed_by_another_leader_gives_no_answer(self) -> None:
-        """Schedule 22: that leader's application may be behind, and answer a read by lease without this write."""
+        """That leader's application may be behind, and answer a read by lease without this write."""
         host = attached_host()
         proposal = self.proposed(host, 1)
         apply(host, 1, copy_of(proposal))
@@ -366,7 +365,7 @@ def test_an_entry_has_one_class_and_no_batch_overtakes_one_of_its_client() -> No
 
 
 class TestUrgentBatches:
-    """A lease renewal must not be delayed or rejected because of other load (schedule 25)."""
+    """A lease renewal must not be delayed or rejected because of other load."""
 
     def test_urgent_batches_go_first_in_their_own_entry(self) -> None:
         host = attached_host()

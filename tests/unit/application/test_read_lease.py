@@ -1,4 +1,4 @@
-"""A server that holds a read lease answers `consistency="lease"` reads without asking its peer (ADR 34).
+"""A server that holds a read lease answers `consistency="lease"` reads without asking its peer.
 
 `run_with_actor` (running.py) runs the server without Ray. The test plays the peer and sets the clock.
 """

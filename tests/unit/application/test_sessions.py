@@ -1,8 +1,7 @@
 """`Sessions` makes a client's batch apply exactly once, however often it is in the log (dissertation §6.3).
 
 `batch(n)` has sequence number n. Its `opens` is the log index with which it may open a session, and `acked_below` says
-that the client has finished or abandoned all lower numbers, which are then *retired*. Labels such as "RF8" refer to
-docs/internals/hazards.md. Ruaft is the library that this project re-creates.
+that the client has finished or abandoned all lower numbers, which are then *retired*.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ class TestARetryGetsTheFirstAnswer:
         assert replica.journal.commands == [b"1"]
 
     def test_concurrent_sequences_applied_out_of_order_are_each_applied_once_with_their_own_result(self) -> None:
-        """Ruaft's fault RF8: sequence 6 before 5 answered 5 as a success without applying it."""
+        """If only the highest sequence were kept, 5 after 6 would be answered as a success without being applied."""
         replica = Replica()
         assert replica.apply(batch(6, opens=0)) == (computed(1),)
         assert replica.apply(batch(5, opens=0), batch(7)) == (computed(2), computed(3))
@@ -99,13 +98,13 @@ class TestARetryGetsTheFirstAnswer:
 
 
 def test_an_unreadable_batch_is_rejected_and_the_rest_of_its_entry_applied() -> None:
-    """Schedule 17."""
+    """One log entry holds the batches of many clients."""
     replica = Replica()
     assert replica.apply(batch(1, opens=0), None, batch(2)) == (computed(1), Unreadable(), computed(2))
 
 
 class TestRetiredSequences:
-    """A batch that its client no longer waits for is never applied (schedule 3)."""
+    """A batch that its client no longer waits for is never applied."""
 
     def test_a_duplicate_after_the_acknowledgement_is_retired(self) -> None:
         replica = Replica()
@@ -137,7 +136,7 @@ class TestRetiredSequences:
         assert result_count(replica.sessions) == 1
 
     def test_an_empty_batch_can_retire_others(self) -> None:
-        """For a client that has nothing else to send (schedule 15)."""
+        """For a client that has nothing else to send."""
         replica = Replica()
         given_up = batch(1, opens=0)
         assert replica.apply(fence(2, acked_below=2, opens=0)) == (Computed(results=join_fragments([])),)
@@ -173,7 +172,7 @@ class TestRetiredSequences:
 
 
 class TestTheWindow:
-    """The window limits the unacknowledged results that are kept for one session (schedule 16)."""
+    """The window limits the unacknowledged results that are kept for one session."""
 
     def test_a_batch_beyond_the_window_is_rejected_until_the_client_acknowledges(self) -> None:
         replica = Replica(SessionLimits(commands_max=4))
@@ -236,7 +235,7 @@ class TestAnUnknownSession:
         assert Replica().apply(batch(1, opens=0)) == (computed(1),)
 
     def test_a_late_duplicate_of_the_opening_batch_does_not_reopen_the_session(self) -> None:
-        """Schedule 2: dropped by many short-lived clients, then a held copy arrives, and later ones."""
+        """Dropped by many short-lived clients, then a held copy arrives, and later ones."""
         replica = Replica(SessionLimits(sessions_max=2))
         replica.apply(raw(b"-"))
         opening = batch(1, opens=1)
@@ -281,7 +280,7 @@ class TestIdleSessions:
 
 
 class TestEviction:
-    """All members must evict the same sessions (schedule 11)."""
+    """All members must evict the same sessions."""
 
     @pytest.mark.parametrize("seed", range(5))
     def test_eviction_does_not_depend_on_the_order_within_an_entry(self, seed: int) -> None:
@@ -378,7 +377,7 @@ class HonestClient:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_nothing_is_applied_twice_while_sessions_come_and_go_and_old_copies_arrive(seed: int) -> None:
-    """Schedules 2 and 3 as a random world: more clients than sessions, and any batch ever sent may arrive again."""
+    """A random world: more clients than sessions, and any batch ever sent may arrive again."""
     rng = random.Random(seed)
     replica = Replica(SessionLimits(commands_max=8, sessions_max=3, idle_ms_max=40))
     clients: list[HonestClient] = []

@@ -1,7 +1,7 @@
 """The application's side of snapshots: sending its state to the peer in slices, and restoring from the peer.
 
 `run_with_actor` (running.py) runs the application without Ray. The test plays the peer, and the `ray` fixture fakes the
-object store. One snapshot is one *job*. Labels such as "bug C14" refer to docs/internals/hazards.md.
+object store. One snapshot is one *job*.
 """
 
 from __future__ import annotations
@@ -209,7 +209,7 @@ class TestSending:
         run_with_actor(scenario, Secretive)
 
     def test_clients_are_served_during_a_snapshot(self) -> None:
-        """The event loop runs between the short steps of a snapshot (bug C14)."""
+        """The event loop runs between the short steps of a snapshot."""
 
         class Long(Journal):
             asked = False
@@ -319,7 +319,7 @@ class TestSending:
 
 
 class TestProvenance:
-    """A snapshot records which member computed its state, and the last agreed state hash (schedule 8)."""
+    """A snapshot records which member computed its state, and the last agreed state hash."""
 
     @pytest.mark.parametrize("agreed", [1, 2])
     def test_a_restore_keeps_the_provenance(self, agreed: int) -> None:
@@ -339,7 +339,7 @@ class TestProvenance:
 
 
 class TestRestoring:
-    """The peer's log does not reach back to this state: it continues from a snapshot (schedule 10 b)."""
+    """The peer's log does not reach back to this state: it continues from a snapshot."""
 
     @pytest.fixture(autouse=True)
     def snapshots(self, monkeypatch: pytest.MonkeyPatch, ray: SimpleNamespace) -> list[Any]:

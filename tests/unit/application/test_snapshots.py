@@ -1,7 +1,6 @@
 """`ApplicationHost.snapshot` and `restore`: a restored host behaves exactly like the original.
 
-The snapshot is a stream of bytes with the client sessions, the state hash and the state machine's own state. Labels
-such as "bug C8" refer to docs/internals/hazards.md.
+The snapshot is a stream of bytes with the client sessions, the state hash and the state machine's own state.
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ class TestRoundTrip:
         assert list(other.snapshot(OWN)) == list(original.snapshot(OWN))
 
     def test_a_retry_gets_its_first_answer(self):
-        """The sessions are part of the state (bug C8)."""
+        """The sessions are part of the state."""
         machine = Journal()
         original = host()
         original.attach(EPOCH)
@@ -284,7 +283,7 @@ class TestPreconditions:
             list(original.snapshot(OWN))
 
     def test_state_hashes_from_before_the_snapshot_are_not_reported_again(self):
-        """They were compared already, or computed by another (schedule 8 a)."""
+        """They were compared already, or computed by another."""
         original = host()
         original.attach(EPOCH)
         apply(original, 1, *entries(1, 1_100))

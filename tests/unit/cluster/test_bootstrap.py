@@ -1,4 +1,4 @@
-"""When the keeper creates a new group, and which genesis it sends (schedule 6). The members' answers are faked.
+"""When the keeper creates a new group, and which genesis it sends. The members' answers are faked.
 
 The whole start, on a real cluster, is in tests/integration/cluster/test_start.py and
 tests/integration/cluster/test_nodes.py.
@@ -399,7 +399,7 @@ class TestFailedMembers:
 
 
 class TestTwoClusters:
-    """ADR 14: what was recovered continues, and what it took the place of is rejected for ever."""
+    """What was recovered continues, and what it took the place of is rejected for ever."""
 
     OLD = decode_genesis(ALL)
     LINES = (

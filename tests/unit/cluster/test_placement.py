@@ -52,7 +52,7 @@ ALL = [report(A), report(B), report(C)]
 
 
 def test_a_directory_lies_where_exactly_it_is() -> None:
-    """A place may have had several; an old one on its old node is not meant (schedule 6 d)."""
+    """A place may have had several; an old one on its old node is not meant."""
     reports = [report(A, (2, directory_id(2))), report(B, (2, directory_id(2, 1))), report(C, (2, None))]
     assert [node for node, _ in find_directory(directory_id(2, 1), TWO, reports)] == [B]
     assert find_directory(directory_id(2, 2), TWO, reports) == []
@@ -103,7 +103,7 @@ def nodes_of(reports: list[NodeReport]) -> tuple[dict[int, RayNode], dict[int, l
 
 
 def test_no_directory_is_guessed_if_a_slot_has_several() -> None:
-    """Schedule 6 d: an old one may lie on its old node still."""
+    """An old one may lie on its old node still."""
     first, old, new = directory_id(0), directory_id(2), directory_id(2, 1)
     reports = [report(A, (0, first), (2, new)), report(B, (0, first)), report(C, (2, old))]
     assert nodes_of(reports) == ({0: A}, {2: [C, A]})

@@ -1,4 +1,4 @@
-"""`plan.next_steps`: how the keeper fills slots, promotes learners and stops removed members (ADR 13)."""
+"""`plan.next_steps`: how the keeper fills slots, promotes learners and stops removed members."""
 
 from __future__ import annotations
 
@@ -109,7 +109,7 @@ class TestAnEmptySlot:
 
     @pytest.mark.parametrize("state", [PeerState.RUNNING, PeerState.RECOVERING, PeerState.FAILED, PeerState.KILLED])
     def test_never_for_one_that_was_listed_once(self, state: PeerState) -> None:
-        """It made promises that are not counted any more; they may not even be kept (A3, F14, schedule 8)."""
+        """It made promises that are not counted any more; they may not even be kept."""
         assert [type(step) for step in steps(ADD_EMPTY_SLOT, m2=says(state, OLD))] == [End]
 
     @pytest.mark.parametrize(

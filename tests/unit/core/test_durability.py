@@ -2,7 +2,7 @@
 
 Each outgoing message has `after`, the number of the write that it waits for. That is the newest write, except for a
 leader's requests and for pre-votes, which wait only for the term and vote. The tests feed events to one core and check
-its effects; `peer.sync()` reports that writes are durable. Labels such as "bug A1" refer to docs/internals/hazards.md.
+its effects; `peer.sync()` reports that writes are durable.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class TestRepliesWaitForTheNewestWrite:
         assert only(copy, SendReply).after == only(first, Persist).seq
 
     def test_the_write_stands_before_the_reply(self) -> None:
-        """Effects begin in list order (bug A1)."""
+        """Effects begin in list order."""
         effects = follower(log=LOG).ask(RequestVote(term=2, last_entry=EntryId(1, 2)))
         kinds = [type(effect) for effect in effects if isinstance(effect, Persist | SendReply)]
         assert kinds == [Persist, Persist, SendReply]
@@ -142,7 +142,7 @@ class TestOwnPromises:
 
 
 class TestAnIndexThatIsRewrittenDuringASlowWrite:
-    """Bug B10: entry 3 is written, cut off, and written again with other content while the disk is slow."""
+    """Entry 3 is written, cut off, and written again with other content while the disk is slow."""
 
     def test_a_completion_of_the_first_does_not_make_the_second_durable(self) -> None:
         peer = follower(log=LOG, term=2)
@@ -191,7 +191,7 @@ class TestAfterACrash:
 
     @pytest.mark.parametrize("crash_after", [0, 1, 2])
     def test_a_vote_is_sent_only_if_it_survives_a_crash(self, crash_after: int) -> None:
-        """Bug A1, at every point: nothing written, the term written, the vote written."""
+        """The crash comes at every point: nothing written, the term written, the vote written."""
         peer = follower(log=LOG)
         base = peer.state.write_seq
         effects = peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 1)

@@ -1,4 +1,4 @@
-"""The Raft core with nearly full disks (ADR 30): a follower declines entries, and a leader rejects writes.
+"""The Raft core with nearly full disks: a follower declines entries, and a leader rejects writes.
 
 The write's class (ordinary, exempt or urgent) decides how full a disk may be. The tests feed events to one core.
 """

@@ -1,8 +1,7 @@
 """Log time in the Raft core: the clock that leaders stamp on entries, and by which leases expire.
 
 Log time must never run faster than real time, must continue across leader changes, and must stop while clients cannot
-renew their leases. The tests feed events to one core, or to `Several` cores, with a manual clock. Labels such as
-"schedule 23" refer to docs/internals/hazards.md.
+renew their leases. The tests feed events to one core, or to `Several` cores, with a manual clock.
 """
 
 from __future__ import annotations
@@ -86,7 +85,7 @@ class TestFollower:
 
 
 class TestNewLeader:
-    """Schedule 23: time does not stand still in a store where nobody writes and the leader changes."""
+    """Time does not stand still in a store where nobody writes and the leader changes."""
 
     def test_a_new_leader_continues_from_the_highest_time_that_it_heard(self) -> None:
         peer = follower(log=(entry(1, 1, stamp_ms=30),), commit=1)
@@ -138,7 +137,7 @@ class TestLeader:
 
 
 class TestPauses:
-    """A period in which no client could renew must not expire leases (schedule 26)."""
+    """A period in which no client could renew must not expire leases."""
 
     def test_a_pause_of_all_members_adds_at_most_the_maximum_gap(self) -> None:
         """The leader either resumes first, or handles queued answers before it reads its clock."""
@@ -168,7 +167,7 @@ class TestPauses:
 
 
 class TestAnEntryThatIsDue:
-    """In an idle store, the leader appends a no-op when a lease or key is due to expire (schedule 23)."""
+    """In an idle store, the leader appends a no-op when a lease or key is due to expire."""
 
     def test_a_no_op_is_appended_when_log_time_reaches_the_due_time(self) -> None:
         peer = steady_state_leader()
@@ -183,7 +182,7 @@ class TestAnEntryThatIsDue:
         assert (made.payload, made.stamp_ms) == (Noop(), due_ms)
 
     def test_no_entry_is_appended_while_no_majority_answers(self) -> None:
-        """Schedule 26: time stands still for those who could not renew."""
+        """Time stands still for those who could not renew."""
         peer = steady_state_leader()
         due_ms = peer.state.log_time_ms + GAP_MAX_MS + 1
         for _ in range(2 * GAP_MAX_MS // BEAT_MS):
@@ -208,7 +207,7 @@ class TestAnEntryThatIsDue:
 
 
 class TestSeveralLeaders:
-    """Between two entries of a log no more time passes than clocks show, and it does pass (schedule 23)."""
+    """Between two entries of a log no more time passes than clocks show, and it does pass."""
 
     def test_a_leader_that_lacks_the_last_entry_does_not_age_it(self) -> None:
         """Member 1 grants a lease at a low log time.

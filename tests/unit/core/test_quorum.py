@@ -1,7 +1,4 @@
-"""Quorum arithmetic (`majority` and `majority_reached`), compared with brute force.
-
-Labels such as "RF1" refer to docs/internals/hazards.md. Ruaft is the library that this project re-creates.
-"""
+"""Quorum arithmetic (`majority` and `majority_reached`), compared with brute force."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from raft_actors.core.configuration import majority, majority_reached
 
 
 class TestMajority:
-    """More than half, for even sizes too (Ruaft's fault RF1 was half)."""
+    """More than half, for even sizes too."""
 
     @pytest.mark.parametrize(("voters", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3), (6, 4), (7, 4)])
     def test_a_majority_is_more_than_half(self, voters: int, needed: int) -> None:
@@ -36,6 +33,6 @@ class TestMajority:
 @pytest.mark.slow
 @given(st.lists(st.integers(0, 8), min_size=1, max_size=9))
 def test_majority_reached_agrees_with_brute_force(values: list[int]) -> None:
-    """Tries every value, and keeps the highest that a majority has reached (bug B8)."""
+    """Tries every value, and keeps the highest that a majority has reached."""
     slow = max(value for value in values if 2 * sum(other >= value for other in values) > len(values))
     assert majority_reached(values) == slow

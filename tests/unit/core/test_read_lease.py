@@ -1,4 +1,4 @@
-"""Read leases in the Raft core (ADR 34). During a lease, the leader's server answers reads without asking a majority.
+"""Read leases in the Raft core. During a lease, the leader's server answers reads without asking a majority.
 
 That server, a separate process from the core's, is the lease's *holder*. To keep its reads current, a new leader
 commits nothing until the old lease has run out, and followers learn of a commit only after the holder has applied it.

@@ -1,8 +1,7 @@
 """Leadership transfer in the Raft core (dissertation §3.10).
 
 The leader brings the target's log up to date, and then sends it `TimeoutNow`, on which the target campaigns at once.
-The tests feed events to one core (member 0), or to `Several` cores, and check the effects. Labels such as "bug A15"
-refer to docs/internals/hazards.md.
+The tests feed events to one core (member 0), or to `Several` cores, and check the effects.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ def timeout_now(*, term: int = 1, end: EntryId = END) -> TimeoutNow:
 
 
 class TestTheLeader:
-    """Bug A15: a target that lacks something cannot win."""
+    """A target that lacks something cannot win."""
 
     def test_an_up_to_date_target_gets_timeout_now_at_once(self) -> None:
         peer = steady_state_leader(log=LOG)
@@ -117,7 +116,7 @@ class TestTheLeader:
         assert peer.state.log.last == before
 
     def test_commits_and_reads_continue_during_a_transfer(self) -> None:
-        """Bug E5: a read needs a round that a majority answers in this term: no successor can be missed."""
+        """A read needs a round that a majority answers in this term: no successor can be missed."""
         peer = steady_state_leader(log=LOG)
         peer.propose()
         transfer(peer, directory(2))
@@ -222,7 +221,7 @@ class TestGivingUp:
         assert (end.done, end.why) == (False, TransferEnd.STEPPED_DOWN)
 
     def test_a_transfer_does_not_carry_over_to_a_later_leadership(self) -> None:
-        """Bug A15: a flag that is never cleared (hashicorp #696)."""
+        """A flag that is never cleared would keep the leader from taking commands (hashicorp #696)."""
         group = Several(configuration(range(3)), LOG)
         assert group.campaign(0, 1, 2)
         transfer(group[0], directory(2))
@@ -307,7 +306,7 @@ class TestTheTarget:
         assert not reply(peer.ask(timeout_now()), TimeoutNowReply).campaigns
 
     def test_a_voter_whose_removal_is_pending_declines(self) -> None:
-        """It may still campaign by itself (schedule 7)."""
+        """It may still campaign by itself."""
         log = (*LOG[:1], replace(LOG[1], payload=configuration((1, 2))))
         peer = restored(log=log)
         peer.ask(append(1, END))
@@ -315,7 +314,7 @@ class TestTheTarget:
         assert not reply(peer.ask(timeout_now()), TimeoutNowReply).campaigns
 
     def test_a_member_declines_during_its_hold_off(self) -> None:
-        """Schedule 13: it stepped down because it cannot serve."""
+        """It stepped down because it cannot serve."""
         peer = steady_state_leader(log=LOG)
         peer.do(StepDownRequested(now_ms=peer.now_ms, why="test", hold_off_ms=3_000))
         last = peer.state.log.last

@@ -1,7 +1,7 @@
 """`after_change`, the pure function that applies a membership change to a configuration (dissertation §4.1).
 
 The last tests check exhaustively that the majorities before and after any single change overlap. `configuration(voters,
-learners)` builds a configuration from member ids. Labels such as "bug D12" refer to docs/internals/hazards.md.
+learners)` builds a configuration from member ids.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class TestSingleChanges:
         ],
     )
     def test_changes_to_empty_slots(self, before: Configuration, wanted: Change, expected: object) -> None:
-        """An empty slot records a missing member in the log, so that an interrupted repair can continue (ADR 13)."""
+        """An empty slot records a missing member in the log, so that an interrupted repair can continue."""
         assert after_change(before, wanted) == expected
 
     def test_an_empty_slot_is_no_voter_and_several_may_be_empty(self) -> None:
@@ -91,17 +91,17 @@ class TestSingleChanges:
         assert after_change(configuration((0, 2)), add(1)) == configuration((0, 2), (1,))
 
     def test_the_last_voter_stays(self) -> None:
-        """Bug D12, however many learners there are."""
+        """Without a voter nothing could be committed again, however many learners there are."""
         assert after_change(configuration((1,), (2, 3)), remove(1)) is ChangeRejection.LAST_VOTER
         assert after_change(configuration((1,), (2, 3)), remove(2)) == configuration((1,), (3,))
 
     def test_nobody_is_added_as_a_voter(self) -> None:
-        """Bug D8: a voter without the log stops the group when another is lost."""
+        """A voter without the log stops the group when another is lost."""
         with pytest.raises(ValueError, match="add it as a learner"):
             AddMember(member=Member(member_id=5, directory_id=directory(5), voter=True))
 
     def test_a_change_affects_at_most_one_member(self) -> None:
-        """Bug D12: no change demotes, renames or moves another member."""
+        """No change demotes, renames or moves another member."""
         for wanted in (add(5), promote(3), remove(1)):
             then = after_change(self.THREE, wanted)
             assert isinstance(then, Configuration)
@@ -218,7 +218,7 @@ class TestOverlappingMajorities:
 
     @pytest.mark.parametrize("size", range(1, 8))
     def test_every_accepted_change_leaves_a_valid_configuration_with_a_voter(self, size: int) -> None:
-        """`Configuration` itself rejects a duplicate slot or directory (bug D12)."""
+        """`Configuration` itself rejects a duplicate slot or directory."""
         for learners in range(3):
             members = configuration(range(size), range(size, size + learners))
             for change in changes(members, range(8, 10)):

@@ -1,8 +1,7 @@
 """Which configuration the Raft core uses, and who counts towards a quorum under it (dissertation §4.1, §4.2).
 
 The configuration *in force* is the newest one in the log. Voters are identified by directory id, so a member with a
-wiped disk does not count. The tests feed events to one core, member 0. Labels such as "bug D2" refer to
-docs/internals/hazards.md.
+wiped disk does not count. The tests feed events to one core, member 0.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class TestWhichIsInForce:
         assert [configurations.at(LogIndex(index))[0] for index in (3, 4, 5)] == [2, 2, 5]
 
     def test_a_configuration_is_in_force_as_soon_as_it_is_appended(self) -> None:
-        """Bug D2."""
+        """A member does not wait for the commit (dissertation §4.1)."""
         peer = follower()
         effects = peer.ask(append(1, entries=(change(1, 1, 0, 1),)))
         assert only(effects, ConfigurationChanged) == ConfigurationChanged(index=1)
@@ -91,7 +90,7 @@ class TestWhichIsInForce:
         assert in_force(peer) == configuration((0, 1, 3))
 
     def test_truncation_restores_the_previous_configuration(self) -> None:
-        """Bug D3."""
+        """Otherwise the member would count by a configuration that no log holds."""
         peer = follower()
         peer.ask(append(1, entries=(*log_of(1), change(1, 2, 0, 1))))
         effects = peer.ask(append(2, EntryId(1, 1), log_of(2, after=1)), 2)
@@ -109,7 +108,7 @@ class TestWhichIsInForce:
 
 
 class TestWhoCounts:
-    """Schedule 1: "listed" is not "voter", and a removed leader does not count itself."""
+    """A listed member need not be a voter, and a removed leader does not count itself."""
 
     def learner_group(self) -> Peer:
         """Voters 0, 1, 2; learner 3."""
@@ -168,7 +167,7 @@ class TestWhoCounts:
 
 
 class TestWhoCampaigns:
-    """Schedule 7, dissertation §4.2.2: a voter in force, or one removed by an entry that may not be committed."""
+    """Dissertation §4.2.2: a voter in force, or one removed by an entry that may not be committed."""
 
     def campaigns(self, peer: Peer) -> bool:
         return bool(some(peer.wait(SETTINGS.check_quorum_ms).time_out(), SendRequest))
@@ -276,7 +275,7 @@ class TestAWipedDiskForgetsItsVote:
 
 
 def test_a_leaders_progress_is_kept_by_directory() -> None:
-    """Bug D9: a member that comes back with a new disk inherits nothing of its predecessor."""
+    """A member that comes back with a new disk inherits nothing of its predecessor."""
     peer = elected(restored(log=log_of(1)))
     peer.sync()
     peer.accepted(1)

@@ -1,7 +1,7 @@
 """Membership changes at one leader (dissertation §4.1 to §4.3): when they take effect, and which are rejected.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
-leader's own disk. Labels such as "bug D2" refer to docs/internals/hazards.md.
+leader's own disk.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class TestInForce:
     """ "The new configuration takes effect on each server as soon as it is added to that server's log" (§4.1)."""
 
     def test_a_change_is_in_force_as_soon_as_the_leader_appends_it(self) -> None:
-        """Bug D2."""
+        """The new majority commits the change (dissertation §4.1)."""
         peer = ready_leader()
         effects = change(peer, remove(2))
         assert (started(effects).question_id, started(effects).index, started(effects).term) == (7, 3, 2)
@@ -99,7 +99,7 @@ class TestInForce:
         assert only(peer.accepted(3), CommitAdvanced).commit_index == 3
 
     def test_a_deposed_leader_takes_its_change_back(self) -> None:
-        """Bug D3: "a server must be prepared to fall back to the previous configuration"."""
+        """Dissertation §4.1: "a server must be prepared to fall back to the previous configuration"."""
         peer = ready_leader()
         change(peer, remove(2))
         effects = peer.ask(append(3, EntryId(2, 2), log_of(3, after=2)), 1)
@@ -117,7 +117,7 @@ class TestInForce:
 
 
 class TestOneAtATime:
-    """Rule 2 of the safety argument in core/membership.py (bug D4)."""
+    """Rule 2 of the safety argument in core/membership.py."""
 
     @pytest.mark.parametrize("second", [add(5), promote(3), remove(1), remove(0)])
     def test_a_second_change_waits_for_the_first(self, second: Change) -> None:
@@ -142,7 +142,7 @@ class TestOneAtATime:
 
 
 class TestAnEntryOfTheOwnTermFirst:
-    """Rule 3 of the safety argument in core/membership.py (bug D1)."""
+    """Rule 3 of the safety argument in core/membership.py."""
 
     def quiet(self) -> Peer:
         """Returns a new leader that wrote no no-op, because it knows that its whole log is committed."""
@@ -184,7 +184,7 @@ class TestAnEntryOfTheOwnTermFirst:
 
 
 class TestMadeForOneConfiguration:
-    """A request names the configuration that it was made for, because it may arrive very late (schedule 12)."""
+    """A request names the configuration that it was made for, because it may arrive very late."""
 
     def test_a_late_duplicate_request_is_rejected(self) -> None:
         """ "Replace member 3": its second copy would remove the new directory, or remove and add forever."""
@@ -227,7 +227,7 @@ class TestRejections:
         assert rejected(change(ready_leader(1, (3,)), remove(0))).reason is ChangeRejection.LAST_VOTER
 
     def test_a_removal_that_leaves_no_responsive_majority_is_rejected(self) -> None:
-        """Bug D11: with 2 silent, 1 is needed; 2 itself may go."""
+        """With 2 silent, 1 is needed; 2 itself may go."""
         for wanted in (remove(1), remove(1, keep_slot=True)):
             peer = ready_leader()
             peer.wait(SETTINGS.election_timeout_ms_min).beat()
@@ -275,7 +275,7 @@ class TestRejections:
 
 
 class TestProgress:
-    """The leader tracks replication progress for exactly the current members, by directory id (bug D9)."""
+    """The leader tracks replication progress for exactly the current members, by directory id."""
 
     def test_a_new_member_starts_from_nothing(self) -> None:
         peer = ready_leader()
@@ -318,7 +318,7 @@ class TestProgress:
 
 
 class TestPromotion:
-    """Bug D8: a voter that cannot follow stops the group when the next one is lost."""
+    """A voter that cannot follow stops the group when the next one is lost."""
 
     def lagging(self, *, lag: int) -> Peer:
         """Learner 3 confirmed entry 2, and is `lag` committed entries behind."""
@@ -377,7 +377,7 @@ class TestPromotion:
 
 
 class TestListedIsNotVoter:
-    """Schedule 1 (a), across an addition: leader 0 is cut off with the member that it has just added."""
+    """Leader 0 is cut off with the member that it has just added."""
 
     def test_a_new_learner_counts_for_neither_commit_nor_check_quorum(self) -> None:
         peer = ready_leader()

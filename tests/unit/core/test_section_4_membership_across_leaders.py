@@ -1,7 +1,7 @@
 """Membership changes across leader changes, and a leader that removes itself (dissertation §4.1 to §4.3).
 
 `Several` holds several Raft cores. Messages move only when the test says so: `group.carry(0, 1)` delivers member 0's
-messages to member 1. Labels such as "bug D1" refer to docs/internals/hazards.md.
+messages to member 1.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def led_by_0(members: Configuration, *, spare: Iterable[int] = ()) -> Several:
 
 
 class TestOngarosThreeCases:
-    """ "Bug in single-server membership changes" (raft-dev, 10 July 2015; bug D1).
+    """ "Bug in single-server membership changes" (raft-dev, 10 July 2015).
 
     0 leads and appends a change that too few hold. 1, which never saw it, is elected and wants another one of the same
     configuration. Majorities of the two may be apart: 0, elected once more by its own, would overwrite what 1's
@@ -117,7 +117,7 @@ def entries_of(group: Several, member: int) -> list:
 
 class TestAcrossLeaders:
     def test_a_change_that_was_overwritten_is_taken_back_everywhere(self) -> None:
-        """Bug D3: 0 and 4 believed in five voters, and vote and count as four again."""
+        """0 and 4 believed in five voters, and vote and count as four again."""
         group = led_by_0(FOUR)
         change(group[0], promote(4))
         group.carry(0, 4)
@@ -156,7 +156,7 @@ class TestAcrossLeaders:
         assert group.campaign(3, 0, 1)
 
     def test_a_member_with_a_lost_disk_is_replaced_and_promoted(self) -> None:
-        """Schedule 12: the old directory goes, by the smaller group; the new one comes, and is promoted."""
+        """The old directory goes, by the smaller group; the new one comes, and is promoted."""
         group = led_by_0(configuration(range(3)))
         group.peers[2] = restored(members=configuration(range(3)), member=2, wiped=1)
         assert rejected(change(group[0], add(2, wiped=1))).reason is ChangeRejection.ALREADY_MEMBER
@@ -170,7 +170,7 @@ class TestAcrossLeaders:
 
 
 class TestALeaderRemovesItself:
-    """Bug D6; dissertation §4.2.2; schedules 1 (b) and 7."""
+    """The leader stays until its removal is committed, and does not count itself (dissertation §4.2.2)."""
 
     @pytest.mark.parametrize("size", [2, 3, 4, 5])
     def test_the_leader_steps_down_once_the_others_commit_its_removal(self, size: int) -> None:
@@ -221,7 +221,7 @@ class TestALeaderRemovesItself:
         assert only(group[0].beat(), RoleChanged).role is Role.FOLLOWER
 
     def test_a_leader_deposed_before_its_removal_commits_campaigns_again(self) -> None:
-        """Schedule 7: two members. 1 lacks the entry and needs 0, which rejects the shorter log; 0 has to campaign."""
+        """Two members. 1 lacks the entry and needs 0, which rejects the shorter log; 0 has to campaign."""
         group = led_by_0(configuration(range(2)))
         change(group[0], remove(0))
         group[0].sync()

@@ -1,7 +1,6 @@
 """Terms in the Raft core (Raft §5.1): a later term is adopted, and a request with an earlier term is rejected.
 
-The tests put one core in each role, feed it a message, and check its state and effects. Labels such as "bug A8" refer
-to docs/internals/hazards.md.
+The tests put one core in each role, feed it a message, and check its state and effects.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ class TestALaterTerm:
             PreVoteReply(term=9, vote_granted=False, campaign=1),
             PreVoteReply(term=9, vote_granted=True, campaign=1),
             RequestVoteReply(term=9, vote_granted=False),
-            RequestVoteReply(term=9, vote_granted=True),  # bug A8: no grant, whatever it says
+            RequestVoteReply(term=9, vote_granted=True),  # no grant, whatever it says
             append_reply(append(2), success=False, term=9),
             append_reply(append(9), success=True),
         ],
@@ -124,14 +123,14 @@ class TestAnEarlierTerm:
 
     @every_role
     def test_a_pre_vote_is_rejected_with_our_term(self, role: Role) -> None:
-        """The sender adopts that term, which prevents an election deadlock (RF3)."""
+        """The sender adopts that term, which prevents an election deadlock."""
         peer = ROLES[role]()
         effects = peer.wait(5_000).ask(PreVote(term=1, last_entry=EntryId(1, 9), campaign=3), sender=2)
         assert reply(effects, PreVoteReply) == PreVoteReply(term=2, vote_granted=False, campaign=3)
 
 
 class TestTheElectionTimer:
-    """Reset by a leader of the present term and by a vote given; by nothing else (bug A16)."""
+    """Reset by a leader of the present term and by a vote given; by nothing else."""
 
     @pytest.mark.parametrize(
         "message",
@@ -180,5 +179,5 @@ class TestAfterARestart:
         assert reply(effects, RequestVoteReply) == RequestVoteReply(term=5, vote_granted=False)
 
     def test_the_commit_index_starts_at_zero(self) -> None:
-        """A commit index is never restored, so it cannot lie above the log (bug B18)."""
+        """A commit index is never restored, so it cannot lie above the log."""
         assert restored(log=LOG).state.commit_index == 0

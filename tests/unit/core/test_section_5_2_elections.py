@@ -1,8 +1,7 @@
 """Leader election in the Raft core (Raft §5.2).
 
 The tests feed events to one core (member 0), play the other members' messages, and check the effects. `peer.sync()`
-reports that the core's writes are durable. Labels such as "RF1" refer to docs/internals/hazards.md. Ruaft is the
-library that this project re-creates.
+reports that the core's writes are durable.
 """
 
 from __future__ import annotations
@@ -92,7 +91,7 @@ class TestCountingVotes:
 
     @pytest.mark.parametrize("size", range(1, 8))
     def test_exactly_a_majority_elects_for_every_group_size(self, size: int) -> None:
-        """Even sizes too: Ruaft elects with half (RF1)."""
+        """Half of an even number is no majority."""
         peer = candidate(restored(size))
         peer.sync()
         for given in range(1, size // 2 + 1):  # votes beside its own
@@ -101,7 +100,7 @@ class TestCountingVotes:
         assert peer.state.role is Role.LEADER
 
     def test_a_duplicate_counts_once(self) -> None:
-        """Votes are a set (bug A4)."""
+        """Votes are a set."""
         peer = candidate(restored(5))
         peer.sync()
         vote(peer, 1)
@@ -109,7 +108,7 @@ class TestCountingVotes:
         assert peer.state.role is Role.CANDIDATE
 
     def test_a_vote_of_an_earlier_term_counts_for_nothing(self) -> None:
-        """Bug A5: candidate of term 1, then of term 2; the late grant is of term 1."""
+        """Candidate of term 1, then of term 2; the late grant is of term 1."""
         peer = candidate(candidate(restored()))
         peer.sync()
         vote(peer, 1, term=1)
@@ -123,14 +122,14 @@ class TestCountingVotes:
         assert peer.state.role is Role.CANDIDATE
 
     def test_the_own_vote_counts_only_when_it_is_durable(self) -> None:
-        """A candidate that crashes after winning with a vote it forgets could vote again (bug A1)."""
+        """A candidate that crashes after winning with a vote it forgets could vote again."""
         peer = candidate(restored(1))
         assert peer.state.role is Role.CANDIDATE
         peer.sync()
         assert peer.state.role is Role.LEADER
 
     def test_a_wiped_disk_at_a_voters_address_counts_for_nothing(self) -> None:
-        """It broke the promises that the old directory made (bug A3)."""
+        """It broke the promises that the old directory made."""
         peer = candidate(restored())
         peer.sync()
         effects = vote(peer, 1, wiped=1)
@@ -160,7 +159,7 @@ class TestAskingAgain:
             assert peer.beat() == [], "the call is under way"
 
     def test_a_repeated_request_waits_for_the_same_write(self) -> None:
-        """It must not leave before the candidate's own vote is durable (bug A1)."""
+        """It must not leave before the candidate's own vote is durable."""
         peer = candidate(restored())
         first = peer.newest(1)
         peer.fail(first)
@@ -259,7 +258,7 @@ class TestWinning:
         assert set(requests(effects, AppendEntries)) == {1, 2}
 
     def test_a_new_leader_writes_a_no_op_if_entries_may_be_uncommitted(self) -> None:
-        """Raft §8, and §5.4.2: only an entry of its own term lets it commit the older ones (bug B11)."""
+        """Raft §8, and §5.4.2: only an entry of its own term lets it commit the older ones."""
         peer = candidate(restored(log=LOG))
         peer.sync()
         (record,) = only(vote(peer, 2), Persist).records
@@ -286,7 +285,7 @@ class TestLosing:
     @pytest.mark.parametrize("make", [pre_candidate, candidate])
     @pytest.mark.parametrize("later", [0, 1])
     def test_a_leader_of_our_term_or_later_ends_the_campaign(self, make: object, later: int) -> None:
-        """Even a leader of the candidate's own term (bug A9)."""
+        """Even a leader of the candidate's own term."""
         assert callable(make)
         peer = make(follower(log=LOG))
         effects = peer.ask(append(peer.state.current_term + later, EntryId(1, 2)), sender=2)

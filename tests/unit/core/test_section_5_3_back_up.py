@@ -1,8 +1,7 @@
 """Raft §5.3, end: finding where two logs agree takes one round for each term, not one for each entry.
 
 "The leader can decrement nextIndex to bypass all of the conflicting entries in that term; one AppendEntries RPC will be
-required for each term with conflicting entries, rather than one RPC per entry." (Bug B14, Ruaft's fault RF4.) Labels
-such as "bug B14" refer to docs/internals/hazards.md. Ruaft is the library that this project re-creates.
+required for each term with conflicting entries, rather than one RPC per entry."
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ class TestRoundsAreBoundedByTerms:
         assert rejected <= len({*leaders, *followers}) + 1
 
     def test_the_exchange_ends_if_the_follower_is_one_entry_behind(self) -> None:
-        """The leader and follower must not repeat the same messages forever (RF4)."""
+        """The leader and follower must not repeat the same messages forever."""
         rejected, peer, other = exchange([1, 1, 1, 1], [1, 1, 1])
         assert rejected <= 1
         assert len(peer.sent) < 12

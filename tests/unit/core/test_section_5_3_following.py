@@ -1,7 +1,6 @@
 """How a follower handles AppendEntries (Raft §5.3, and the numbered receiver rules of Fig. 2).
 
-The tests send requests to one core with `peer.ask`, and check its reply, log and writes. Labels such as "bug B2" refer
-to docs/internals/hazards.md.
+The tests send requests to one core with `peer.ask`, and check its reply, log and writes.
 """
 
 from __future__ import annotations
@@ -88,7 +87,7 @@ class TestTakingEntries:
         assert peer.state.log.last == EntryId(3, 5)
 
     def test_a_late_shorter_request_truncates_nothing(self) -> None:
-        """Bug B2: 1..4 were acknowledged, then the message of 1..2 arrives."""
+        """1..4 were acknowledged, then the message of 1..2 arrives."""
         peer = follower(log=LOG, term=2)
         effects = peer.ask(append(2, GENESIS_ID, LOG[:2]))
         assert not some(effects, Persist)
@@ -100,7 +99,7 @@ class TestTakingEntries:
         assert only(effects, Persist).records == (Append(entries=(entry(2, 5),)),)
 
     def test_match_is_what_the_request_covers_not_our_end(self) -> None:
-        """Later entries may be from another leader (bug B6)."""
+        """Later entries may be from another leader."""
         peer = follower(log=LOG, term=3)
         assert reply(peer.ask(append(3, EntryId(1, 1), LOG[1:2])), AppendEntriesReply).match_index == 2
 
@@ -135,13 +134,13 @@ class TestTheCommitIndex:
 
     @pytest.mark.parametrize("entries", [(), log_of(1, 1)[1:]], ids=["heartbeat", "with an entry"])
     def test_the_commit_index_stops_at_the_last_entry_of_the_request(self, entries: tuple[object, ...]) -> None:
-        """Bugs B3 and B4: our entries 3 and 4 are of a leader that lost; the new one has committed 7."""
+        """Our entries 3 and 4 are of a leader that lost; the new one has committed 7."""
         peer = follower(log=LOG, term=3)
         peer.ask(append(3, EntryId(1, 1), entries, commit=7))
         assert peer.state.commit_index == 1 + len(entries)
 
     def test_a_rejected_request_commits_nothing(self) -> None:
-        """Bug B4: the check of prev comes before anything else."""
+        """The check of prev comes before anything else."""
         peer = follower(log=LOG, term=3)
         peer.ask(append(3, EntryId(3, 4), commit=4))
         assert peer.state.commit_index == 0
@@ -158,7 +157,7 @@ class TestTheCommitIndex:
 
 
 def test_a_heartbeat_starts_from_what_the_member_is_known_to_hold() -> None:
-    """Bug B17: with the commit index in its place a slow follower would reject it, as if its log had shrunk."""
+    """With the commit index in its place a slow follower would reject it, as if its log had shrunk."""
     peer = leader(log=LOG)
     peer.sync()
     peer.accepted(1)

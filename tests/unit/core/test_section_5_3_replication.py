@@ -1,7 +1,7 @@
 """Log replication at the leader (Raft §5.3): proposals, message sizes, pacing, and the handling of replies.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` and `peer.rejected(n, ...)` play member n's reply, and
-`peer.sync()` the leader's own disk. Labels such as "bug G12" refer to docs/internals/hazards.md.
+`peer.sync()` the leader's own disk.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class TestProposing:
         assert effects == [ProposalRejected(proposal_id=5, reason=ProposalRejection.NOT_LEADER, leader=2)]
 
     def test_uncommitted_bytes_are_bounded(self) -> None:
-        """Bug G12: a leader without a quorum would collect forever."""
+        """A leader without a quorum would collect forever."""
         room_for_two = replace(SETTINGS, uncommitted_bytes_max=2 * (ENTRY_OVERHEAD_BYTES + 1))
         peer = steady_state_leader(settings=room_for_two)
         assert some(peer.propose(), ProposalStarted)
@@ -78,7 +78,7 @@ class TestProposing:
         assert some(peer.propose(), ProposalStarted)
 
     def test_urgent_proposals_have_their_own_allowance(self) -> None:
-        """A lease renewal must not be rejected because other writes have filled the limit (schedule 25)."""
+        """A lease renewal must not be rejected because other writes have filled the limit."""
         full = replace(SETTINGS, uncommitted_bytes_max=ENTRY_OVERHEAD_BYTES + 1)
         peer = steady_state_leader(settings=full)
         assert some(peer.propose(), ProposalStarted)
@@ -106,7 +106,7 @@ class TestProposing:
         assert only(peer.propose(), ProposalRejected).reason is ProposalRejection.OVERLOADED
 
     def test_log_time_follows_the_leaders_monotonic_clock_and_never_falls(self) -> None:
-        """Schedule 11: last stamp in the log + the leader's own time since it led; never wall time."""
+        """Last stamp in the log + the leader's own time since it led; never wall time."""
         peer = leader(log=(entry(1, 1, stamp_ms=70_000),))
         noop = peer.state.log.entry_at(2)
         assert (noop.payload, noop.stamp_ms) == (Noop(), 70_000)
@@ -216,7 +216,7 @@ class TestAnswers:
     """matchIndex: "index of highest log entry known to be replicated on server"; it rises, by what was asked."""
 
     def test_match_comes_from_the_request(self) -> None:
-        """Bug B6: whatever else the follower holds."""
+        """Later entries of the follower may be from another leader."""
         peer = leader(log=log_of(1, 1))
         probe = peer.newest(1)
         peer.propose()
@@ -234,7 +234,7 @@ class TestAnswers:
         assert progress_of(peer, 1).match_index == 2
 
     def test_a_late_rejection_does_not_change_the_progress(self) -> None:
-        """Bug B7: the messages overtook each other, the rejection of the second arrives last."""
+        """The messages overtook each other, the rejection of the second arrives last."""
         peer = steady_state_leader()
         peer.propose()
         peer.propose()
@@ -264,14 +264,14 @@ class TestAnswers:
         assert progress_of(peer, 1).probing
 
     def test_a_rejection_of_an_outdated_probe_sends_nothing(self) -> None:
-        """RF4: answering each rejection with the same message again would never end."""
+        """Answering each rejection with the same message again would never end."""
         peer = leader(log=log_of(1, 1, 2, 2))
         probe = peer.newest(1)
         assert some(peer.rejected(1, EntryId(1, 2), probe), SendRequest)
         assert peer.rejected(1, EntryId(1, 2), probe) == []
 
     def test_an_answer_of_an_earlier_leadership_counts_for_nothing(self) -> None:
-        """Bug B5: leads term 2, loses, leads again; the acknowledgement of term 2 comes now."""
+        """Leads term 2, loses, leads again; the acknowledgement of term 2 comes now."""
         peer = leader(log=log_of(1, 1))
         late = peer.newest(1)
         peer.answer(append_reply(peer.newest_append(2), success=False, term=3), 2)

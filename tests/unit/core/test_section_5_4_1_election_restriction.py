@@ -1,7 +1,4 @@
-"""Raft §5.4.1: "the voter denies its vote if its own log is more up-to-date than that of the candidate".
-
-Labels such as "bug A6" refer to docs/internals/hazards.md.
-"""
+"""Raft §5.4.1: "the voter denies its vote if its own log is more up-to-date than that of the candidate"."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from tests.support.core.builders import log_of, reply, restored
 CASES = [
     # the candidate's last entry, the voter's log, granted
     pytest.param(EntryId(3, 1), (2,) * 9, True, id="a later term wins, however short the log"),
-    pytest.param(EntryId(2, 9), (1, 3), False, id="an earlier term loses, however long the log"),  # bug A6
+    pytest.param(EntryId(2, 9), (1, 3), False, id="an earlier term loses, however long the log"),
     pytest.param(EntryId(2, 4), (2,) * 5, False, id="same term, shorter log"),
     pytest.param(EntryId(2, 5), (1, 1, 2, 2, 2), True, id="same term, same length"),
     pytest.param(EntryId(2, 6), (2,) * 5, True, id="same term, longer log"),

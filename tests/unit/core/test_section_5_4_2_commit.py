@@ -1,8 +1,7 @@
 """When the leader commits an entry (Raft §5.4.2), and why it never counts copies of an earlier term's entry.
 
 The tests feed events to one core, member 0. `peer.accepted(n)` plays member n's acknowledgement, and `peer.sync()` the
-leader's own disk. `steady_state_leader()` has replicated and committed its whole log. Labels such as "RF1" refer to
-docs/internals/hazards.md. Ruaft is the library that this project re-creates.
+leader's own disk. `steady_state_leader()` has replicated and committed its whole log.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ class TestCountingReplicas:
 
     @pytest.mark.parametrize("size", range(1, 8))
     def test_exactly_a_majority_commits_for_every_group_size(self, size: int) -> None:
-        """Even sizes too: Ruaft commits with half (RF1)."""
+        """Half of an even number is no majority."""
         peer = steady_state_leader(size)
         peer.propose()
         peer.sync()
@@ -46,13 +45,13 @@ class TestCountingReplicas:
         assert peer.state.commit_index == 1
 
     def test_a_single_member_commits_only_durable_entries(self) -> None:
-        """Ruaft's fault RF2 (alone, nothing is ever committed), and bug B16 (acknowledged before the sync)."""
+        """A single member is its own majority, and no other disk holds the entry."""
         peer = leader(1)
         assert not some(peer.propose(), CommitAdvanced)
         assert only(peer.sync(), CommitAdvanced) == CommitAdvanced(commit_index=1)
 
     def test_the_leaders_own_copy_counts_only_when_it_is_durable(self) -> None:
-        """Bug B9, dissertation §10.2.1: the leader and one other crash, and both copies must be there."""
+        """Dissertation §10.2.1: the leader and one other crash, and both copies must be there."""
         peer = steady_state_leader()
         peer.propose()
         assert not some(peer.accepted(1), CommitAdvanced)
@@ -103,7 +102,7 @@ class TestEntriesOfEarlierTerms:
     """ "Raft never commits log entries from previous terms by counting replicas." """
 
     def test_an_old_entry_is_not_committed_even_if_all_members_hold_it(self) -> None:
-        """Bug B1."""
+        """Only entries of the own term are committed by counting replicas (Raft Fig. 8)."""
         peer = leader(5, log=log_of(1, 2))
         peer.sync()
         old = append(3, entries=log_of(1, 2))  # the no-op, entry 3, has not arrived anywhere yet

@@ -1,8 +1,7 @@
 """Linearizable reads by read index in the Raft core (dissertation §6.4).
 
 The leader confirms a read when a majority has answered a *round* of heartbeats sent after the read arrived. The tests
-feed events to one core; `peer.accepted(n)` plays member n's answer. Labels such as "bug E3" refer to
-docs/internals/hazards.md.
+feed events to one core; `peer.accepted(n)` plays member n's answer.
 """
 
 from __future__ import annotations
@@ -75,7 +74,7 @@ class TestARound:
         assert confirmed(peer.accepted(1)) == [(1, 0)]
 
     def test_an_answer_from_before_the_read_confirms_nothing(self) -> None:
-        """Bug E3: held back by the network, or a duplicate, its number is that of an earlier round."""
+        """Held back by the network, or a duplicate, its number is that of an earlier round."""
         peer = steady_state_leader()
         peer.beat()
         late = peer.newest(1)
@@ -144,7 +143,7 @@ class TestTheTrueCommitIndex:
     """ "If the leader has not yet marked an entry from its current term committed, it waits until it has done so." """
 
     def test_a_read_right_after_the_election_waits_for_the_no_op(self) -> None:
-        """Bug E2: entries 1 and 2 may be committed and acknowledged, and this leader doesn't know it yet."""
+        """Entries 1 and 2 may be committed and acknowledged, and this leader doesn't know it yet."""
         peer = leader(log=log_of(1, 1))
         appends = {to: peer.newest(to) for to in (1, 2)}
         peer.read()
@@ -178,7 +177,7 @@ class TestTheTrueCommitIndex:
 
 
 class TestNoAuthority:
-    """A deposed leader serves no read, even if it does not know that it is deposed (bug E1)."""
+    """A deposed leader serves no read, even if it does not know that it is deposed."""
 
     def test_a_follower_rejects_a_read_and_names_the_leader(self) -> None:
         assert follower(leader=2).read() == [ReadRejected(read_id=1, leader=2)]

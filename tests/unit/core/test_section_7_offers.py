@@ -1,8 +1,7 @@
 """The leader's side of InstallSnapshot (Raft §7, Fig. 13). The tests feed events to one core, member 0.
 
 Here the message is only an *offer*: it names the snapshot, and the follower fetches the bytes itself. The leader's log
-starts after index 4 (its *base*), and its newest snapshot is at index 8. Labels such as "bug C13" refer to
-docs/internals/hazards.md.
+starts after index 4 (its *base*), and its newest snapshot is at index 8.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ class TestTheLeader:
 
     @pytest.mark.parametrize("lost_first", [True, False], ids=["probed", "fed"])
     def test_a_member_whose_entries_are_compacted_meanwhile_gets_an_offer(self, lost_first):
-        """Bug C13."""
+        """The leader can no longer send the entries that the member lacks."""
         peer = steady_state_leader(log=TEN)
         peer.stored(snapshot(1, 10))
         for _ in range(5):
@@ -151,7 +150,7 @@ class TestTheLeader:
 
 
 class TestALeaderWithNothingButASnapshot:
-    """Its log is empty behind the snapshot, and nothing is ever written (bug C12)."""
+    """Its log is empty behind the snapshot, and nothing is ever written."""
 
     def test_a_fresh_member_is_offered_the_snapshot_without_a_new_entry(self):
         end = EntryId(1, 8)

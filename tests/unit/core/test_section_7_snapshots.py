@@ -1,8 +1,7 @@
 """Snapshots in the Raft core (Raft §7, Fig. 13): compaction, restart, and a follower that installs a snapshot.
 
 The tests feed events to one core. `offer(...)` is a leader's InstallSnapshot message, which only names a snapshot, and
-`peer.stored(...)` reports that a snapshot file is durable. The log's *base* is its last compacted entry. Labels such as
-"bug C7" refer to docs/internals/hazards.md.
+`peer.stored(...)` reports that a snapshot file is durable. The log's *base* is its last compacted entry.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ TEN = log_of(*[1] * 10)
 
 class TestCompaction:
     """ "Once a server completes writing a snapshot, it may delete all log entries up through the last included index"
-    (Raft §7). We keep those since the snapshot before (ADR 10)."""
+    (Raft §7). We keep those since the snapshot before."""
 
     def test_the_first_snapshot_compacts_nothing(self):
         peer = steady_state_leader(log=TEN)
@@ -122,7 +121,7 @@ class TestCompaction:
 
 
 class TestSnapshotMetadata:
-    """`snapshot_of` describes a snapshot at an entry, with the configuration in force there (bug C7)."""
+    """`snapshot_of` describes a snapshot at an entry, with the configuration in force there."""
 
     FIRST, SECOND = configuration(range(3), [3]), configuration(range(4))
 
@@ -176,7 +175,7 @@ class TestSnapshotMetadata:
 
 
 class TestAStart:
-    """Recovery hands over the newest good snapshot and the log that continues it (ADR 10)."""
+    """Recovery hands over the newest good snapshot and the log that continues it."""
 
     def test_entries_covered_by_the_snapshot_are_committed(self):
         peer = restored(taken=snapshot(1, 8), base=EntryId(1, 4), log=TEN[4:])
@@ -234,14 +233,14 @@ class TestTheReceiver:
         assert peer.state.log.last.index == 10
 
     def test_an_offer_older_than_the_own_snapshot_changes_nothing(self):
-        """A delayed offer must not roll the state back (bug C1)."""
+        """A delayed offer must not roll the state back."""
         peer = restored(taken=snapshot(1, 8), base=EntryId(1, 8), term=1)
         effects = peer.ask(offer(1, snapshot(1, 5)))
         assert reply(effects, InstallSnapshotReply).match_index == 8
         assert peer.state.log.base == EntryId(1, 8)
 
     def test_rule_7_a_conflicting_log_is_discarded(self):
-        """ "Discard the entire log" (C3)."""
+        """ "Discard the entire log"."""
         peer = follower(log=(*TEN, *log_of(2, 2, after=10)), term=3, commit=9)
         meta = snapshot(3, 11)
         peer.ask(offer(3, meta))
@@ -346,10 +345,10 @@ class TestTheReceiver:
 
 
 class TestTheLogChangesDuringAFetch:
-    """What a fetched snapshot does to the log is decided only when the snapshot is durable (schedule 5 a)."""
+    """What a fetched snapshot does to the log is decided only when the snapshot is durable."""
 
     def test_entries_acknowledged_during_the_fetch_are_kept(self):
-        """A new leader has sent entries beyond the snapshot in the meantime (bug C2)."""
+        """A new leader has sent entries beyond the snapshot in the meantime."""
         peer = follower(log=TEN)
         meta = snapshot(1, 15)
         peer.ask(offer(1, meta))

@@ -3,8 +3,7 @@
 Pre-vote (dissertation §9.6) keeps a disconnected member from raising the term. Stickiness (§4.2.3) makes voters reject
 pre-votes while they hear a leader. Check quorum (§6.2) makes an isolated leader step down. News of a leader's restart
 or death starts an election early. The tests feed events to one core, and check the effects. `peer.hello(n, start=2)`
-reports that member n has restarted. Labels such as "bug A12" refer to docs/internals/hazards.md. Ruaft is the library
-that this project re-creates.
+reports that member n has restarted. Ruaft is the library that this project re-creates.
 """
 
 from __future__ import annotations
@@ -93,7 +92,7 @@ class TestAsking:
         assert peer.state.role is Role.PRE_CANDIDATE
 
     def test_a_peer_that_cannot_reach_a_majority_raises_no_term(self) -> None:
-        """Bug A12: 30 timeouts alone, and nobody is deposed when it is back."""
+        """30 timeouts alone, and nobody is deposed when it is back."""
         peer = follower(log=LOG)
         for _ in range(30):
             pre_candidate(peer)
@@ -103,7 +102,7 @@ class TestAsking:
 
 
 class TestAnswering:
-    """A voter says how it would vote, and changes no state (bug A11)."""
+    """A voter says how it would vote, and changes no state."""
 
     def test_an_up_to_date_log_is_granted_when_no_leader_is_heard(self) -> None:
         effects = follower(log=LOG).wait(STICKY_MS).ask(ASK, 2)
@@ -139,13 +138,13 @@ class TestStickiness:
         assert reply(effects, PreVoteReply).vote_granted is granted
 
     def test_a_leader_rejects_pre_votes(self) -> None:
-        """Schedule 13: otherwise two peers that do not hear each other well elect each other in turn."""
+        """Otherwise two peers that do not hear each other well elect each other in turn."""
         peer = leader().wait(SETTINGS.check_quorum_ms)
         ask = PreVote(term=9, last_entry=EntryId(9, 9), campaign=1)
         assert not reply(peer.ask(ask, 2), PreVoteReply).vote_granted
 
     def test_only_messages_of_the_own_term_count_as_hearing(self) -> None:
-        """Schedule 13: a leader of an earlier term is a leader no more."""
+        """A leader of an earlier term is a leader no more."""
         peer = follower(log=LOG).wait(STICKY_MS)
         peer.ask(RequestVote(term=2, last_entry=EntryId(1, 2)), 2)
         peer.ask(append(1, EntryId(1, 2)), 1)
@@ -179,7 +178,7 @@ class TestHello:
 
     @pytest.mark.parametrize(("sender", "start"), [(2, 2), (1, 1)], ids=["another member", "the same incarnation"])
     def test_a_hello_from_a_follower_or_a_known_incarnation_changes_nothing(self, sender: int, start: int) -> None:
-        """Schedule 13: late hellos after a heal must not depose a healthy leader."""
+        """Late hellos after a heal must not depose a healthy leader."""
         peer = follower(log=LOG)
         assert peer.hello(sender, start) == []
         assert peer.state.leader_hint == 1
@@ -262,7 +261,7 @@ class TestCheckQuorum:
     """ "A leader steps down if an election timeout elapses without a successful round of heartbeats to a majority." """
 
     def test_a_leader_without_a_majority_steps_down(self) -> None:
-        """Bug A14: it can send, but hears nobody; stickiness alone would keep it forever (Ruaft's RF11)."""
+        """It can send, but hears nobody; stickiness alone would keep it forever."""
         peer = steady_state_leader()
         peer.wait(SETTINGS.check_quorum_ms).beat()
         assert peer.state.role is Role.LEADER
@@ -309,7 +308,7 @@ class TestSteppingDownOnRequest:
         return list(peer.do(StepDownRequested(now_ms=peer.now_ms, why="no application", hold_off_ms=hold_off_ms)))
 
     def test_the_leader_steps_down_and_does_not_campaign_during_the_hold_off(self) -> None:
-        """Schedule 13: otherwise it wins again and again."""
+        """Otherwise it wins again and again."""
         peer = steady_state_leader()
         assert only(self.request(peer), RoleChanged).why == "no application"
         assert not some(peer.wait(2_999).time_out(), SendRequest)
@@ -335,8 +334,8 @@ def carry(sender: Peer, other: Peer, effects: list[Effect]) -> Iterator[Message]
 
 
 class TestRuaftsDeadlock:
-    """RF3: A (term 5, longer log) and B (term 6, shorter log) are alive, the third is down. Each rejects the other:
-    one for its term, one for its log. Terms are adopted from the *answers*, so one rejection each is enough."""
+    """A (term 5, longer log) and B (term 6, shorter log) are alive, the third is down. Each rejects the other: one for
+    its term, one for its log. Terms are adopted from the *answers*, so one rejection each is enough."""
 
     def test_the_deadlock_resolves_in_two_campaigns(self) -> None:
         a = restored(log=log_of(5, 5), term=5)
@@ -354,8 +353,8 @@ class TestRuaftsDeadlock:
         assert (b.state.leader_hint, b.state.log.last) == (0, EntryId(7, 3))
 
     def test_a_half_connected_leader_with_an_old_term_ends_too(self) -> None:
-        """Bug A13: B's term is above its leader's, so B takes nothing from it. Its rejection carries the term,
-        the leader steps down, and the next election includes B."""
+        """B's term is above its leader's, so B takes nothing from it. Its rejection carries the term, the leader steps
+        down, and the next election includes B."""
         peer = steady_state_leader()
         peer.answer(append_reply(append(1), success=False, term=6), 1)
         assert (peer.state.role, peer.state.current_term) == (Role.FOLLOWER, 6)

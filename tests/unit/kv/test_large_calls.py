@@ -1,4 +1,4 @@
-"""The number of keys in a batch or command is bounded, so that none blocks a server (hazards.md#million-at-once).
+"""The number of keys in a batch or command is bounded, so that none blocks a server.
 
 The client splits its batches, and the state machine rejects oversized requests. The servers run in this process.
 """

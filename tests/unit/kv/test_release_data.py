@@ -1,4 +1,4 @@
-"""Replays the stored data of each release since 1.0.0, and expects the results that the release recorded (ADR 43).
+"""Replays the stored data of each release since 1.0.0, and expects the results that the release recorded.
 
 The newest data must also contain every kind of command and state, so that later releases are tested against all.
 """

@@ -1,7 +1,7 @@
 """A peer's disk work: the order of log writes and compactions, which thread writes, and snapshot file I/O.
 
 `Bench` runs the loops of the disk and snapshot daemons, mostly in the test's own thread, on a fake storage that records
-its calls. Labels such as "schedule 5" refer to docs/internals/hazards.md.
+its calls.
 """
 
 from __future__ import annotations
@@ -133,7 +133,7 @@ class TestTheLog:
         assert storage.did == [("write", 4), ("mark", None)]
 
     def test_compactions_keep_their_order_among_the_writes(self) -> None:
-        """A compaction needs the writes before it, and later writes may need the compaction (schedule 5)."""
+        """A compaction needs the writes before it, and later writes may need the compaction."""
         storage = RecordingStorage()
         told = Bench(storage).write(
             persist(1), persist(2), Compact(to=LogIndex(1)), persist(3), Compact(to=LogIndex(3))
@@ -391,7 +391,7 @@ class TestReading:
     def test_a_file_that_cannot_be_read_ends_the_member(
         self, failure: Exception, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The damage must not spread (bug C15). The next start uses the previous snapshot."""
+        """The damage must not spread. The next start uses the previous snapshot."""
 
         def chunks(_: MemorySnapshot) -> Any:
             raise failure

@@ -1,8 +1,7 @@
 """`PeerEngine` and snapshots: where an attaching application continues, and when a snapshot is taken or fetched.
 
 `Bench` drives one engine with a manual clock, and `bench.ports` records what the engine asks for. By default the log
-holds entries 5 to 10, and the newest snapshot is at index 8. Labels such as "schedule 10" refer to
-docs/internals/hazards.md.
+holds entries 5 to 10, and the newest snapshot is at index 8.
 """
 
 from __future__ import annotations
@@ -237,7 +236,7 @@ class TestAttaching:
 
 
 class TestAnApplicationThatFellBehind:
-    """An application whose next entry has been compacted must attach again (schedule 10 b)."""
+    """An application whose next entry has been compacted must attach again."""
 
     def test_an_application_below_the_logs_base_is_disconnected(self) -> None:
         bench = Bench(restored(log=TEN[:5], term=1))
@@ -304,7 +303,7 @@ class TestTakingASnapshot:
         assert [type(answer) for _, answer in bench.ports.ended] == [NotSaved]
 
     def test_no_snapshot_while_state_hashes_disagree(self) -> None:
-        """Schedule 8: nobody knows yet whose state is the right one."""
+        """Nobody knows yet whose state is the right one."""
         bench = Bench(steady_state_leader(log=TEN))
         bench.attach(9)
         for member in (0, 1):
@@ -384,7 +383,7 @@ class TestTakingASnapshot:
         bench.engine.snapshots.slice_arrived(job, slice_, memoryview(b"state"), bench.at_ms)
         bench.engine.written(bench.engine.state.write_seq, 0)
         bench.engine.filed(FileOrderResult(job=job, step=FileStep.WRITTEN))
-        assert bench.ports.compactions == [], "not before it is durable (C5)"
+        assert bench.ports.compactions == [], "not before it is durable"
         bench.engine.filed(FileOrderResult(job=job, step=FileStep.NAMED))
         assert bench.ports.compactions == [8]
         assert bench.engine.state.snapshot == snapshot(1, 9)
@@ -466,7 +465,7 @@ class TestFetching:
 class TestProvenance:
     """A state restored from a snapshot counts as computed by the snapshot's author, until the next agreed state hash.
 
-    Otherwise one wrong member and its copies could outvote a correct member (schedule 8).
+    Otherwise one wrong member and its copies could outvote a correct member.
     """
 
     def follower(self, provenance: Provenance | None) -> Bench:

@@ -1,8 +1,7 @@
 """`ApplicationFeed` decides which committed entries a peer sends to its application next.
 
 At most two calls are in flight. Each attachment of the application is an *epoch*, and answers from earlier epochs are
-ignored. The log here has six entries, and two fit in one call. Labels such as "schedule 22" refer to
-docs/internals/hazards.md.
+ignored. The log here has six entries, and two fit in one call.
 """
 
 from __future__ import annotations
@@ -153,7 +152,7 @@ class TestProposals:
         assert feed.leadership_ended() is None, "an applied proposal is not lost"
 
     def test_proposals_are_reported_as_lost_when_leadership_ends(self) -> None:
-        """Another leader may commit a different entry at the same index (schedule 22, bug B15)."""
+        """Another leader may commit a different entry at the same index."""
         feed = feed_of()
         feed.appended(LogIndex(1), 41)
         feed.appended(LogIndex(2), 42)

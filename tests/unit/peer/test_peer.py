@@ -1,8 +1,7 @@
 """The lifecycle of a `Peer`: startup, joining or bootstrapping a group, failure and kill.
 
 The `begin` fixture starts a peer with real threads on a `Node`: a fake machine with an in-memory disk (node.py). A
-failed peer may leave a STOPPED file, which keeps it failed across restarts. Labels such as "schedule 10" refer to
-docs/internals/hazards.md.
+failed peer may leave a STOPPED file, which keeps it failed across restarts.
 """
 
 from __future__ import annotations
@@ -216,7 +215,7 @@ class TestBringUp:
 
 
 class TestJoin:
-    """A leader invites a new member by sending it the group's genesis record (schedule 10 a)."""
+    """A leader invites a new member by sending it the group's genesis record."""
 
     RECORD = genesis(2, 3)
 
@@ -247,7 +246,7 @@ class TestJoin:
         assert (state_of(peer), node.disk.groups) == ("uninitialised", [])
 
     def test_a_running_member_ignores_another_genesis(self, begin: Begin) -> None:
-        """Bug D10: two clusters never become one."""
+        """Two clusters never become one."""
         node = Node(holding=genesis(1))
         peer = begin(node)
         wait_for_state(peer, "running")
@@ -256,7 +255,7 @@ class TestJoin:
 
 
 class TestBootstrap:
-    """Schedule 6: idempotent, and only into an empty directory that is named for this member."""
+    """Idempotent, and only into an empty directory that is named for this member."""
 
     @pytest.mark.slow
     def test_bootstrap_is_idempotent(self, begin: Begin) -> None:

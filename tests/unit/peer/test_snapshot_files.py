@@ -20,7 +20,7 @@ from tests.unit.peer.snapshot_bench import DEADLINE_MS, DUE, TEN, Bench
 
 
 class TestNamingTheFile:
-    """A file gets its final name only once the term that committed its entries is durable (ADR 10)."""
+    """A file gets its final name only once the term that committed its entries is durable."""
 
     def test_naming_waits_for_log_writes_issued_before_the_first_slice(self) -> None:
         peer = follower(log=TEN, commit=8)
@@ -260,7 +260,7 @@ class TestHowLargeTheLogMayGrow:
 
 
 class TestAnIdleLog:
-    """A burst of writes beside a slow snapshot leaves a large log, and nothing more is written (ADR 10)."""
+    """A burst of writes beside a slow snapshot leaves a large log, and nothing more is written."""
 
     def after_a_burst(self, *, snapshot_at: int) -> Bench:
         """Ten entries in a log of five times the target, which the newest snapshot seems to cover."""

@@ -1,7 +1,6 @@
 """`SnapshotSliceReader` serves slices of a peer's snapshot files, and keeps one open file for each requester.
 
-The files are fakes that count opens and reads. Each holds the bytes `STATE`. Labels such as "bug C10" refer to
-docs/internals/hazards.md.
+The files are fakes that count opens and reads. Each holds the bytes `STATE`.
 """
 
 from __future__ import annotations
@@ -158,7 +157,7 @@ class TestWhichSnapshot:
         assert SliceReader().read(slice_request(0, index=7), 60) is None
 
     def test_a_snapshot_with_another_term_returns_none(self) -> None:
-        """The same index does not imply the same content (bug C10)."""
+        """The same index does not imply the same content."""
         reader = SliceReader()
         assert reader.read(slice_request(0, term=2), 60) is None
         assert reader.files.open_count == 0
@@ -175,7 +174,7 @@ class TestWhichSnapshot:
         assert reader.files.open_count == 1
 
     def test_a_file_that_is_removed_is_read_to_its_end(self) -> None:
-        """An open file survives its deletion (bug C18)."""
+        """An open file survives its deletion."""
         reader = SliceReader()
         reader.slice(0, 60)
         del reader.files.metas[8]
@@ -184,7 +183,7 @@ class TestWhichSnapshot:
 
 
 class TestADamagedFile:
-    """The peer will stop. Until then, the damage must not look like the end of the file (bug C15)."""
+    """The peer will stop. Until then, the damage must not look like the end of the file."""
 
     @pytest.mark.parametrize("begun", [True, False])
     def test_every_read_of_the_damage_raises(self, begun: bool) -> None:

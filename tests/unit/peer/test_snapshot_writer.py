@@ -1,7 +1,6 @@
 """The snapshot writer executes file orders (store a slice, name the file, abandon it) on an in-memory disk.
 
-One snapshot file is one *job*. Each order gets one result, and orders for a finished job do nothing. Labels such as
-"bug C15" refer to docs/internals/hazards.md.
+One snapshot file is one *job*. Each order gets one result, and orders for a finished job do nothing.
 """
 
 from __future__ import annotations
@@ -152,7 +151,7 @@ class TestFailures:
         assert bench.store(b"four", job=2) == done(FileStep.WRITTEN, job=2)
 
     def test_a_checksum_mismatch_ends_the_job(self) -> None:
-        """A slice that was damaged in transit must not become a file (bug C15)."""
+        """A slice that was damaged in transit must not become a file."""
         bench = Bench()
         bench.store(b"one")
         ended = bench.store(b"twi", says=describe(EntryId(1, 5), 3, b"two", ends=True))

@@ -1,8 +1,7 @@
 """The snapshot manager: when a snapshot starts, and how its slices are requested, retried and timed out.
 
 `Bench` (snapshot_bench.py) drives the manager by hand. `taking()` starts a snapshot of the member's own application,
-and `fetching()` one that a leader offers. `DUE` is the log growth that triggers a snapshot. Labels such as "bug C10"
-refer to docs/internals/hazards.md.
+and `fetching()` one that a leader offers. `DUE` is the log growth that triggers a snapshot.
 """
 
 from __future__ import annotations
@@ -189,7 +188,7 @@ class TestWhatASnapshotCovers:
         assert bench.abandoned_jobs == [bench.job]
 
     def test_a_slice_with_another_last_entry_ends_the_job(self) -> None:
-        """Slices of two snapshots must not be joined (bug C10)."""
+        """Slices of two snapshots must not be joined."""
         bench = Bench().taking().deliver_slice().deliver_slice(last=EntryId(1, 7))
         assert (len(bench.stores), bench.abandoned_jobs) == (1, [bench.job])
 
@@ -256,7 +255,7 @@ class TestSlices:
 
 
 class TestLostSlices:
-    """A slice in Ray's object store can be lost. It is then requested again, smaller and inline (bug C16)."""
+    """A slice in Ray's object store can be lost. It is then requested again, smaller and inline."""
 
     def test_after_a_loss_all_slices_are_requested_inline(self) -> None:
         bench = Bench().taking().deliver_slice(10).written().lose_slice()
@@ -322,7 +321,7 @@ class TestAbandoningAJob:
         assert bench.abandoned_jobs == [bench.job]
 
     def test_a_fetch_overtaken_by_entries_is_abandoned_without_an_error(self) -> None:
-        """Another leader sent the entries during the transfer (bug C1)."""
+        """Another leader sent the entries during the transfer."""
         peer = follower(log=TEN, commit=8)
         bench = Bench(peer).fetching(snapshot(1, 9)).deliver_slice(last=EntryId(1, 9))
         peer.ask(append(1, EntryId(1, 10), commit=10))

@@ -1,7 +1,6 @@
 """The encoding of command batches: round trips, golden bytes, and `Malformed` for invalid input.
 
-A log entry holds the batches of many clients, so one bad batch must not affect the others. Labels such as "schedule 17"
-refer to docs/internals/hazards.md.
+A log entry holds the batches of many clients, so one bad batch must not affect the others.
 """
 
 from __future__ import annotations
@@ -117,7 +116,7 @@ class TestEntry:
 
     @pytest.mark.parametrize("at", range(len(ONE)))
     def test_a_damaged_batch_does_not_affect_the_others(self, at: int) -> None:
-        """Schedule 17."""
+        """Each batch has its own length and checksum."""
         payload = join_batches([raw_batch([b"before"]), ONE, raw_batch([b"behind"])])
         place = payload.index(ONE) + at
         spoilt = payload[:place] + bytes([payload[place] ^ 1]) + payload[place + 1 :]

@@ -1,7 +1,6 @@
 """The binary codec of log entries, the genesis record and Raft messages.
 
-Each value has exactly one encoding, which golden bytes pin. Invalid input raises `CodecError` and nothing else. Labels
-such as "schedule 19" refer to docs/internals/hazards.md.
+Each value has exactly one encoding, which golden bytes pin. Invalid input raises `CodecError` and nothing else.
 """
 
 from __future__ import annotations
@@ -336,7 +335,7 @@ class TestAConfigurationWithMovesAndAnnotations:
 
 
 class TestAnEntryOwnsItsBytes:
-    """An entry's header is encoded only once, and a decoded entry does not keep its message alive (schedule 19)."""
+    """An entry's header is encoded only once, and a decoded entry does not keep its message alive."""
 
     ENTRY = Entry(id=EntryId(5, 11), payload=Command(data=b"abc" * 100), stamp_ms=101)
 

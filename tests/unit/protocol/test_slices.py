@@ -1,7 +1,4 @@
-"""`StateSlicer` cuts a state machine's snapshot, a stream of fragments, into checksummed slices for transfer.
-
-Labels such as "bug C14" refer to docs/internals/hazards.md.
-"""
+"""`StateSlicer` cuts a state machine's snapshot, a stream of fragments, into checksummed slices for transfer."""
 
 from __future__ import annotations
 
@@ -141,7 +138,7 @@ class TestRepeatingASlice:
 
 
 class TestShortSteps:
-    """`gather` works in short steps, so that the event loop can serve clients in between (bug C14)."""
+    """`gather` works in short steps, so that the event loop can serve clients in between."""
 
     def test_a_step_takes_a_bounded_number_of_fragments(self) -> None:
         taken = itertools.count()
@@ -170,7 +167,7 @@ class TestShortSteps:
 
 
 class TestWhatArrivesDamaged:
-    """The receiver detects damage before it uses the bytes (bug C15)."""
+    """The receiver detects damage before it uses the bytes."""
 
     DATA = bytes(range(100))
 

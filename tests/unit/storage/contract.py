@@ -1,6 +1,6 @@
 """The guarantees of the `Storage` interface, as a base class of tests.
 
-test_contract.py runs it on each implementation. Labels such as "schedule 5" refer to docs/internals/hazards.md.
+test_contract.py runs it on each implementation.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class StorageContract:
         assert storage.log_bytes == bytes_before
         assert self.crash_and_reopen(storage).recovered.entries == (command(1, 1),)
 
-    # -- snapshots (ADR 10)
+    # -- snapshots
 
     def with_entries(self, last: int) -> Storage:
         """A log of entries 1 to `last` of term 1, each in a group of its own."""
@@ -265,7 +265,7 @@ class StorageContract:
 
     @pytest.mark.parametrize(("term", "index"), [(1, 6), (3, 50), (3, 4)], ids=["next", "far behind", "differs"])
     def test_a_log_that_does_not_hold_the_snapshots_last_entry_is_reset_by_the_start(self, term, index):
-        """A crash came between the snapshot and the log's reset, or before the log had the entries (schedule 5 b)."""
+        """A crash came between the snapshot and the log's reset, or before the log had the entries."""
         storage = self.with_entries(5)
         storage.write([vote(3)])
         take_snapshot(storage, term, index)
@@ -279,7 +279,7 @@ class StorageContract:
         assert storage.recovered.snapshot == meta(term, index)
 
     def test_entries_after_a_snapshot_survive_a_restart(self):
-        """The log holds (index, term): no reset (schedule 5 a)."""
+        """The log holds (index, term): no reset."""
         storage = self.with_entries(9)
         take_snapshot(storage, 1, 5)
         assert len(self.crash_and_reopen(storage).recovered.entries) == 9

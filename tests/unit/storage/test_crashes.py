@@ -1,8 +1,7 @@
 """`FileStorage` loses no acknowledged write, at whichever system call the machine crashes or the disk fails.
 
 A fixed workload runs on `FaultyFiles`, a simulated file system in which a power cut keeps any part of the unsynced
-data. After the restart the log must hold all acknowledged write groups, plus at most the one in flight. Labels such as
-"schedule 4" refer to docs/internals/hazards.md.
+data. After the restart the log must hold all acknowledged write groups, plus at most the one in flight.
 """
 
 from __future__ import annotations
@@ -184,7 +183,7 @@ class TestPowerCutAtEveryCall:
                 assert again.torn_bytes == 0, "what was torn is dropped once"
 
     def test_data_recovered_after_a_kill_survives_a_power_cut(self):
-        """Bytes read back from the page cache are not durable (schedule 4)."""
+        """Bytes read back from the page cache are not durable."""
         for number in range(CALLS):
             files, oracle = stopped_at(number)
             files.kill()
@@ -260,7 +259,7 @@ class TestErrorAtEveryCall:
         assert seen >= CALLS * 3 // 4, "only an unlink may fail unnoticed"
 
     def test_a_failed_sync_is_not_healed_by_the_next_one(self):
-        """Pages are clean after a failed sync: only writing them again makes them durable (schedule 4)."""
+        """Pages are clean after a failed sync: only writing them again makes them durable."""
         files, oracle = FaultyFiles(), Oracle()
         storage = start(files, oracle)
         group = (vote(9, OTHER),)

@@ -2,7 +2,6 @@
 
 A *mark* is a record which says that everything before it was synced. Damage before a mark must raise `LogDamaged`,
 unless no data is affected. Only an unmarked last write group may be dropped as torn (docs/internals/divergence.md).
-Labels such as "bug F8" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -208,7 +207,7 @@ class TestInterruptedStart:
 
 
 class TestMisplacedData:
-    """Records and files in the wrong place (bugs F8, F12, F13)."""
+    """Records and files in the wrong place."""
 
     @pytest.mark.parametrize("fill", [0, 0xFF])
     def test_filler_bytes_after_the_end_count_as_torn(self, fill):
@@ -231,7 +230,7 @@ class TestMisplacedData:
         assert content(opened(files, lie)) == WHOLE
 
     def test_log_bytes_inside_a_stored_value_are_no_mark(self):
-        """A value that holds a copy of the log must not turn a torn tail behind it into damage (schedule 9)."""
+        """A value that holds a copy of the log must not turn a torn tail behind it into damage."""
         files = log(marked=True)
         copy = bytes(files.cached_names[log_files(files)[-1]].cache)
         storage = open_log(files)

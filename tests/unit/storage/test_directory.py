@@ -1,7 +1,6 @@
 """A member's data directory on the real file system: safe locations, permissions, locking, identity and marker files.
 
-The helper `rejected` checks that opening raises the expected error and changes nothing on the disk. Labels such as "bug
-F16" refer to docs/internals/hazards.md.
+The helper `rejected` checks that opening raises the expected error and changes nothing on the disk.
 """
 
 from __future__ import annotations
@@ -292,7 +291,7 @@ class TestModesWidenedFromOutside:
 
 
 class TestLock:
-    """One process at a time: a zombie writer is kept out by the lock (bug F16)."""
+    """One process at a time: a zombie writer is kept out by the lock."""
 
     def test_the_rejection_says_who_holds_it(self, tmp_path):
         storage = open_at(tmp_path / "0")

@@ -1,7 +1,4 @@
-"""The decoders reject impossible contents even if the checksum is valid. Each case was found by campaigns/fuzz.py.
-
-Labels such as "bug F13" refer to docs/internals/hazards.md.
-"""
+"""The decoders reject impossible contents even if the checksum is valid. Each case was found by campaigns/fuzz.py."""
 
 from __future__ import annotations
 
@@ -39,7 +36,7 @@ NESTED = (b"\xdd" + (20_000).to_bytes(4, "big")) * 1_020 + b"\xc0" * 20_000
 
 
 class TestNestedLists:
-    """msgpack allocates a list's announced length before it reads the elements (bug F13)."""
+    """msgpack allocates a list's announced length before it reads the elements."""
 
     @pytest.mark.parametrize(
         ("decode", "rejection"),

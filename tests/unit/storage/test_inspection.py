@@ -107,7 +107,7 @@ class TestInodeOf:
 
 
 class TestHoldsAnything:
-    """A directory without records counts as empty, and need not be quarantined (ADR 13)."""
+    """A directory without records counts as empty, and need not be quarantined."""
 
     def test_a_directory_that_was_only_opened_is_empty(self, place: Path) -> None:
         for _ in range(3):
@@ -132,7 +132,7 @@ class TestHoldsAnything:
 
 
 class TestQuarantine:
-    """`quarantine` renames a directory that must not be used again, if it has the expected id (ADR 13)."""
+    """`quarantine` renames a directory that must not be used again, if it has the expected id."""
 
     def test_quarantine_frees_the_path_and_keeps_the_data(self, place: Path) -> None:
         storage = open_at(place)

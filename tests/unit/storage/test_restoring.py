@@ -1,4 +1,4 @@
-"""A restore or recovery writes a new data directory atomically (ADR 14): after a crash it is complete or absent.
+"""A restore or recovery writes a new data directory atomically: after a crash it is complete or absent.
 
 `RestoreWriter` writes a staging directory, which is then renamed into place. Power cuts are tested on the simulated
 `FaultyFiles`, and the rest on real files.

@@ -1,7 +1,6 @@
-"""Snapshot files in `FileStorage` (ADR 10): falling back from a damaged one, deleting covered files, failed writes.
+"""Snapshot files in `FileStorage`: falling back from a damaged one, deleting covered files, failed writes.
 
 The tests run on `FaultyFiles`, a simulated file system. `start(files)` kills the process and reopens the storage.
-Labels such as "bug C15" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -78,7 +77,7 @@ def log_names(files: FaultyFiles) -> list[str]:
 
 
 class TestADamagedSnapshot:
-    """Bug C15, schedule 5 c."""
+    """A damaged snapshot is never loaded, and the entries after it are never dropped silently."""
 
     def test_a_start_falls_back_to_the_previous_snapshot_and_the_log(self):
         files = FaultyFiles()

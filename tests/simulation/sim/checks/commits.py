@@ -134,7 +134,7 @@ class Commits:
             self._require_quorum(node, voters, f"after {disk} truncated from {from_index}")
 
     def answered(self, index: int, term: int, directory_id: DirectoryId, member: str) -> None:
-        """The application beside this directory's peer says that the batches of this entry are done (schedule 22)."""
+        """The application beside this directory's peer says that the batches of this entry are done."""
         leader = self.leaders.get(term)
         if leader is None or leader.directory_id != directory_id or self.term_of(index) != term:
             raise Violation(

@@ -5,7 +5,7 @@ term has one vote, and recovery must find everything that was reported durable. 
 because its earlier promises were valid.
 
 A mirror holds all entries from index 1, including compacted ones. If a log lacks the last entry of the newest snapshot,
-the next start resets the log (ADR 10), so only the snapshot counts as durable.
+the next start resets the log, so only the snapshot counts as durable.
 """
 
 from __future__ import annotations
@@ -234,8 +234,8 @@ class Disks:
         return sum(1 for voter in voters if self.holds(voter, node))
 
     def require_promotable(self, directory_id: DirectoryId, term: int, index: int) -> None:
-        """A voter that lacks the log stops the group when another one is lost (bug D8). A member that has lost its disk
-        since it answered, or follows a later leader, may lack it.
+        """A voter that lacks the log stops the group when another one is lost. A member that has lost its disk since it
+        answered, or follows a later leader, may lack it.
         """
         disk = self.of(directory_id)
         if not disk.wiped and disk.term <= term and len(disk.effective) - 1 < index:

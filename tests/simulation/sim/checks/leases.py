@@ -1,6 +1,6 @@
 """A simulator check: the store never expires a lease while its holder still considers it valid.
 
-Also, a semaphore never has more such holders than permits. See schedules 23 to 27 in docs/internals/hazards.md.
+Also, a semaphore never has more such holders than permits.
 """
 
 from __future__ import annotations

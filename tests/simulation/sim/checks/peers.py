@@ -172,8 +172,8 @@ class Peers:
         peer.term, peer.voted_for = term, voted_for
 
     def _require_voter(self, peer: Peer) -> None:
-        """A peer that is no voter of its configuration in force, and was none of the one before, never campaigns
-        (schedules 1 and 7); that is why requests may be obeyed from anyone."""
+        """A peer that is no voter of its configuration in force, and was none of the one before, never campaigns; that
+        is why requests may be obeyed from anyone."""
         newest = peer.log[-1].configured_by
         before = newest if newest.prev is None else newest.prev
         if not any(self._tree.configuration_of(node).is_voter(peer.directory_id) for node in (newest, before)):

@@ -1,7 +1,4 @@
-"""A simulator check: a queue item has one consumer at a time, and stays until it is acknowledged.
-
-See schedule 33 in docs/internals/hazards.md.
-"""
+"""A simulator check: a queue item has one consumer at a time, and stays until it is acknowledged."""
 
 from __future__ import annotations
 

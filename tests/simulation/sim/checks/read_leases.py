@@ -1,4 +1,4 @@
-"""A simulator check: while a read lease is valid, no application is ahead of its holder (ADR 34).
+"""A simulator check: while a read lease is valid, no application is ahead of its holder.
 
 This rule breaks long before a client happens to read a stale value. A lease counts until it expires, even if its server
 has died or dropped it, because a peer cannot tell that from a pause.

@@ -42,7 +42,7 @@ class Snapshots:
     def check_term(self, node: Node, term: int, whose: str) -> None:
         """Checks that the disk's term is at least the term in which the snapshot's last entry was committed.
 
-        Otherwise the member could, after a restart, follow an earlier leader that lacks the entry (ADR 10).
+        Otherwise the member could, after a restart, follow an earlier leader that lacks the entry.
         """
         committed_in = self._commits.term_of(node.index)
         if term < committed_in:

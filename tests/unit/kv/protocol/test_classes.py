@@ -1,4 +1,4 @@
-"""Which class an unpickled value gets, if that class was defined in a script or notebook and not imported (ADR 46).
+"""Which class an unpickled value gets, if that class was defined in a script or notebook and not imported.
 
 For example, one job stores `State.DONE`, and the next job must read its own `State.DONE`, and not a member of a copy of
 the class. The first tests run real scripts in turn; the others simulate jobs as temporary modules (`run`).

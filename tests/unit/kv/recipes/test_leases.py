@@ -2,8 +2,7 @@
 
 The servers run in this process. `clocks.pass_time` advances time; with `awake=False` the client is paused and renews
 nothing. During an outage the store's log time stands still. While `servers.holding` is set, requests wait unanswered
-until the test releases them. *Log time* is the clock that leaders stamp on log entries. Labels such as "schedule 21"
-refer to docs/internals/hazards.md.
+until the test releases them. *Log time* is the clock that leaders stamp on log entries.
 """
 
 from __future__ import annotations
@@ -101,7 +100,7 @@ class TestALease:
 
     @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere `time.monotonic` goes on")
     def test_a_sleeping_machine_loses_its_lease(self) -> None:
-        """Schedule 21: the clock of `time.monotonic` stands still while Linux sleeps."""
+        """The clock of `time.monotonic` stands still while Linux sleeps."""
         assert renewal.LEASE_CLOCK == time.CLOCK_BOOTTIME
 
     def test_the_holder_counts_the_ttl_from_before_its_request(
@@ -152,7 +151,7 @@ class TestALease:
     def test_a_lease_survives_an_outage_longer_than_its_ttl(
         self, store: kv.Client, servers: FakeServers, clocks: Clocks
     ) -> None:
-        """Schedule 26: log time stood still, so nobody else got anything. All holders live, and the store is back."""
+        """Log time stood still, so nobody else got anything. All holders live, and the store is back."""
         lease = store.lease(ttl_s=TTL_S)
         store.put("a", 1, lease=lease)
         clocks.pass_outage(3 * TTL_S)
@@ -172,7 +171,7 @@ class TestALease:
     def test_a_renewal_does_not_wait_behind_a_load(
         self, store: kv.Client, servers: FakeServers, clocks: Clocks
     ) -> None:
-        """Schedule 25."""
+        """Otherwise a healthy store would take the lease away from its busiest client."""
         lease = store.lease(ttl_s=TTL_S)
         store.put("a", 1, lease=lease)
         servers.answering = False
@@ -422,7 +421,7 @@ class TestInACoroutine:
         asyncio.run(main())
 
     def test_a_cancelled_end_stops_the_renewals(self, store: kv.Client, servers: FakeServers) -> None:
-        """Otherwise the lease would be renewed for as long as its process lives (schedule 24)."""
+        """Otherwise the lease would be renewed for as long as its process lives."""
 
         async def main() -> None:
             lease = await store.aio.lease()

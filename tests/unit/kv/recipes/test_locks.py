@@ -3,7 +3,6 @@
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). A *contender* holds the lock or waits for it.
 `clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. While `servers.holding` is
 set, requests wait unanswered until the test releases them. *Log time* is the clock that leaders stamp on log entries.
-Labels such as "schedule 24" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -269,7 +268,7 @@ class TestALock:
     def test_a_lock_granted_after_the_caller_gave_up_is_released(
         self, store: kv.Client, servers: WatchedServers
     ) -> None:
-        """Otherwise, with a slow store, each abandoned attempt would block the later ones (schedule 24)."""
+        """Otherwise, with a slow store, each abandoned attempt would block the later ones."""
         store.put("a", 1)
         servers.holding, store._calls.timeout_s = True, 0.01
         for _ in range(3):
@@ -495,7 +494,7 @@ class TestInCoroutines:
         assert contender_count(store) == 0
 
     def test_a_cancellation_at_any_step_leaves_no_contender(self, store: kv.Client) -> None:
-        """Schedule 24."""
+        """A contender without a caller would be renewed, and block the lock forever."""
 
         async def main() -> None:
             async with store.aio.lock("x"):

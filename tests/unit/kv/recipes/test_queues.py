@@ -2,8 +2,7 @@
 
 `store` is a real client of in-memory servers (tests/unit/kv/conftest.py). `state()[:3]` is (waiting, claimed, dead).
 `clocks.pass_time` advances time; with `awake=False` the client is paused and renews nothing. While `servers.holding` is
-set, requests wait unanswered until the test releases them. Labels such as "schedule 25" refer to
-docs/internals/hazards.md.
+set, requests wait unanswered until the test releases them.
 """
 
 from __future__ import annotations
@@ -149,7 +148,7 @@ class TestClaims:
     def test_an_ack_is_not_rejected_when_the_client_is_overloaded(
         self, clocks: Clocks, servers: WatchedServers
     ) -> None:
-        """Otherwise the item would be processed twice (schedule 25)."""
+        """Otherwise the item would be processed twice."""
         limits = ClientLimits(commands_max=2)
         client = GroupClient("test", servers, limits=limits)
         with kv.Client("test", make_client=lambda: client) as busy:

@@ -2,7 +2,6 @@
 
 If the servers no longer have the history (a *gap*), the watch rereads the state and yields the difference. The servers
 run in this process: `servers.silence(0)` stops member 0's answers to watches, and `servers.silence()` resumes all.
-Labels such as "schedule 31" refer to docs/internals/hazards.md.
 """
 
 from __future__ import annotations
@@ -183,7 +182,7 @@ class TestGaps:
     def test_the_net_effect_of_a_gap_is_reported_as_changes(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """The reader must learn of a key that was deleted during the gap (schedule 31)."""
+        """The reader must learn of a key that was deleted during the gap."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put_many({"goes": 1, "stays": 1, "changes": 1})
         with store.watch() as changes:
@@ -406,7 +405,7 @@ class TestGaps:
     def test_the_initial_state_is_consistent_across_pages(
         self, store: kv.Client, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Keys change on a page that has already been read (schedule 30)."""
+        """Keys change on a page that has already been read."""
         page = Requests.page
 
         def page_while_others_write(requests: Requests, prefix: str, start_after: str | None, limit: int) -> Any:

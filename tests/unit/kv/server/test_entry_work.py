@@ -1,4 +1,4 @@
-"""Commands that combine leases, queues and transactions do bounded work per log entry (hazards.md#million-at-once).
+"""Commands that combine leases, queues and transactions do bounded work per log entry.
 
 `Store` applies commands directly to one `KVMachine`, without Raft or a client.
 """

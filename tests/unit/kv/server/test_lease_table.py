@@ -1,7 +1,7 @@
 """Leases in the state machine: they expire by log time, and their keys are deleted with them.
 
 `Store` applies commands directly to one `KVMachine`, without Raft or a client. *Log time* is the clock that leaders
-stamp on log entries. Labels such as "schedule 27" refer to docs/internals/hazards.md.
+stamp on log entries.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class TestKeys:
     def test_a_key_belongs_to_the_lease_of_its_last_write(self) -> None:
         """The holder of lease a hangs, and lease b takes over its key.
 
-        The end of a must not delete it (schedule 27).
+        The end of a must not delete it.
         """
         store = Store()
         a, b = store.grant(TTL_MS), store.grant(2 * TTL_MS)

@@ -1,7 +1,7 @@
 """Queues in the state machine: reservations for waiters, retry backoff, and deduplication keys.
 
 A *reservation* keeps an item, or capacity for one, for the first waiter for a second, so that a dead waiter blocks the
-others only briefly (hazards.md#dead-waiter). `QueueStore` applies commands directly to one `KVMachine`.
+others only briefly. `QueueStore` applies commands directly to one `KVMachine`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Queues and counters in the state machine. `QueueStore` applies commands directly to one `KVMachine`.
 
-A consumer *claims* an item under a lease, and then acknowledges it. `state()[:3]` is (waiting, claimed, dead). Labels
-such as "schedule 33" refer to docs/internals/hazards.md.
+A consumer *claims* an item under a lease, and then acknowledges it. `state()[:3]` is (waiting, claimed, dead).
 """
 
 from __future__ import annotations
@@ -71,7 +70,7 @@ class TestAQueue:
         assert value_of(store.claim()) == "b"
 
     def test_a_late_acknowledgement_does_not_count(self, store: QueueStore) -> None:
-        """Schedule 33: A stalls, B claims, A acknowledges late, B dies: the item must not be lost."""
+        """A stalls, B claims, A acknowledges late, B dies: the item must not be lost."""
         store.enqueue("a", "b")
         late = store.claim()
         assert late is not None
