@@ -18,15 +18,15 @@ from raft_actors import analysis
 from raft_actors._version import __version__
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.search import MEMORY_BUDGET_MB
+from raft_actors.analysis.exit_codes import NO, Question, Questions, preserve_exit_code
 from raft_actors.errors import RunError
-from raft_actors.exit_codes import NO, Question, Questions, preserve_exit_code
 
 if TYPE_CHECKING:  # pandas is optional: without it, a command must still be able to say that it is missing
     import pandas as pd
 
 FORMATS: Final = ("table", "json", "yaml")
 EXIT_CODES: Final = {"ok": 0, "illegal": NO, "unknown": 3}
-"""Exit codes of `check`. A failure before any verdict exits with 2 (raft_actors/exit_codes.py)."""
+"""Exit codes of `check`. A failure before any verdict exits with 2 (analysis/exit_codes.py)."""
 ACTOR_TABLES: Final = {"call_times": "time of calls", "attribute_writes": "bytes written", "actor_crashes": "crashes"}
 """The functions whose tables `summary` shows, each with its title."""
 ACTOR_ROWS_MAX: Final = 20

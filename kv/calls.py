@@ -30,7 +30,6 @@ from traceback import walk_tb
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeAlias, TypeVar, cast
 from weakref import WeakMethod
 
-from raft_actors import cpython
 from raft_actors.client import task_cpu
 from raft_actors.client.futures import ITERATION_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
@@ -39,6 +38,7 @@ from raft_actors.client.sender import SENT, GroupClient, Observe, check_timeout
 from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
 from raft_actors.errors import ClientClosed, RaftActorsError
+from raft_actors.kv import cpython
 from raft_actors.kv.errors import InvalidArgument, UseAio
 from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.requests import Requests, StoreRequest

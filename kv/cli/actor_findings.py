@@ -9,12 +9,12 @@ from contextlib import suppress
 from typing import Final
 
 from raft_actors import kv
+from raft_actors.cluster.start_reports import WINDOW_S, StartReport, read_reports
 from raft_actors.errors import HeadUnreachable, RaftActorsError
 from raft_actors.kv.cli.render import ago, cell
 from raft_actors.kv.durable_actors.layout import LoggedWarning
 from raft_actors.kv.durable_actors.listing import ListedActor, listed_actors
 from raft_actors.network.actors import head_timeout
-from raft_actors.network.start_reports import WINDOW_S, StartReport, read_reports
 
 EVENT_S: Final = 3600
 """Seconds for which an event is repeated. Unlike a warning about the class, an event needs no new actor to pass."""

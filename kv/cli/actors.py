@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from raft_actors import kv
-from raft_actors.exit_codes import No
+from raft_actors.analysis.exit_codes import No
 from raft_actors.kv.cli.actor_findings import current_warnings
 from raft_actors.kv.cli.keys import WordsQuestion, pickle_option
 from raft_actors.kv.cli.options import Common, WordsCommand, command_options, say

@@ -29,9 +29,9 @@ from raft_actors import analysis, kv
 from raft_actors.analysis import wording
 from raft_actors.analysis.checker.history import Call, Op, Outcome
 from raft_actors.analysis.checker.search import Judgement
+from raft_actors.analysis.exit_codes import Question
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.errors import RaftActorsError
-from raft_actors.exit_codes import Question
 from raft_actors.kv.cli.demo_actor import run_tickets
 from raft_actors.kv.cli.demo_jobs import run_jobs
 from raft_actors.kv.cli.demo_kills import own_kills_unreported

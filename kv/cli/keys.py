@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import click
 
-from raft_actors.exit_codes import No, Question
+from raft_actors.analysis.exit_codes import No, Question
 from raft_actors.kv.cli.input_files import LINE_BYTES_MAX
 from raft_actors.kv.cli.options import Common, WordsCommand, command_options, first_line, say, stdin
 from raft_actors.kv.cli.render import (

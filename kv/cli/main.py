@@ -20,6 +20,7 @@ from ray.exceptions import RayActorError, RayError
 
 from raft_actors import kv
 from raft_actors._version import __version__
+from raft_actors.analysis.exit_codes import NO, No, Question, Questions, preserve_exit_code
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.group import MemberStatus, archive_thinned, memory_problem
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
@@ -30,7 +31,6 @@ from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError, UnknownGroup
-from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
 from raft_actors.kv.cli import actors, keys
 from raft_actors.kv.cli.archives import archive, describe_settings
 from raft_actors.kv.cli.backup import dump, recover, snapshot

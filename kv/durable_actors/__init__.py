@@ -11,14 +11,14 @@ The files at the top are what users or stored data depend on:
 - listing.py: the list of a store's actors. inspection.py: reading and deleting a state from outside.
 - layout.py: an actor's keys in the store. stored_names.py: the functions that stored pickles call.
 - probing.py: the hook of `kv.testing.assert_survives_crashes`.
-- measuring.py: the times and sizes of calls and commits. recording.py: their rows in a recorded run.
 - advice.py: the warnings about a class, each logged once.
 
 Each folder imports only from the folders below it in this list:
 
 - calls: the path of a call, from the method's wrapper to the answer.
 - start: building the object from `__init__` and the stored state.
-- monitoring: what the actor tells its operator: restarts, warnings and metrics.
+- monitoring: what the actor tells its operator: restarts, warnings and metrics. Its measuring.py alone is below
+  all folders, which fill in the measurements.
 - commit: from changed bytes to the store.
 - scheduling: whose code runs when.
 - state: from objects to bytes, and back.

@@ -11,9 +11,9 @@ import inspect
 from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, overload
 
-from raft_actors import cpython
 from raft_actors.client.timeouts import limit_s
 from raft_actors.errors import ConfigError
+from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls import nested

@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 
 import cloudpickle
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.protocol import type_rules
 from raft_actors.kv.protocol.new_fields import has_default
 

@@ -27,7 +27,7 @@ from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, MethodType
 from typing import IO, Any, Final, NamedTuple, TypeAlias, cast
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.protocol import classes, renamed, type_rules
 from raft_actors.kv.protocol.class_builder import BUILDER_STEPS, ClassBuilder, WrongClassMatched
 from raft_actors.kv.protocol.classes import ClassName

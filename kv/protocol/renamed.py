@@ -19,12 +19,18 @@ _STORED_NAMES: Final = {
 _MOVED: Final = {(_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods"}
 """The names that are no longer in the same module as the rest of their old one."""
 _MODULES: Final = {
+    # `kv.durable` wraps a class's methods with code from these modules, so a pickle of the class itself names them.
     _DURABLE + "instance": _DURABLE + "calls.instance",
     _DURABLE + "nested": _DURABLE + "calls.nested",
     _DURABLE + "wrappers": _DURABLE + "calls.wrappers",
     _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
+    "raft_actors.cpython": "raft_actors.kv.cpython",
+    # `raft_actors.faults` exports classes of these modules, and a user may have stored their objects.
+    "raft_actors.network.fault_plan": "raft_actors.faults.model.plan",
+    "raft_actors.network.fault_rules": "raft_actors.faults.model.rules",
+    "raft_actors.network.transit": "raft_actors.faults.model.transit",
 }
-"""`kv.durable` wraps a class's methods with code from these modules, so a pickle of the class itself names them."""
+"""The modules that have moved as a whole."""
 
 
 def current_module(module: str) -> str:

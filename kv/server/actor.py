@@ -17,7 +17,6 @@ from typing import Any, Final, TypeVar
 
 from raft_actors.application import settings as application_settings
 from raft_actors.application.actor import CALLS_MAX, ApplicationActor
-from raft_actors.application.client_listener import Method, Reply
 from raft_actors.application.machine import Succession
 from raft_actors.application.settings import HostLimits
 from raft_actors.client.operation import ClientSession, Request
@@ -50,6 +49,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import Malformed, split_fragments
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.sockets.client_listener import Method, Reply
 
 T = TypeVar("T")
 

@@ -17,7 +17,6 @@ from raft_actors.application.host import ApplicationHost
 from raft_actors.application.machine import StateMachine
 from raft_actors.application.proposals import Proposal
 from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
-from raft_actors.client.direct import NotSent
 from raft_actors.clock import monotonic_ms
 from raft_actors.core.entries import Command, Entry, Noop, Payload
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
@@ -33,6 +32,7 @@ from raft_actors.protocol.client_messages import (
     from_cluster,
 )
 from raft_actors.protocol.codec import join_fragments
+from raft_actors.sockets.server_link import NotSent
 
 EPOCH: Final = Epoch(bytes(16))
 NO_DEADLINE_MS: Final = 2**62

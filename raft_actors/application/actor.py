@@ -22,14 +22,12 @@ from typing import Any, Final, TypedDict, TypeVar
 
 import ray
 
-from raft_actors.application.client_listener import ClientListener, Method, Reply
 from raft_actors.application.flushes import HOLD_MS, Flushes
 from raft_actors.application.host import ApplicationHost, ApplicationStopped
 from raft_actors.application.machine import MachineSource, Succession, create_machine
 from raft_actors.application.peer_link import PeerEnd, PeerLink
 from raft_actors.application.proposals import EndedAttempts
 from raft_actors.application.reads import Known, ReadRounds, settle
-from raft_actors.application.relayed_calls import RelayedCalls
 from raft_actors.application.settings import HostLimits, Ticket, decode_settings
 from raft_actors.application.snapshot_transfer import SnapshotTransfer
 from raft_actors.clock import COUNTS_SLEEP, lease_clock_ms, monotonic_ms
@@ -69,7 +67,9 @@ from raft_actors.protocol.client_messages import (
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.protocol.slices import Slice
+from raft_actors.relay.relayed_calls import RelayedCalls
 from raft_actors.retry import Backoff
+from raft_actors.sockets.client_listener import ClientListener, Method, Reply
 
 T = TypeVar("T")
 
@@ -498,7 +498,7 @@ class ApplicationActor:
         return await self._await_reply(self._query, b"".join(data))
 
     async def relayed(self, *data: bytes) -> bytes:
-        """Serve a bundle of calls from a relay (protocol/bundles.py)."""
+        """Serve a bundle of calls from a relay (relay/bundles.py)."""
         return await self._relayed.serve(b"".join(data))
 
     @contextlib.contextmanager

@@ -6,3 +6,15 @@ The modules limits, operation, route, pending_operations, outcomes, direct and e
 time (`now_ms`) and a random generator as arguments. The modules sender, futures and shared_client add the threads.
 Calls reach the servers' Ray actors through ray_servers.
 """
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from raft_actors._exports import lazy_exports
+
+# This name is imported on first use, so that a client of a group without faults does not load the fault model.
+if TYPE_CHECKING:
+    from raft_actors.faults.model.wire import subscribe as subscribe
+else:
+    __getattr__, __dir__, __all__ = lazy_exports(globals())

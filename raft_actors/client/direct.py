@@ -31,10 +31,6 @@ REQUEST_BYTES_MAX: Final = 64 * 1024
 """A larger request goes through the sender thread, because it may not fit into a socket's buffer in one write."""
 
 
-class NotSent(Exception):
-    """No byte of the call has left this process."""
-
-
 class FastPathState:
     """A state of a fast path. Unless it is a `DirectAttempt`, the fast path is free."""
 

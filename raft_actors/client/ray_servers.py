@@ -2,7 +2,7 @@
 
 A server on the same node is called through its Unix socket. The lookup thread (network/lookups.py) periodically asks
 each server, through Ray, for the socket's address (docs/internals/adr/0022). While this process is busy, the lookup
-thread also maintains the connection to the node's relay (relay_route.py).
+thread also maintains the connection to the node's relay (relay/route.py).
 
 The sender thread and the threads that deliver answers never wait for a lock in this module. The thread that holds the
 lock may have to run a user's `__del__`, which may in turn wait for the sender thread.
@@ -26,9 +26,6 @@ from typing import Any, Final, TypeAlias
 
 from ray.exceptions import ActorDiedError, PendingCallsLimitExceeded, RayError
 
-from raft_actors.client.direct import NotSent
-from raft_actors.client.relay_route import RelayRoute
-from raft_actors.client.server_link import LinkEnded, ServerLink
 from raft_actors.client.timeouts import finite_s
 from raft_actors.core.types import MemberId
 from raft_actors.errors import HeadUnreachable
@@ -50,7 +47,9 @@ from raft_actors.network.lookups import REFRESH_S, Lookups
 from raft_actors.network.names import check_group, keeper_name, server_name
 from raft_actors.protocol.frames import PAYLOAD_BYTES_MAX, IpcKind
 from raft_actors.recording.calls import CallRecords
+from raft_actors.relay.route import RelayRoute
 from raft_actors.retry import Backoff
+from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink
 
 log = logging.getLogger(__name__)
 

@@ -29,7 +29,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 from raft_actors.client import outcomes
-from raft_actors.client.direct import DirectAttempt, FastPath, NotSent
+from raft_actors.client.direct import DirectAttempt, FastPath
 from raft_actors.client.engine import ClientEngine
 from raft_actors.client.futures import Callbacks, DecodedFuture, Deliveries
 from raft_actors.client.generations import Generations
@@ -43,13 +43,13 @@ from raft_actors.client.operation import (
     Request,
     Result,
 )
-from raft_actors.client.server_link import is_link_thread
 from raft_actors.client.timeouts import finite_s
 from raft_actors.clock import Clock, MonotonicClock
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, ConfigError, NoQuorum, OperationError
 from raft_actors.network.actors import head_failure
 from raft_actors.protocol.batches import CLIENT_ID_BYTES, ClientId
+from raft_actors.sockets.server_link import NotSent, is_link_thread
 
 
 class Servers(Protocol):

@@ -20,7 +20,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from raft_actors import network
+from raft_actors import client
 from raft_actors.client.futures import DecodedFuture
 from raft_actors.client.generations import Generations
 from raft_actors.client.operation import Request
@@ -134,7 +134,7 @@ def shared_caller(group: str, *, faults: bool, records: Records, likely_leader: 
     calls = CallRecords(name, records.recorder)
     return SharedClient(
         group,
-        lambda: GroupClient(group, RayServers(group, calls, network.subscribe(group, name), likely_leader)),
+        lambda: GroupClient(group, RayServers(group, calls, client.subscribe(group, name), likely_leader)),
         sharing_key=records.label or "",
     )
 

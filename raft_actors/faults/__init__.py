@@ -13,14 +13,14 @@ from raft_actors.errors import FaultFailed as FaultFailed
 from raft_actors.errors import HeadUnreachable as HeadUnreachable
 from raft_actors.errors import UnknownGroup as UnknownGroup
 from raft_actors.errors import UnsupportedEnvironment as UnsupportedEnvironment
-from raft_actors.network.fault_plan import Plan as Plan
-from raft_actors.network.fault_rules import FaultEffect as FaultEffect
-from raft_actors.network.fault_rules import Message as Message
-from raft_actors.network.fault_rules import Node as Node
-from raft_actors.network.fault_rules import Part as Part
-from raft_actors.network.fault_rules import Rule as Rule
-from raft_actors.network.fault_rules import Where as Where
-from raft_actors.network.transit import HeldCall as HeldCall
+from raft_actors.faults.model.plan import Plan as Plan
+from raft_actors.faults.model.rules import FaultEffect as FaultEffect
+from raft_actors.faults.model.rules import Message as Message
+from raft_actors.faults.model.rules import Node as Node
+from raft_actors.faults.model.rules import Part as Part
+from raft_actors.faults.model.rules import Rule as Rule
+from raft_actors.faults.model.rules import Where as Where
+from raft_actors.faults.model.transit import HeldCall as HeldCall
 
 if TYPE_CHECKING:
     from raft_actors.faults.control import Faults as Faults

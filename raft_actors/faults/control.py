@@ -21,14 +21,14 @@ from raft_actors.cluster.nodes import pin_here, supply_nodes
 from raft_actors.cluster.packages import with_packages
 from raft_actors.errors import FaultFailed, RaftActorsError
 from raft_actors.faults.injector import RayFaultInjector, injector_actor_options
+from raft_actors.faults.model.plan import Words
+from raft_actors.faults.model.rules import Node, Rule, Where
+from raft_actors.faults.model.transit import HeldCall
+from raft_actors.faults.model.wire import INJECTOR_POLL_S
 from raft_actors.faults.process_faults import AGENT_S
 from raft_actors.network.actors import create_or_find, find_actor, get, head_timeout, reject_in_a_fork
-from raft_actors.network.fault_plan import Words
-from raft_actors.network.fault_rules import Node, Rule, Where
-from raft_actors.network.faulty_wire import INJECTOR_POLL_S
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, faults_name
-from raft_actors.network.transit import HeldCall
 from raft_actors.peer.status import PeerState
 
 Only: TypeAlias = Literal["peer", "server"]
@@ -88,7 +88,7 @@ class Faults(Words[str | None]):
         return fault
 
     def set_rules(self, *rules: Rule) -> str | None:
-        """Replaces all rules with these (raft_actors.network.fault_rules). The new rules are recorded as one fault,
+        """Replaces all rules with these (raft_actors.faults.model.rules). The new rules are recorded as one fault,
         whose id is returned.
 
         Args:

@@ -16,8 +16,8 @@ from itertools import takewhile
 from typing import Final, TypeAlias
 
 from raft_actors.errors import ConfigError
-from raft_actors.network.fault_rules import Cut, Message, Part, Rule
-from raft_actors.network.transit import Report
+from raft_actors.faults.model.rules import Cut, Message, Part, Rule
+from raft_actors.faults.model.transit import Report
 
 CALLS_ENOUGH: Final = 200
 """A rule that touches none of this many messages in its scope is ineffective."""
@@ -181,7 +181,7 @@ class _RuleCounts:
     def count(self, since: Mapping[str, int]) -> None:
         lost_before = takewhile(
             lambda loss: loss != self.column, ("cut", "dropped")
-        )  # in the order of network/fault_plan.py
+        )  # in the order of faults/model/plan.py
         self.reached += since["offered"] - sum(since[loss] for loss in lost_before)
         self.touched += since[self.column]
 

@@ -6,7 +6,7 @@ pauses and disk faults are passed on to process_faults.py.
 
 A rule change returns once all awake processes have applied it, so later messages meet the new rules. A process is awake
 while it keeps polling for orders; otherwise it is dead or paused. A restarted process gets its orders before it sends
-its first message (network/faulty_wire.py). A resumed process gets them late, so `resume` waits for that.
+its first message (faults/model/wire.py). A resumed process gets them late, so `resume` waits for that.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ from raft_actors.cluster.recorder import count_injector
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ConfigError, FaultFailed, RaftActorsError
 from raft_actors.faults.fault_log import Fault, FaultLog, Totals
+from raft_actors.faults.model.plan import Plan
+from raft_actors.faults.model.rules import Isolate, Node, Partition, Rule, member_of_node
+from raft_actors.faults.model.transit import HeldCall, Orders, Report
 from raft_actors.faults.process_faults import ProcessFaults
 from raft_actors.network.actors import detached, find_actor, normal_priority, with_variables
-from raft_actors.network.fault_plan import Plan
-from raft_actors.network.fault_rules import Isolate, Node, Partition, Rule, member_of_node
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, peer_name
-from raft_actors.network.transit import HeldCall, Orders, Report
 from raft_actors.peer.effect_runner import METHODS as RPCS
 from raft_actors.process import prefer_this_process
 

@@ -24,9 +24,9 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, FaultUnanswered, RaftActorsError, TargetGone
 from raft_actors.failures import describe
 from raft_actors.faults.fault_log import Fault, FaultLog
+from raft_actors.faults.model.rules import Node, member_of_node
 from raft_actors.faults.node_agent import RayNodeAgent
 from raft_actors.network.actors import find_actor
-from raft_actors.network.fault_rules import Node, member_of_node
 from raft_actors.network.names import peer_name, server_name
 
 ASK_S: Final = 3.0

@@ -4,7 +4,7 @@ The rest of the library uses these instead of `ray.get_actor` and `ray.get`, so 
 `HeadUnreachable` instead of hanging when Ray's head node is down (head.py).
 
 Raft messages and client calls leave through a `Wire`. A group started with `faults=True` uses one that drops, delays
-and holds calls (faulty_wire.py). All other groups use `DIRECT`, which passes calls straight to Ray.
+and holds calls (faults/model/wire.py). All other groups use `DIRECT`, which passes calls straight to Ray.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import cache, lru_cache
-from typing import TYPE_CHECKING, Any, Final, Protocol, TypeAlias, TypeVar
+from typing import Any, Final, Protocol, TypeAlias, TypeVar
 
 import ray
 import ray.util
@@ -28,9 +28,6 @@ from raft_actors.network import ray_internals
 from raft_actors.network.head import SILENCE_S_MIN, Head, ask_head, scope, slices
 from raft_actors.network.names import NAMESPACE, member_of
 from raft_actors.system import require_linux
-
-if TYPE_CHECKING:
-    from raft_actors.network.fault_rules import Node
 
 K = TypeVar("K")
 
@@ -352,8 +349,10 @@ def call_with_bytes(actor: Any, method: str, data: bytes) -> Future[Any]:
 class Wire(Protocol):
     """The transport of a process's outgoing calls, where faults can be injected."""
 
-    def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
-        """Make a call with `size_bytes` of arguments. Exceptions from `begin` propagate if it runs synchronously."""
+    def send(self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+        """Make a call with `size_bytes` of arguments to `dst`: a member's number, or `"s0"` for member 0's server.
+
+        Exceptions from `begin` propagate if it runs synchronously."""
         ...
 
     def close(self) -> None:
@@ -364,7 +363,7 @@ class Wire(Protocol):
 class _Direct:
     """The wire that passes calls straight to Ray."""
 
-    def send(self, dst: Node, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
+    def send(self, dst: int | str, method: str, size_bytes: int, begin: Begin, ended: Ended) -> None:
         """Like `Wire.send`."""
         begin().add_done_callback(ended)
 

@@ -27,8 +27,8 @@ from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, EntryId, MemberId
 from raft_actors.errors import DiskFull, LogFull, OperationError, PeerFailed, StorageError, Superseded
 from raft_actors.failures import Failures
+from raft_actors.faults.model.wire import subscribe
 from raft_actors.network.actors import DIRECT, detached
-from raft_actors.network.faulty_wire import subscribe
 from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.object_store import GET_TIMEOUT_S, Bytes, share, shared

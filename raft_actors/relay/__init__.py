@@ -1,5 +1,11 @@
 """The relay: an actor on the clients' node that forwards many of their calls to a remote server in one Ray call.
 
-That saves CPU time when many processes of one node are busy (docs/internals/adr/0035). client/relay_route.py decides
-when a client uses the relay, and application/relayed_calls.py is the server's side.
+That saves CPU time when many processes of one node are busy (docs/internals/adr/0035). In the order of a call:
+
+- route.py, in the client: decides whether the call goes through the relay.
+- actor.py and forwarder.py, in the relay: gather calls into a *bundle*, and pass the answers back.
+- relayed_calls.py, in the server: runs the calls of a bundle.
+- bundles.py, in all three: the format of a bundle.
+
+The keeper creates the actor (cluster/keeper/relays.py).
 """

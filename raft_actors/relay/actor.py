@@ -15,7 +15,7 @@ from ray.exceptions import RayError
 from raft_actors.network.actors import call_with_bytes
 from raft_actors.network.logs import set_up_logging
 from raft_actors.process import prefer_this_process
-from raft_actors.protocol.bundles import relay_address
+from raft_actors.relay.bundles import relay_address
 from raft_actors.relay.forwarder import REPLY_S_MAX, Forwarder
 
 POLL_S: Final = 1.0

@@ -17,9 +17,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any, Final
 
-from raft_actors.application.client_listener import ClientListener, Method, Reply
-from raft_actors.protocol.bundles import CALL_BYTES_MAX, RELAY_ID_BYTES, RELAYED_KINDS, decode_frames, encode_frames
 from raft_actors.protocol.frames import IpcFrame, IpcKind
+from raft_actors.relay.bundles import CALL_BYTES_MAX, RELAY_ID_BYTES, RELAYED_KINDS, decode_frames, encode_frames
+from raft_actors.sockets.client_listener import ClientListener, Method, Reply
 
 LOG: Final = logging.getLogger("raft_actors.relay")
 
@@ -41,7 +41,7 @@ class Forwarder:
     """Serves one socket, once. Used on one event loop."""
 
     def __init__(self, call_server: Callable[[bytes], Awaitable[bytes]]) -> None:
-        """`call_server` takes a bundle and returns the reply (protocol/bundles.py)."""
+        """`call_server` takes a bundle and returns the reply (relay/bundles.py)."""
         self._call_server = call_server
         self._id = os.urandom(RELAY_ID_BYTES)
         self._numbers = itertools.count(1)

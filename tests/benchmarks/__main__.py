@@ -19,8 +19,8 @@ import ray
 from ray.exceptions import RayError
 
 from raft_actors import kv
+from raft_actors.analysis.exit_codes import Question, Questions
 from raft_actors.errors import RaftActorsError
-from raft_actors.exit_codes import Question, Questions
 from raft_actors.kv.cli.demo_setup import fresh_directory, ray_running
 from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against

@@ -19,10 +19,8 @@ IMPURE = (
     "kv/server/actor.py",
     "raft_actors/application/actor.py",
     "raft_actors/application/snapshot_transfer.py",
-    "raft_actors/application/client_listener.py",
     "raft_actors/application/peer_link.py",
     "raft_actors/application/reads.py",
-    "raft_actors/application/relayed_calls.py",
 )
 """Exceptions to `PURE`: these files use Ray or the application's event loop."""
 
@@ -36,8 +34,10 @@ PURE = (
     *KEEPERS_DECISIONS,
     "raft_actors/core/*",
     "raft_actors/protocol/*",
-    "raft_actors/network/fault_*.py",
-    "raft_actors/network/transit.py",
+    "raft_actors/relay/bundles.py",
+    "raft_actors/faults/model/plan.py",
+    "raft_actors/faults/model/rules.py",
+    "raft_actors/faults/model/transit.py",
     "raft_actors/network/slots.py",
     "raft_actors/network/pending.py",
     "raft_actors/faults/fault_log.py",

@@ -17,12 +17,12 @@ import threading
 import time
 from typing import Final
 
+from raft_actors.cluster.start_reports import TIMES_MAX
 from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import ChangesLost, DurableActorError, Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
-from raft_actors.network.start_reports import TIMES_MAX
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement
+from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ENDINGS,
     ActorCall,

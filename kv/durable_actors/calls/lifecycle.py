@@ -14,8 +14,8 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
-from raft_actors import cpython
 from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.calls import watchdog
 from raft_actors.kv.durable_actors.calls.crashes import CrashHistory

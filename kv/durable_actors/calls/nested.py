@@ -17,7 +17,7 @@ from raft_actors.kv.durable_actors.calls.progress import commit_block
 from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OutgoingItem
-from raft_actors.kv.durable_actors.measuring import COMMIT
+from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding, replay, undone
 from raft_actors.kv.durable_actors.scheduling.arguments import identify
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter, Suspending

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator
 
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
-from raft_actors.kv.durable_actors.measuring import COMMIT, WAIT
+from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 

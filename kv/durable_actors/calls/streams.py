@@ -13,7 +13,7 @@ from raft_actors.kv.durable_actors.calls.generators import emit
 from raft_actors.kv.durable_actors.calls.progress import letting_others_run
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.errors import DurableActorError
-from raft_actors.kv.durable_actors.measuring import COMMIT, WAIT
+from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, WAIT
 from raft_actors.kv.durable_actors.scheduling.actor_call import ENDINGS, ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 

@@ -18,8 +18,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from raft_actors import cpython
 from raft_actors.errors import ConfigError
+from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls.instance import DurableInstance

@@ -23,7 +23,7 @@ from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance,
 from raft_actors.kv.durable_actors.commit.records import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.measuring import CommitMeasurement, SnapshotCost, stored_bytes
+from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, SnapshotCost, stored_bytes
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.sharing import SharedSnapshot
 from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, open_all

@@ -25,7 +25,7 @@ from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance, OutgoingItem
 from raft_actors.kv.durable_actors.layout import ATTRIBUTES, Changes, RecordedEnding
-from raft_actors.kv.durable_actors.measuring import SnapshotCost, warn_of_lost_measurement
+from raft_actors.kv.durable_actors.monitoring.measuring import SnapshotCost, warn_of_lost_measurement
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads

@@ -27,7 +27,7 @@ from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import SERIALS, ActorHead, ActorKeys
-from raft_actors.kv.durable_actors.measuring import ActorMeter
+from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.errors import AnswerMalformed, VersionMismatch
 from raft_actors.kv.protocol.conditions import MISSING, Condition, version_of

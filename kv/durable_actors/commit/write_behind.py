@@ -17,7 +17,7 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.commit.committer import ANSWER_NOW, StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance

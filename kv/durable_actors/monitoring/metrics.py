@@ -15,7 +15,14 @@ from typing import Final
 
 from ray.util.metrics import Counter, Gauge
 
-from raft_actors.kv.durable_actors.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement, CommitMeasurement
+from raft_actors.kv.durable_actors.monitoring.measuring import (
+    COMMIT,
+    PICKLE,
+    RUN,
+    WAIT,
+    CallMeasurement,
+    CommitMeasurement,
+)
 from raft_actors.process import BOUNDS_S, RequestTimes
 
 UNSAVED_AGE: Final = "raft_durable_unsaved_age_seconds"

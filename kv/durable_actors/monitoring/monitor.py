@@ -15,16 +15,16 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors import advice
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.hosts.host import Host
-from raft_actors.kv.durable_actors.measuring import ActorMeter
+from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter
 from raft_actors.kv.durable_actors.monitoring.metrics import ActorMetrics
 from raft_actors.kv.durable_actors.monitoring.notes import TEXT_CHARACTERS_MAX, NotesWriter
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.network.actors import head_timeout
-from raft_actors.network.start_reports import StartReport, write_report
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 

@@ -33,7 +33,7 @@ from raft_actors.errors import OperationError
 from raft_actors.kv.durable_actors.advice import RESUME, log_error, warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.measuring import RUN, CallMeasurement
+from raft_actors.kv.durable_actors.monitoring.measuring import RUN, CallMeasurement
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
@@ -139,7 +139,7 @@ class ActorCall:
 
     @contextlib.contextmanager
     def in_phase(self, phase: int) -> Iterator[None]:
-        """Measures a part of the body as this phase (measuring.py)."""
+        """Measures a part of the body as this phase (monitoring/measuring.py)."""
         if (measured := self.measured) is not None:
             measured.enter(phase)
         try:

@@ -15,7 +15,7 @@ from concurrent.futures import Future
 from contextvars import Context
 from typing import Any, Final, Protocol
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.calls import run
 
 IDLE_S: Final = 2.0

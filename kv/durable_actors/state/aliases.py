@@ -22,7 +22,7 @@ from functools import partial
 from types import CellType
 from typing import Any
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.entries import TableEntries
 from raft_actors.kv.durable_actors.state.kinds import FROZEN, TypeKind, is_constant, is_read_only, kind_of
 from raft_actors.kv.durable_actors.state.parts import NO_STATE, saved_among, saved_parts

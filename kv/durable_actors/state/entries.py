@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, Final
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import warn_once
 from raft_actors.kv.durable_actors.layout import Changes
 from raft_actors.kv.durable_actors.state.chunks import ChunkedValues

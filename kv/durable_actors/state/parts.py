@@ -12,7 +12,7 @@ from itertools import islice
 from types import CellType, FunctionType
 from typing import Any, Final
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.kinds import (
     ALWAYS_CONSTANT,
     FROZEN,

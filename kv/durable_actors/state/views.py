@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from raft_actors import cpython
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.state.kinds import TypeKind, kind_of
 
 _DICT_VIEWS: Final[dict[type, Any]] = {type(method({})): method for method in (dict.keys, dict.values, dict.items)}

@@ -24,9 +24,9 @@ from ray.util.metrics import Counter, Gauge, Metric
 from raft_actors.cluster import phases
 from raft_actors.cluster.actors import MemberAnswers, ask_members, members_with_actors
 from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.start_reports import StartReport, read_reports
 from raft_actors.core.configuration import majority
 from raft_actors.failures import Failures
-from raft_actors.network.start_reports import StartReport, read_reports
 from raft_actors.peer.capacity import Pressure
 from raft_actors.peer.status import PeerRow
 from raft_actors.process import BOUNDS_S

@@ -1,7 +1,7 @@
 """The relays of a group. The keeper creates a relay on a node when a client asks for one (docs/internals/adr/0035).
 
 A *relay* (relay/actor.py) is an actor that forwards the requests of one node's clients to the group.
-client/relay_route.py decides when a client asks for one.
+relay/route.py decides when a client asks for one.
 
 A relay is not a detached actor, so Ray kills it when the keeper's process exits. Like the members, a relay inherits the
 keeper's runtime environment.

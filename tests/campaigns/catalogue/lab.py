@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, TypeVar
 
 from raft_actors.core.messages import Message
-from raft_actors.network.fault_plan import Plan
-from raft_actors.network.fault_rules import Part, Rule
+from raft_actors.faults.model.plan import Plan
+from raft_actors.faults.model.rules import Part, Rule
 from raft_actors.peer.effect_runner import METHODS
 
 T = TypeVar("T")

@@ -21,7 +21,7 @@ import raft_actors
 from raft_actors import faults
 from raft_actors.core.types import MemberId
 from raft_actors.errors import RaftActorsError
-from raft_actors.network.fault_rules import Rule
+from raft_actors.faults.model.rules import Rule
 from raft_actors.network.names import NAMESPACE, peer_name
 from tests.campaigns.catalogue.lab import Lab
 from tests.campaigns.catalogue.ledger import Ledger, read_commands

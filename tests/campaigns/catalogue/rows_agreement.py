@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.core.messages import PreVote, RequestVote
-from raft_actors.network.fault_rules import Delay, Part
+from raft_actors.faults.model.rules import Delay, Part
 from tests.campaigns.catalogue.lab import COMMIT_S, LEADER_S, Lab
 from tests.campaigns.catalogue.row import Row, rows
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.core.messages import AppendEntries
-from raft_actors.network.fault_rules import Delay
+from raft_actors.faults.model.rules import Delay
 from raft_actors.peer.effect_runner import METHODS
 from tests.campaigns.catalogue.churner import Churner
 from tests.campaigns.catalogue.lab import LEADER_S, Lab

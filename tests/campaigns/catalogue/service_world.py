@@ -18,7 +18,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raft_actors.analysis.checker.history import Outcome
-from raft_actors.network.fault_plan import Plan
+from raft_actors.faults.model.plan import Plan
 from tests.campaigns.catalogue.lab import COMMIT_S
 from tests.campaigns.catalogue.row import config_of
 from tests.campaigns.catalogue.service import BEGIN_S, DOWN_S, OPERATION_S, PROGRESS_S, SPLIT_S, SPLITS, ServiceRow

@@ -19,7 +19,7 @@ from raft_actors.application.settings import HostLimits, SessionLimits
 from raft_actors.client.limits import ClientLimits
 from raft_actors.config import RaftConfig
 from raft_actors.core.types import MemberId, Role
-from raft_actors.network.fault_rules import Rule
+from raft_actors.faults.model.rules import Rule
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.batches import join_batches, raw_batch

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from raft_actors.errors import FaultFailed
-from raft_actors.network.fault_rules import Node, Part
+from raft_actors.faults.model.rules import Node, Part
 from tests.campaigns.chaos.disturbance import Begun, Kind
 from tests.campaigns.chaos.scene import NotNow, Scene
 

@@ -13,8 +13,8 @@ import pytest
 
 from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.faults import Faults
-from raft_actors.network.fault_plan import Plan
-from raft_actors.network.fault_rules import Message, Node, Part, Unavailable
+from raft_actors.faults.model.plan import Plan
+from raft_actors.faults.model.rules import Message, Node, Part, Unavailable
 from tests.campaigns.chaos import kinds
 from tests.campaigns.chaos.disturbance import Kind
 from tests.campaigns.chaos.members import NotNow

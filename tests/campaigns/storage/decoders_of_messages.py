@@ -12,11 +12,12 @@ from raft_actors.errors import ConfigError, IncompatibleVersion
 from raft_actors.kv import config
 from raft_actors.peer.archiving import SUPERSEDED_NOTICE, SupersededNotice
 from raft_actors.peer.state_hash import HASH_REPORT, HashReport
-from raft_actors.protocol import batches, bundles, client_messages, codec
+from raft_actors.protocol import batches, client_messages, codec
 from raft_actors.protocol.application_messages import Provenance, decode_apply, decode_slice, encode_apply, encode_slice
 from raft_actors.protocol.codec import Codec, Malformed
 from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_frame
 from raft_actors.protocol.slices import Slice, checked, describe
+from raft_actors.relay import bundles
 from tests.campaigns.storage.target import Decoder
 from tests.support.application.builders import EPOCH, Journal, apply, batch, entry
 from tests.support.application.messages import CHECKPOINT, CLUSTER, DIRECTORY, MESSAGES

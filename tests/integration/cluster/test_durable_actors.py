@@ -19,11 +19,11 @@ import ray
 from ray.exceptions import ActorDiedError
 
 from raft_actors import UnknownGroup, kv
+from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
 from raft_actors.kv.durable_actors.commit.live import live_object_of
 from raft_actors.kv.durable_actors.hosts import ray_host
-from raft_actors.network import start_reports
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
 pytestmark = pytest.mark.cluster

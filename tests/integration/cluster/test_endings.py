@@ -18,7 +18,7 @@ from raft_actors import faults, kv
 from raft_actors.core.types import MemberId
 from raft_actors.errors import PeerFailed
 from raft_actors.faults import Faults
-from raft_actors.network.fault_rules import Part
+from raft_actors.faults.model.rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name
 from tests.support.cluster.world import Load, actors_of, eventually, killed_in_time, others_of_three
 

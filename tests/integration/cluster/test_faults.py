@@ -29,7 +29,7 @@ from raft_actors import (
 )
 from raft_actors.analysis import load_run
 from raft_actors.faults import Faults
-from raft_actors.network.fault_rules import Part
+from raft_actors.faults.model.rules import Part
 from raft_actors.network.names import NAMESPACE, faults_name
 from tests.support.cluster.world import (
     FAST,

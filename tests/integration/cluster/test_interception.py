@@ -22,8 +22,8 @@ from raft_actors.application.settings import CHECKPOINT_INTERVAL
 from raft_actors.core.types import MemberId
 from raft_actors.errors import FaultFailed, TransferFailed
 from raft_actors.faults import Faults
+from raft_actors.faults.model.rules import Part
 from raft_actors.kv.protocol.requests import Requests
-from raft_actors.network.fault_rules import Part
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from tests.integration.cluster.judging import checking_linearizability

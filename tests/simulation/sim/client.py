@@ -14,6 +14,7 @@ from raft_actors.client.operation import Operation, OperationKind, ServerCall
 from raft_actors.client.operation import Result as Answer
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
+from raft_actors.faults.model.rules import Message, Part
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import (
     ConditionKind,
@@ -26,7 +27,6 @@ from raft_actors.kv.protocol.commands import (
 )
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.results import Page, decode_found, decode_number, decode_page, range_of
-from raft_actors.network.fault_rules import Message, Part
 from raft_actors.protocol.batches import ClientId
 from tests.simulation.sim.batches import Copies
 from tests.simulation.sim.checks.clients import written

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raft_actors.core.types import DirectoryId, MemberId, RpcId
-from raft_actors.network.fault_rules import Message, Part
+from raft_actors.faults.model.rules import Message, Part
 from raft_actors.protocol.peer_messages import Join, encode_join
 from tests.simulation.sim.transfers import Fetch
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from raft_actors.network.fault_rules import Node, Rule
+from raft_actors.faults.model.rules import Node, Rule
 from tests.simulation.sim.ambushes import Ambushes
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.moments import Moments

@@ -10,8 +10,8 @@ import random
 from collections.abc import Callable
 from typing import Final, TypeAlias
 
-from raft_actors.network.fault_plan import Plan
-from raft_actors.network.fault_rules import UNTOLD_MS, Message
+from raft_actors.faults.model.plan import Plan
+from raft_actors.faults.model.rules import UNTOLD_MS, Message
 from tests.simulation.sim.options import Range
 from tests.simulation.sim.timeline import Process, Timeline
 

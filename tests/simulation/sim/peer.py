@@ -26,7 +26,7 @@ from raft_actors.core.events import (
 from raft_actors.core.messages import Envelope
 from raft_actors.core.state import State
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId, WriteClass
-from raft_actors.network.fault_rules import Message, Part
+from raft_actors.faults.model.rules import Message, Part
 from raft_actors.peer.effect_runner import METHODS
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.feed import ApplyCall

@@ -14,9 +14,9 @@ from raft_actors.application.pipeline import LATE_MS
 from raft_actors.application.settings import Ticket, decode_settings
 from raft_actors.core.state import State
 from raft_actors.core.types import LogIndex
+from raft_actors.faults.model.rules import Message, Part
 from raft_actors.kv.protocol.commands import encode_skip
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.network.fault_rules import Message, Part
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.protocol import application_messages
 from raft_actors.protocol.application_messages import AttachAnswer, ClusterId, Epoch, Restore

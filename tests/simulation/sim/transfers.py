@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from raft_actors.core.types import MemberId
 from raft_actors.errors import SnapshotDamaged
-from raft_actors.network.fault_rules import Message, Part
+from raft_actors.faults.model.rules import Message, Part
 from raft_actors.peer.snapshot_files import SnapshotSliceReader
 from raft_actors.protocol.application_messages import ASK_SLICE, AskSlice, SliceRejected, decode_slice, encode_slice
 from raft_actors.protocol.slices import SLICE_REQUEST, Slice, SliceRequest

@@ -23,10 +23,10 @@ from raft_actors.core.entries import Configuration, Genesis
 from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import Event
 from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.faults.model.plan import Plan
 from raft_actors.kv.config import Config
 from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.network.fault_plan import Plan
 from raft_actors.protocol.entries import cluster_id_of
 from tests.simulation.rig.disks import GROUP, Disks, FaultyDisks, MemoryDisks
 from tests.simulation.sim.administrator import Administrator

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from concurrent.futures import Future
 
-from raft_actors.client.server_link import LinkEnded
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.sockets.server_link import LinkEnded
 
 
 class Link:

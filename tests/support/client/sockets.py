@@ -9,11 +9,10 @@ from contextlib import closing
 from functools import partial
 from typing import Any
 
-from raft_actors.application.client_listener import ClientListener, Method, Reply
-from raft_actors.client.direct import NotSent
-from raft_actors.client.server_link import ServerLink
 from raft_actors.core.types import MemberId
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.sockets.client_listener import ClientListener, Method, Reply
+from raft_actors.sockets.server_link import NotSent, ServerLink
 from tests.support.client.interrupts import LONG_S
 from tests.support.client.world import FakeGroup, FakeServers
 

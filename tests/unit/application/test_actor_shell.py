@@ -30,7 +30,6 @@ from raft_actors.protocol.application_messages import (
     WrongEpoch,
 )
 from raft_actors.protocol.batches import Unreadable, encode_batch, join_batches
-from raft_actors.protocol.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.protocol.client_messages import (
     ANSWER,
     QUERY_ANSWER,
@@ -42,6 +41,7 @@ from raft_actors.protocol.client_messages import (
     encode_submit,
 )
 from raft_actors.protocol.frames import IpcFrame, IpcKind
+from raft_actors.relay.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from tests.support.application.builders import Committed, Journal, apply_request, batch, encoded, entry, noop
 from tests.support.application.fake_peer import CLUSTER, LONG_S, attached, until
 from tests.unit.application.running import LONG_MS, Context, Pair, answer_read, done, found, run_with_actor

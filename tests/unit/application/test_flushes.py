@@ -25,7 +25,6 @@ from raft_actors.protocol.application_messages import (
     NotLeader,
     Superseded,
 )
-from raft_actors.protocol.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.protocol.client_messages import (
     CONSISTENCIES,
     QUERY_ANSWER,
@@ -38,6 +37,7 @@ from raft_actors.protocol.client_messages import (
 )
 from raft_actors.protocol.codec import split_fragments
 from raft_actors.protocol.frames import IpcFrame, IpcKind
+from raft_actors.relay.bundles import RELAY_ID_BYTES, decode_frames, encode_frames
 from tests.support.application.builders import apply_request, entry
 from tests.support.application.fake_peer import Connection, until
 from tests.unit.application.running import LONG_MS, Pair, answer_read, decoded, run_with_actor

@@ -22,7 +22,7 @@ from unittest import mock
 import pytest
 
 from raft_actors import kv
-from raft_actors.client import sender, server_link
+from raft_actors.client import sender
 from raft_actors.client.direct import DirectAttempt
 from raft_actors.client.limits import ClientLimits
 from raft_actors.client.operation import OperationKind, OperationReport, RawRequest, Result
@@ -31,6 +31,7 @@ from raft_actors.clock import MonotonicClock
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ClientClosed, OperationError, Timeout
 from raft_actors.recording.recorder import RowBuffer
+from raft_actors.sockets import server_link
 from tests.support.application.builders import Journal
 from tests.support.client.interrupts import LONG_S, at_each_line, ctrl_c_at_each_line
 from tests.support.client.sockets import NearServers

@@ -16,7 +16,6 @@ import pytest
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from raft_actors.client import ray_servers
-from raft_actors.client.direct import NotSent
 from raft_actors.client.ray_servers import RayServers
 from raft_actors.core.types import MemberId
 from raft_actors.network.actors import DIRECT
@@ -24,6 +23,7 @@ from raft_actors.network.names import member_of
 from raft_actors.protocol.frames import IpcKind
 from raft_actors.recording.calls import CallRecords
 from raft_actors.recording.recorder import NullRecorder
+from raft_actors.sockets.server_link import NotSent
 from tests.support.client.links import Link
 from tests.support.peer.running import wait_for
 

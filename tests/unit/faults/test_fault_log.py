@@ -12,8 +12,8 @@ import pytest
 
 from raft_actors.errors import ConfigError
 from raft_actors.faults.fault_log import CALLS_ENOUGH, FAULTS_MAX, PROCESSES_MAX, Counts, Fault, FaultLog, Totals
-from raft_actors.network.fault_plan import LINKS_MAX, Plan
-from raft_actors.network.fault_rules import (
+from raft_actors.faults.model.plan import LINKS_MAX, Plan
+from raft_actors.faults.model.rules import (
     Cut,
     Delay,
     Drop,
@@ -27,7 +27,7 @@ from raft_actors.network.fault_rules import (
     Rule,
     Unavailable,
 )
-from raft_actors.network.transit import Report
+from raft_actors.faults.model.transit import Report
 from raft_actors.recording.columns import columns_of
 from raft_actors.recording.schema import FRAMES
 

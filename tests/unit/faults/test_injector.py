@@ -14,8 +14,8 @@ import raft_actors.faults.injector
 from raft_actors.errors import ConfigError, FaultFailed, TargetGone
 from raft_actors.faults.control import Faults
 from raft_actors.faults.injector import FaultInjector
-from raft_actors.network.fault_rules import Cut, Drop, Isolate, Node
-from raft_actors.network.transit import Report
+from raft_actors.faults.model.rules import Cut, Drop, Isolate, Node
+from raft_actors.faults.model.transit import Report
 
 
 @pytest.fixture

@@ -7,8 +7,8 @@ not paused. `take(report(...))` is one poll, and `tick()` advances time.
 from __future__ import annotations
 
 from raft_actors.faults.injector import AWAKE_TICKS, KNOWN_TICKS, Subscribers
-from raft_actors.network.fault_rules import Message, Node, Part
-from raft_actors.network.transit import HeldCall, Report
+from raft_actors.faults.model.rules import Message, Node, Part
+from raft_actors.faults.model.transit import HeldCall, Report
 
 HELD = HeldCall(7, Message(0, 1, "append_entries", Part.REQUEST), 0)
 

@@ -27,8 +27,8 @@ from raft_actors.cluster import recorder
 from raft_actors.cluster.recorder import RunRecorder
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.kv.durable_actors.hosts.host import LocalHost
-from raft_actors.kv.durable_actors.measuring import CallMeasurement
-from raft_actors.kv.durable_actors.recording import ActorRecording
+from raft_actors.kv.durable_actors.monitoring.measuring import CallMeasurement
+from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.recording.columns import Lines, lines_of
 from raft_actors.recording.recorder import RunClock, boot_id
 from raft_actors.recording.schema import Row

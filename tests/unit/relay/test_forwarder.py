@@ -12,14 +12,13 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from raft_actors.application import relayed_calls
-from raft_actors.application.client_listener import Reply
-from raft_actors.application.relayed_calls import REPLY_BYTES_MAX, RelayedCalls
-from raft_actors.client.server_link import LinkEnded, NoAnswer, ServerLink
-from raft_actors.protocol.bundles import CALL_BYTES_MAX, RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.protocol.frames import IpcFrame, IpcKind
-from raft_actors.relay import forwarder
+from raft_actors.relay import forwarder, relayed_calls
+from raft_actors.relay.bundles import CALL_BYTES_MAX, RELAY_ID_BYTES, decode_frames, encode_frames
 from raft_actors.relay.forwarder import Forwarder
+from raft_actors.relay.relayed_calls import REPLY_BYTES_MAX, RelayedCalls
+from raft_actors.sockets.client_listener import Reply
+from raft_actors.sockets.server_link import LinkEnded, NoAnswer, ServerLink
 from tests.support.application.fake_peer import LONG_S, fresh_address, until
 
 

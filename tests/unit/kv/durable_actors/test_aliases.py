@@ -24,7 +24,8 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from raft_actors import cpython, kv
+from raft_actors import kv
+from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.scheduling.arguments import copy_arguments
 from raft_actors.kv.durable_actors.state import entries
 from raft_actors.kv.durable_actors.state.kinds import is_constant

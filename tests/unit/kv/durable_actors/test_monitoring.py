@@ -20,7 +20,9 @@ import pytest
 import ray.util.metrics
 
 from raft_actors import kv
+from raft_actors.cluster import start_reports
 from raft_actors.cluster.keeper.metrics import restart_samples
+from raft_actors.cluster.start_reports import StartReport, write_report
 from raft_actors.errors import HeadUnreachable
 from raft_actors.kv.cli import actor_findings
 from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
@@ -32,8 +34,7 @@ from raft_actors.kv.durable_actors.monitoring import notes
 from raft_actors.kv.durable_actors.monitoring.metrics import ACTOR_METRICS, ActorMetrics
 from raft_actors.kv.durable_actors.monitoring.notes import NotesWriter
 from raft_actors.kv.protocol import commands
-from raft_actors.network import ray_internals, start_reports
-from raft_actors.network.start_reports import StartReport, write_report
+from raft_actors.network import ray_internals
 from tests.support.kv.durable import DurableRig, PlayedHost, after, down, full, live
 from tests.support.kv.waiters import LONG_S
 

@@ -12,8 +12,8 @@ from statistics import fmean, pstdev
 
 import pytest
 
-from raft_actors.network.fault_plan import Plan
-from raft_actors.network.fault_rules import FaultEffect, Message, Part
+from raft_actors.faults.model.plan import Plan
+from raft_actors.faults.model.rules import FaultEffect, Message, Part
 
 DRAWS = 20_000
 

@@ -11,12 +11,12 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from raft_actors.exit_codes import NO, No, Question, Questions, preserve_exit_code
+from raft_actors.analysis.exit_codes import NO, No, Question, Questions, preserve_exit_code
 
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """
 import sys, click
-from raft_actors.exit_codes import Question, Questions, preserve_exit_code
+from raft_actors.analysis.exit_codes import Question, Questions, preserve_exit_code
 @click.group(cls=Questions)
 def program(): pass
 @program.command(cls=Question)

@@ -14,10 +14,10 @@ from functools import partial
 
 import pytest
 
-from raft_actors.client import relay_route
-from raft_actors.client.direct import NotSent
 from raft_actors.client.limits import ClientLimits
-from raft_actors.client.relay_route import (
+from raft_actors.protocol.frames import IpcKind
+from raft_actors.relay.bundles import CALL_BYTES_MAX
+from raft_actors.relay.route import (
     BUSY_PROCESSES_MIN,
     BUSY_S_MAX,
     PING_S_MAX,
@@ -25,9 +25,7 @@ from raft_actors.client.relay_route import (
     RELAY_VARIABLE,
     RelayRoute,
 )
-from raft_actors.client.server_link import NoAnswer
-from raft_actors.protocol.bundles import CALL_BYTES_MAX
-from raft_actors.protocol.frames import IpcKind
+from raft_actors.sockets.server_link import NoAnswer, NotSent
 from tests.support.application.fake_peer import fresh_address
 from tests.support.client.links import Link
 
@@ -87,7 +85,7 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     monkeypatch.setattr(Link, "made", [], raising=False)
     with ExitStack() as stack:
         node = Node(stack)
-        monkeypatch.setattr(relay_route, "ServerLink", node.connect)
+        monkeypatch.setattr("raft_actors.relay.route.ServerLink", node.connect)
         yield node
 
 

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raft_actors.network.fault_rules import Cut, Delay, Drop, Duplicate, Isolate, Part, Reorder, Rule, Unavailable
-from raft_actors.network.faulty_wire import FaultyWire
+from raft_actors.faults.model.rules import Cut, Delay, Drop, Duplicate, Isolate, Part, Reorder, Rule, Unavailable
+from raft_actors.faults.model.wire import FaultyWire
 from raft_actors.network.pending import CallLost
-from tests.unit.network.calls import (
+from tests.unit.faults.model.calls import (
     DEADLINE_S,
     HERE,
     HOLD_REPLIES,

@@ -11,7 +11,7 @@ from random import Random
 
 import pytest
 
-from raft_actors.network.fault_rules import (
+from raft_actors.faults.model.rules import (
     UNTOLD_MS,
     Cut,
     Delay,
@@ -25,7 +25,7 @@ from raft_actors.network.fault_rules import (
     Rule,
     Unavailable,
 )
-from raft_actors.network.transit import UNDER_WAY_MAX, Transit
+from raft_actors.faults.model.transit import UNDER_WAY_MAX, Transit
 
 TO_1 = Message(0, 1, "append_entries", Part.REQUEST)
 TO_2 = Message(0, 2, "append_entries", Part.REQUEST)

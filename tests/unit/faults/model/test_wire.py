@@ -14,12 +14,12 @@ from random import Random
 
 import pytest
 
-import raft_actors.network.faulty_wire
+import raft_actors.faults.model.wire
+from raft_actors.faults.model.rules import Cut, Delay, Drop, Duplicate, Message, Part, Rule, Unavailable
+from raft_actors.faults.model.wire import FaultyWire, size_of
 from raft_actors.network.actors import DIRECT
-from raft_actors.network.fault_rules import Cut, Delay, Drop, Duplicate, Message, Part, Rule, Unavailable
-from raft_actors.network.faulty_wire import FaultyWire, size_of
 from raft_actors.network.pending import CallLost
-from tests.unit.network.calls import (
+from tests.unit.faults.model.calls import (
     DEADLINE_S,
     HERE,
     HOLD_REPLIES,
@@ -38,7 +38,7 @@ from tests.unit.network.calls import (
 @pytest.fixture(name="wire")
 def fixture_wire(monkeypatch: pytest.MonkeyPatch) -> Iterator[FaultyWire]:
     """A wire whose thread never wakes by itself, so that a missing wake-up fails the test."""
-    monkeypatch.setattr(raft_actors.network.faulty_wire, "IDLE_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(raft_actors.faults.model.wire, "IDLE_S", 10 * DEADLINE_S)
     wire = FaultyWire(HERE, Random(1))
     yield wire
     wire.close()
@@ -425,7 +425,7 @@ class TestClose:
         assert call.is_silent
 
     def test_close_waits_for_a_running_callback(self, wire: FaultyWire, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(raft_actors.network.faulty_wire, "CLOSE_S", DEADLINE_S)
+        monkeypatch.setattr(raft_actors.faults.model.wire, "CLOSE_S", DEADLINE_S)
         wire.set_rules([LATE_REQUESTS])
         entered, leave = threading.Event(), threading.Event()
 

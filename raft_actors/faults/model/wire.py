@@ -34,11 +34,11 @@ import ray
 from ray.exceptions import ActorDiedError, RayError
 
 from raft_actors.clock import monotonic_ms
+from raft_actors.faults.model.rules import Message, Node, Part, Rule
+from raft_actors.faults.model.transit import Do, HeldCall, Orders, Report, Transit
 from raft_actors.network.actors import Begin, Ended, connection, find_actor, require_ray
-from raft_actors.network.fault_rules import Message, Node, Part, Rule
 from raft_actors.network.names import faults_name
 from raft_actors.network.pending import CallLost
-from raft_actors.network.transit import Do, HeldCall, Orders, Report, Transit
 
 # -- the wire ---------------------------------------------------------------------------------------------------------
 

@@ -1,7 +1,7 @@
 """The types of network fault injection: a message, what can happen to it, and the rules that decide.
 
-This module only describes rules. fault_plan.py chooses among several matching rules and draws the random numbers, and
-faulty_wire.py delivers the messages.
+This module only describes rules. plan.py chooses among several matching rules and draws the random numbers, and
+wire.py delivers the messages.
 
 A call consists of two messages, called its legs: the request and the reply. The `src` of a reply is the node that was
 called. Rules apply to each leg separately. For example, `Cut(src=0, dst=1)` stops the requests from member 0 to member

@@ -1,6 +1,6 @@
 """Network fault injection: the queue of one process's messages that the fault rules have delayed or held.
 
-faulty_wire.py passes in each request and reply (a call's two *legs*) with the time, and runs the deliveries that are
+wire.py passes in each request and reply (a call's two *legs*) with the time, and runs the deliveries that are
 due. The process polls the fault injector actor with a `Report`, and gets its rules back as `Orders`.
 
 A held message waits in the caller's process until the plan no longer holds it or a test releases it. A test can thus
@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Final, TypeAlias
 
-from raft_actors.network.fault_plan import Plan
-from raft_actors.network.fault_rules import UNTOLD_MS, Message, Node, Rule
+from raft_actors.faults.model.plan import Plan
+from raft_actors.faults.model.rules import UNTOLD_MS, Message, Node, Rule
 
 Do: TypeAlias = Callable[[], None]
 

@@ -19,12 +19,12 @@ from typing import Any
 import pytest
 from ray.exceptions import ActorDiedError, ActorUnavailableError, GetTimeoutError, RayError
 
+import raft_actors.faults.model.wire
 import raft_actors.network.actors
-import raft_actors.network.faulty_wire
-from raft_actors.network.fault_rules import Cut, Isolate, Unavailable
-from raft_actors.network.faulty_wire import FaultyWire, subscribe
+from raft_actors.faults.model.rules import Cut, Isolate, Unavailable
+from raft_actors.faults.model.transit import Orders, Report
+from raft_actors.faults.model.wire import FaultyWire, subscribe
 from raft_actors.network.pending import CallLost
-from raft_actors.network.transit import Orders, Report
 from tests.support import error_cases
 from tests.support.peer.running import wait_for
 
@@ -89,9 +89,9 @@ class FakeRay:
 def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRay]:
     """Joins all subscriber threads at teardown, so that none polls the next test's fake."""
     ray = FakeRay()
-    monkeypatch.setattr(raft_actors.network.faulty_wire, "ray", ray)
+    monkeypatch.setattr(raft_actors.faults.model.wire, "ray", ray)
     monkeypatch.setattr(raft_actors.network.actors, "ray", ray)
-    monkeypatch.setattr(raft_actors.network.faulty_wire, "INJECTOR_POLL_S", LOOK_S)
+    monkeypatch.setattr(raft_actors.faults.model.wire, "INJECTOR_POLL_S", LOOK_S)
     yield ray
     for thread in threading.enumerate():
         if thread.name.startswith("faults for"):

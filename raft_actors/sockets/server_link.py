@@ -1,7 +1,7 @@
 """A client's Unix socket connection to a server on the same node (docs/internals/adr/0022).
 
-A call on this socket costs much less CPU time than a Ray call, so ray_servers.py prefers it. Each call and each answer
-is one numbered frame. application/client_listener.py is the server's side.
+A call on this socket costs much less CPU time than a Ray call, so client/ray_servers.py prefers it. Each call and each
+answer is one numbered frame. client_listener.py is the server's side.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Final, NoReturn
 
-from raft_actors.client.direct import NotSent
 from raft_actors.network.pending import Waits
 from raft_actors.process import keep_from_forks, same_user
 from raft_actors.protocol.codec import Malformed
@@ -26,6 +25,10 @@ from raft_actors.protocol.frames import FrameReader, IpcFrame, IpcKind, encode_f
 READ_BYTES: Final = 256 * 1024
 DIRECT_READ_BYTES: Final = 64 * 1024
 """Python allocates this much for each read, and a larger block costs system calls."""
+
+
+class NotSent(Exception):
+    """No byte of the call has left this process."""
 
 
 class LinkEnded(Exception):

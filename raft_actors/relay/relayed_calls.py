@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager
 from typing import Final, TypeAlias
 
-from raft_actors.application.client_listener import Method
-from raft_actors.protocol.bundles import RELAY_ID_BYTES, RELAYED_KINDS, decode_frames, encode_frames
 from raft_actors.protocol.frames import IpcFrame, IpcKind
+from raft_actors.relay.bundles import RELAY_ID_BYTES, RELAYED_KINDS, decode_frames, encode_frames
+from raft_actors.sockets.client_listener import Method
 
 LOG: Final = logging.getLogger("raft_actors.application")
 

@@ -1,7 +1,7 @@
 """The server's side of the socket between it and the clients on its own node (docs/internals/adr/0022).
 
 The *server* is the actor with a member's state machine. It accepts the same calls on this Unix socket as through Ray,
-one frame per call. raft_actors/client/server_link.py is the client's side.
+one frame per call. server_link.py is the client's side.
 
 A Ray call costs ten times the CPU time of a frame. The socket's name is random and available only through Ray, so a
 client that knows it has asked the very process that listens, not a process that Ray has replaced.

@@ -13,8 +13,8 @@ from random import Random
 import pytest
 
 import raft_actors.faults
-from raft_actors.network.fault_plan import LINKS_MAX, RULES_MAX, Plan
-from raft_actors.network.fault_rules import FaultEffect, Message, Node, Part
+from raft_actors.faults.model.plan import LINKS_MAX, RULES_MAX, Plan
+from raft_actors.faults.model.rules import FaultEffect, Message, Node, Part
 
 INTACT = FaultEffect((0,))
 LOST = FaultEffect(())

@@ -21,12 +21,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Final
 
-from raft_actors.client.direct import NotSent
-from raft_actors.client.server_link import LinkEnded, ServerLink
 from raft_actors.process import keep_from_forks
-from raft_actors.protocol.bundles import CALL_BYTES_MAX, RELAYED_KINDS, relay_address
 from raft_actors.protocol.frames import IpcKind
+from raft_actors.relay.bundles import CALL_BYTES_MAX, RELAYED_KINDS, relay_address
 from raft_actors.retry import Backoff
+from raft_actors.sockets.server_link import LinkEnded, NotSent, ServerLink
 
 RELAY_VARIABLE: Final = "RAFT_ACTORS_RELAY"
 """A process that has "0" in this environment variable neither starts nor uses a relay."""

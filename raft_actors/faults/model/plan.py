@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, fields
 from random import Random
 from typing import Final, Generic, TypeVar, Unpack
 
-from raft_actors.network.fault_rules import (
+from raft_actors.faults.model.rules import (
     Cut,
     Delay,
     Drop,
@@ -82,7 +82,7 @@ class _LinkRules:
 class Words(Generic[Added]):
     """The methods ("words") that add rules, shared by `Plan` and `Faults`. Each returns the result of `add`.
 
-    A new rule replaces an earlier rule of the same kind and scope. Nodes are named as in fault_rules.py.
+    A new rule replaces an earlier rule of the same kind and scope. Nodes are named as in rules.py.
     """
 
     __slots__ = ()
@@ -377,7 +377,7 @@ class Plan(Words[tuple[Rule, ...]]):
                 case _:
                     raise AssertionError(
                         f"{rule} is an unknown kind of rule: "
-                        "use one of the rule classes in raft_actors.network.fault_rules"
+                        "use one of the rule classes in raft_actors.faults.model.rules"
                     )
             link.healthy = link.healthy and isinstance(rule, Unavailable)
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from concurrent.futures import Future
 from queue import Queue
 
+from raft_actors.faults.model.rules import Cut, Delay, Drop, Duplicate, Node, Rule
+from raft_actors.faults.model.wire import FaultyWire
 from raft_actors.network.actors import Wire
-from raft_actors.network.fault_rules import Cut, Delay, Drop, Duplicate, Node, Rule
-from raft_actors.network.faulty_wire import FaultyWire
 
 DEADLINE_S = 20.0
 """A test that waits longer has failed."""
