@@ -19,11 +19,12 @@ from raft_actors.cluster.caller.arguments import (
     build_options,
     shared_arguments,
 )
+from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus, archive_problem, start_and_write, status_and_phase
 from raft_actors.cluster.caller.lifecycle import ASK_TIMEOUT_S, Progress, ignore_progress
 from raft_actors.cluster.caller.membership import Members
 from raft_actors.cluster.caller.shutdown import stop_group
+from raft_actors.cluster.caller.status import MemberStatus, archive_problem, status_and_phase
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, GroupOptions, RestorePoint
 from raft_actors.config import ARCHIVE_SETTINGS

@@ -26,7 +26,7 @@ from raft_actors.cluster.caller.arguments import (
     options_of_running,
 )
 from raft_actors.cluster.caller.backup import Backup, OnCount, restore_group, save_group
-from raft_actors.cluster.caller.group import start_and_write
+from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
 from raft_actors.cluster.caller.recovery import RecoveryPlan, carry_out, stop_without_quorum, with_spread
 from raft_actors.cluster.caller.recovery import plan_recovery as plan_of

@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from raft_actors.cluster.caller.backup import Backup as Backup
     from raft_actors.cluster.caller.group import AsyncGroup as AsyncGroup
     from raft_actors.cluster.caller.group import Group as Group
-    from raft_actors.cluster.caller.group import MemberStatus as MemberStatus
     from raft_actors.cluster.caller.group import connect as connect
     from raft_actors.cluster.caller.group import start as start
     from raft_actors.cluster.caller.lifecycle import Progress as Progress
@@ -47,6 +46,7 @@ if TYPE_CHECKING:
     from raft_actors.cluster.caller.membership import Members as Members
     from raft_actors.cluster.caller.recovery import Holding as Holding
     from raft_actors.cluster.caller.recovery import RecoveryPlan as RecoveryPlan
+    from raft_actors.cluster.caller.status import MemberStatus as MemberStatus
     from raft_actors.cluster.nodes import RayNode as RayNode
     from raft_actors.cluster.options import Began as Began
     from raft_actors.config import RaftConfig as RaftConfig

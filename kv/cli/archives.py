@@ -15,7 +15,7 @@ from typing import Any, Final
 import click
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.options import Commands, Common, command_options, say, storage_option
 
 POINT_COLUMNS: Final = ("name", "owner", "index", "written", "size_bytes", "is_damaged")

@@ -23,7 +23,8 @@ import ray
 from ray.exceptions import GetTimeoutError, OutOfMemoryError, RayError
 
 from raft_actors.client.discovery import group_options
-from raft_actors.cluster.caller.group import (
+from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
+from raft_actors.cluster.caller.status import (
     MemberStatus,
     archive_loss,
     archive_problem,
@@ -33,7 +34,6 @@ from raft_actors.cluster.caller.group import (
     low_priority,
     memory_problem,
 )
-from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
 from raft_actors.config import MIB

@@ -22,10 +22,10 @@ from raft_actors import kv
 from raft_actors._version import __version__
 from raft_actors.analysis.exit_codes import NO, No, Question, Questions, preserve_exit_code
 from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
-from raft_actors.cluster.caller.group import MemberStatus, archive_thinned, memory_problem
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.cluster.caller.spreading import shared_machine
+from raft_actors.cluster.caller.status import MemberStatus, archive_thinned, memory_problem
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority

@@ -16,8 +16,8 @@ from typing import IO, Any, Final, NamedTuple, Self
 import click
 
 from raft_actors.cluster.actors import MemberAnswers
-from raft_actors.cluster.caller.group import status_of, with_missing_members
 from raft_actors.cluster.caller.lifecycle import member_rows
+from raft_actors.cluster.caller.status import status_of, with_missing_members
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
 from raft_actors.kv.cli.options import Common, command_options

@@ -16,7 +16,10 @@ _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_handle"): "load_handle",
     (_DURABLE + "primitives", "_blank"): "new_primitive",
 }
-_MOVED: Final = {(_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods"}
+_MOVED: Final = {
+    (_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods",
+    ("raft_actors.cluster.caller.group", "MemberStatus"): "raft_actors.cluster.caller.status",
+}
 """The names that are no longer in the same module as the rest of their old one."""
 _MODULES: Final = {
     # `kv.durable` wraps a class's methods with code from these modules, so a pickle of the class itself names them.

@@ -8,7 +8,7 @@ import queue
 import pytest
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from tests.benchmarks.failover import key_of, lost_puts
 from tests.benchmarks.figures import Figure, busy_cores, first_after, markdown_row, median_ratio, table
 from tests.benchmarks.load import Paced

@@ -22,7 +22,7 @@ from typing import Any, Final
 import ray
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import archive_loss
+from raft_actors.cluster.caller.status import archive_loss
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
 
 NAME: Final = "prod"

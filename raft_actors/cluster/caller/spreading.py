@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from raft_actors.cluster.caller.group import MemberStatus, voters_of
+from raft_actors.cluster.caller.status import MemberStatus, voters_of
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.placement import best_node, shared_machines, zone_of, zone_with_majority
 from raft_actors.core.configuration import majority

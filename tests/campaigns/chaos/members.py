@@ -7,7 +7,7 @@ from random import Random
 from typing import Final, TypeVar
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.errors import RaftActorsError
 from tests.support.cluster.three_nodes import RACKS
 

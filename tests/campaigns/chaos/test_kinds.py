@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.faults import Faults
 from raft_actors.faults.model.plan import Plan
 from raft_actors.faults.model.rules import Message, Node, Part, Unavailable

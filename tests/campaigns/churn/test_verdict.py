@@ -11,8 +11,8 @@ import pytest
 from raft_actors import kv
 from raft_actors.analysis import Call, Op, Outcome
 from raft_actors.analysis.checker.history import Found, Written
-from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.cluster.caller.membership import MemberRow
+from raft_actors.cluster.caller.status import MemberStatus
 from tests.campaigns.churn.usage import GROWTH_MAX, SERIES, Sample, growth, trends
 from tests.campaigns.churn.verdict import (
     Delivery,

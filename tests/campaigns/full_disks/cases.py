@@ -15,8 +15,8 @@ from typing import Final
 import ray
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.cluster.caller.lifecycle import member_rows
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.cluster.keeper.metrics import samples
 from raft_actors.kv.cli.doctor import examine
 from tests.support.cluster.world import eventually, kill_process

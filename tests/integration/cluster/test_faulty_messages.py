@@ -13,7 +13,7 @@ import pytest
 import ray
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.messages import AppendEntries, Envelope, Message, PreVote, PreVoteReply, RequestVote
 from raft_actors.core.types import DirectoryId, EntryId, Incarnation, LogIndex, MemberId, Term
 from raft_actors.kv.protocol.results import decode_version

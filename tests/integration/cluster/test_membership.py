@@ -19,8 +19,8 @@ from click.testing import CliRunner
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.cluster.caller.membership import Members
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.main import cli
 from tests.support import error_cases
 from tests.support.cluster.world import (

@@ -18,7 +18,7 @@ import raft_actors.kv.discovery
 from raft_actors import analysis, faults, kv
 from raft_actors.analysis.checker.search import Judgement
 from raft_actors.cluster import recorder
-from raft_actors.cluster.caller import group
+from raft_actors.cluster.caller import first_write
 from raft_actors.errors import RecorderUnreachable
 from raft_actors.network.actors import answer_of, find_actor
 from raft_actors.network.names import NAMESPACE, faults_name, recorder_name
@@ -147,7 +147,7 @@ class TestARun:
         self, group_name: str, data_dir: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """Workers may connect while the store starts. A missing write would make the run look non-linearizable."""
-        start_recorder, connecting = group.start_recorder, []
+        start_recorder, connecting = first_write.start_recorder, []
 
         def start_it_late(*arguments: Any) -> None:
             connecting.append(pool.submit(kv.connect, group_name, connect_timeout_s=30.0))
@@ -155,7 +155,7 @@ class TestARun:
                 connecting[0].result(1.0)
             start_recorder(*arguments)
 
-        monkeypatch.setattr(group, "start_recorder", start_it_late)
+        monkeypatch.setattr(first_write, "start_recorder", start_it_late)
         with ThreadPoolExecutor(1) as pool:
             kv.start(group_name, members=1, data_dir=data_dir, config=kv.Config(raft=FAST), record_dir=str(tmp_path))
             connecting[0].result(30.0).put("early", 1)

@@ -15,7 +15,7 @@ import ray
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError
 from raft_actors.network.names import NAMESPACE, peer_name

@@ -17,7 +17,7 @@ import ray
 import raft_actors
 from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup

@@ -23,7 +23,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.client import ray_servers, shared_client
 from raft_actors.client.ray_servers import RayServers
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
 from raft_actors.kv.config import Limits
 from raft_actors.kv.protocol.commands import encode_put

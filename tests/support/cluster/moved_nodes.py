@@ -18,7 +18,7 @@ import psutil
 import ray
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from tests.support.cluster.three_nodes import Nodes
 from tests.support.cluster.world import FAST, all_running, eventually, keeper_of, row_of
 

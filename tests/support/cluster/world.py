@@ -27,8 +27,8 @@ import ray.util
 
 import raft_actors
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.cluster.caller.shutdown import stop_group
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
 from raft_actors.errors import OperationError, PeerFailed, UnknownGroup
 from raft_actors.network.names import NAMESPACE, keeper_name, server_name

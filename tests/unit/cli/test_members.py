@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.demo_setup import Killed
 
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.cluster.caller.group import MemberStatus
 from raft_actors.cluster.caller.spreading import shared_machine, shared_zone
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.placement import ZONE_LABELS
 

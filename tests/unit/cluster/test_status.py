@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raft_actors.cluster.actors import node_of
-from raft_actors.cluster.caller.group import MemberStatus, with_missing_members
 from raft_actors.cluster.caller.lifecycle import how_far
+from raft_actors.cluster.caller.status import MemberStatus, with_missing_members
 from raft_actors.cluster.descriptions import SILENT
 from raft_actors.cluster.nodes import ActorState, pin_to_address, pin_to_labels
 

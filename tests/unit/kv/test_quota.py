@@ -15,7 +15,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raft_actors import kv
-from raft_actors.cluster.caller.group import MemberStatus
+from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.cluster.options import differences
 from raft_actors.kv.cli.doctor import quota_risks
 from raft_actors.kv.cli.main import cli

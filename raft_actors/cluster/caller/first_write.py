@@ -1,0 +1,168 @@
+"""The end of a start: commits one write to show that the members serve, and warns about any problems that remain.
+
+lifecycle.py waits until the members run. They may still fail to commit, for example if a majority has a full disk. So
+a start returns only after a write of its own has committed, and otherwise raises an error with the members' reasons.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from ray.exceptions import RayError
+
+from raft_actors.client.timeouts import UseDefault
+from raft_actors.cluster.caller.archive_settings import change_archive_settings
+from raft_actors.cluster.caller.lifecycle import (
+    KEEPER_TIMEOUT_S,
+    Blocked,
+    Progress,
+    each_reason_once,
+    ignore_progress,
+    members_of,
+    start_group,
+)
+from raft_actors.cluster.caller.membership import change_settings
+from raft_actors.cluster.caller.status import (
+    archive_problem,
+    blocked_by,
+    dropped_archive,
+    group_status,
+    low_priority,
+    memory_problem,
+)
+from raft_actors.cluster.caller.unused_arguments import unused_placement
+from raft_actors.cluster.deadline import Deadline
+from raft_actors.cluster.nodes import live_nodes
+from raft_actors.cluster.options import DYNAMIC_SETTINGS, Began, GroupOptions, StartProgress
+from raft_actors.cluster.phases import AWAITING_LEADER, AWAITING_NODES, RECOVERING, PhaseReporter
+from raft_actors.cluster.recorder import start_recorder
+from raft_actors.config import ARCHIVE_SETTINGS
+from raft_actors.core.types import MemberId, WriteClass
+from raft_actors.errors import StartTimeout, Superseded
+from raft_actors.network.actors import (
+    ask,
+    begin_named,
+    find_actor,
+    get,
+)
+from raft_actors.network.names import keeper_name, server_name, shell_command
+from raft_actors.protocol import rejections
+from raft_actors.protocol.batches import raw_batch
+from raft_actors.protocol.client_messages import ANSWER, Done, encode_submit
+
+LOG: Final = logging.getLogger("raft_actors.cluster")
+
+WRITE_ATTEMPT_MS: Final = 1000
+POLL_S: Final = 0.05
+DIAGNOSE_S: Final = 0.5
+"""While a start waits for its first write to commit: seconds between two status checks, and the timeout of each."""
+
+
+def start_and_write(
+    options: GroupOptions,
+    passed: Mapping[str, object],
+    timeout_s: float | UseDefault | None,
+    on_progress: Progress = ignore_progress,
+    *,
+    rebuilt_as: str = "",
+) -> Began:
+    """Starts or attaches to the group, commits one write and logs the start. Returns the result of `start_group`.
+
+    `passed` holds the options as the caller passed them. None means that the caller omitted the option, so a running
+    group may have any value for it. `rebuilt_as` is "restored" or "recovered" if the group's data was just bootstrapped
+    from a snapshot.
+    """
+    deadline = Deadline(timeout_s)
+    public: Mapping[str, Any] = options.public()
+    given = {option: public[option] for option, value in passed.items() if value is not None}
+    phases = PhaseReporter(on_progress)
+    how: Began = "running"
+    index = None
+    while index is None:
+        began = start_group(options, given, deadline, phases)
+        how = how if began == "running" else began
+        phases.report(AWAITING_LEADER)
+        index = _committed_write(options.group, deadline.at_s, deadline.timeout_s, phases)
+    if settings := {option: float(given[option]) for option in DYNAMIC_SETTINGS if option in given}:
+        change_settings(options.group, settings, deadline.at_s)
+    if of_archive := {option: passed[option] for option in ARCHIVE_SETTINGS if option in given}:
+        change_archive_settings(options.group, of_archive, deadline.at_s)
+    _warn(options, how)
+    if options.record_dir is not None:
+        start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())
+    LOG.info("group=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
+    return how
+
+
+def _warn(options: GroupOptions, began: Began) -> None:
+    """Logs a warning for each problem of a group that has started successfully."""
+    rows = group_status(options.group, DIAGNOSE_S)
+    sentences = [
+        each_reason_once({row.id: row.failure for row in rows if row.failure}),
+        next((row.keeper_failure for row in rows), None),
+        next((row.advice for row in rows), None),
+        next((row.demand for row in rows), None),
+        *(row.warning for row in rows),
+        memory_problem(rows),
+        None if began == "running" else low_priority(rows),
+        None if began == "running" else dropped_archive(rows),
+    ]
+    if began == "resumed" and options.placement is not None:
+        sentences.append(unused_placement(options.placement, {row.id: row.node for row in rows}, live_nodes()))
+    for sentence in filter(None, sentences):
+        LOG.warning("group=%s %s", options.group, sentence)
+
+
+def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: PhaseReporter) -> int | None:
+    """Commits one entry without commands, and returns its index. Raises `StartFailed`, `StartTimeout`, `Superseded`.
+
+    Returns None if the keeper reports that the group has lost its majority, so that the start must follow its recovery.
+    """
+    blocked, diagnose_s = Blocked(), time.monotonic() + DIAGNOSE_S
+    ask_keeper_s = diagnose_s
+    while True:
+        if time.monotonic() > ask_keeper_s:
+            progress: StartProgress | None = ask(keeper_name(group), "progress", timeout_s=KEEPER_TIMEOUT_S)
+            if progress is not None and progress["phase"] in (AWAITING_NODES, RECOVERING):
+                return None
+            ask_keeper_s = time.monotonic() + DIAGNOSE_S
+        for member_id in members_of(group):
+            if (index := _try_to_write(group, member_id)) is not None:
+                return index
+            if time.monotonic() > diagnose_s:
+                # Only the keeper detects crashed members, and by now it checks only every few seconds.
+                begin_named(keeper_name(group), "wake")
+                rows = group_status(group, DIAGNOSE_S)
+                errors = each_reason_once({row.id: row.error for row in rows if row.error})
+                phases.report(AWAITING_LEADER, reasons=errors or archive_problem(rows) or "")
+                blocked.raise_if_lasting(blocked_by(group, rows), sum(row.failure_count for row in rows) or diagnose_s)
+                diagnose_s = time.monotonic() + DIAGNOSE_S
+        if time.monotonic() > deadline_s:
+            rows = group_status(group)
+            waiting_for = {row.id: row.error for row in rows if row.error}
+            why = each_reason_once(waiting_for) or archive_problem(rows) or "no member reports a cause"
+            cure = (rows and rows[0].advice) or f"run {shell_command(group, 'doctor')}, fix the cause, and start again"
+            raise StartTimeout(
+                f"group {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); the members "
+                f"keep trying; {cure}",
+                waiting_for=waiting_for,
+            )
+        time.sleep(POLL_S)
+
+
+def _try_to_write(group: str, member_id: MemberId) -> int | None:
+    attempt = int.from_bytes(os.urandom(7))  # all callers of `start` use the same client id and sequence number
+    request = encode_submit(raw_batch([]), timeout_ms=WRITE_ATTEMPT_MS, attempt=attempt, write_class=WriteClass.EXEMPT)
+    try:
+        if (server := find_actor(server_name(group, member_id))) is None:
+            return None
+        answer = ANSWER.decode(get(server.submit.remote(request), WRITE_ATTEMPT_MS / 500))
+    except (ValueError, RayError):
+        return None
+    if isinstance(answer, rejections.Superseded):
+        raise Superseded(answer.why)
+    return answer.index if isinstance(answer, Done) else None
