@@ -133,6 +133,7 @@ nav:
       - internals/architecture.md
       - Design:
           - internals/design/durable-actors.md
+          - internals/design/archive.md
       - internals/invariants.md
       - internals/divergence.md
       - internals/formats.md

@@ -240,7 +240,7 @@ ARCHIVE_ANNOTATION = "archive"
 
 @dataclass(frozen=True, slots=True)
 class ArchiveSettings:
-    """The values of `ARCHIVE_SETTINGS`, and their place in the order of changes (docs/internals/adr/0045).
+    """The values of `ARCHIVE_SETTINGS`, and their place in the order of changes.
 
     The archive holds the settings in force. The group's log only carries a change from the caller to the leader.
     """

@@ -144,7 +144,7 @@ class Scanned(NamedTuple):
 
     Versions rise across all keys, so any new write in the range has a version above `newest`. Without such a write the
     range can only have lost keys, which lowers the count. A store restored from a backup may hold as many other, older
-    keys, but none with the version `newest`, if that version was assigned after the backup (docs/internals/adr/0016).
+    keys, but none with the version `newest`, if that version was assigned after the backup: no version is reused.
     """
 
     after: bytes | None
@@ -546,8 +546,8 @@ def decode_add(command: bytes) -> tuple[bytes, int]:
 
 
 def decode_skip(command: bytes) -> tuple[int, int, int]:
-    """Returns which write numbers to skip, so that a new generation of the store reuses none of an earlier generation
-    (ADR 16).
+    """Returns which write numbers to skip, so that a new generation of the store reuses none of an earlier generation.
+    A client may still hold such a number as a version, and its `if_version` must not match another write.
 
     `beyond`: the next write gets a higher number. `leap`: how many numbers to skip if the store has already reached
     `beyond`; 0 in a new store. `pause_ms`: see `encode_skip`.

@@ -83,7 +83,7 @@ class ChangeLog:
         self._added_bytes = self._dropped_bytes = 0
 
     def skip(self, before: int, after: int) -> None:
-        """Records that write numbers jump from `before` to above `after` (docs/internals/adr/0016)."""
+        """Records that write numbers jump from `before` to above `after`, as they do after a restore."""
         if self._skipped:
             self.complete_from = max(self.complete_from, self._skipped.stop)
         self._skipped = range(before + 1, after)

@@ -9,7 +9,7 @@ writes: +1 for each key written and for each key that a delete removes, also wit
 used twice, not even for a key that was deleted and created again. Rejections and deletes of missing keys write nothing
 and do not count. A lease takes a number when it is granted, which is its id, and its keys take one each when they go
 with it. Nor is a number used twice by a store that is created again or restored from an earlier state: its log
-continues with a `Skip` (docs/internals/adr/0016).
+continues with a `Skip`, a command that raises the counter above every number that may have been issued.
 """
 
 from __future__ import annotations

@@ -206,8 +206,8 @@ class ApplicationActor:
 
     @staticmethod
     def first_commands(succession: Succession | None) -> list[bytes]:
-        """The first commands in the log of a group restored from an earlier state (ADR 16). None: the group has no
-        archive."""
+        """The first commands in the log of a group restored from an earlier state, for example to keep the state
+        machine from issuing a number twice. None: the group has no archive."""
         return []
 
     @staticmethod

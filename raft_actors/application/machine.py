@@ -157,7 +157,7 @@ def create_machine(source: MachineSource, settings: bytes) -> StateMachine:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Succession:
-    """What a new generation of a group needs to know about the earlier generations (docs/internals/adr/0039)."""
+    """What a new generation of a group needs to know about the earlier generations."""
 
     floor_us: int
     """The number above which the new generation's versions begin, in microseconds since 1970. It is at least the

@@ -1,11 +1,11 @@
-"""The archive: a group's committed log and snapshots, stored in a bucket or a shared folder (ADR 37).
+"""The archive: a group's committed log and snapshots, stored in a bucket or a shared folder.
 
 The members of a Raft group keep their data on the local disks of a Ray cluster, and those disks disappear with the
 cluster. If the group has a `storage_path`, its leader therefore uploads the committed data to that path in the
 background. A group that starts later, on any cluster, restores its state from there.
 
 Read this file first, then owners.py (why two clusters cannot both complete a flush), then uploader.py and starting.py
-(the two sides of that argument).
+(the two sides of that argument). docs/internals/design/archive.md describes the whole design.
 
 Terms
 -----

@@ -1,4 +1,4 @@
-"""Decides which old snapshots and log segments to delete from an archive (ADR 45). No I/O.
+"""Decides which old snapshots and log segments to delete from an archive. No I/O.
 
 The uploader calls `garbage` with the time and a *survey*, the analysed listing of the bucket. A *state* is the store's
 content after one upload (timeline.py). A *generation* is what one start of the group, the *owner*, has uploaded.

@@ -9,7 +9,8 @@ A *survey* is an analysed listing of the bucket; __init__.py has the other terms
 3. Create the next ownership marker (step B1 in owners.py).
 4. Survey the archive again and make the final decision (step B2). Only this survey is sure to show every flushed write.
 
-The result is a `StartPlan`, which raft_actors/cluster/restore carries out. ADR 37 has the table of decisions.
+The result is a `StartPlan`, which raft_actors/cluster/restore carries out.
+docs/internals/design/archive.md has the table of decisions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Detects that a client's group was replaced by another one of the same name (docs/internals/adr/0047).
+"""Detects that a client's group was replaced by another one of the same name.
 
 engine.py passes the cluster id of each answer to these classes, and raises the error.
 

@@ -62,7 +62,7 @@ class ClientLimits:
     """The client reopens a session that was unused for this long. The group drops an unused session after an hour."""
     session_doubt_ms: int = 10_000
     """The client reopens a session that has had no answer for this long. The group may have been restored from a
-    backup, so its log may now end before the index that the session opens with (docs/internals/adr/0016)."""
+    backup, so its log may now end before the index that the session opens with."""
 
     def __post_init__(self) -> None:
         require_positive(self)

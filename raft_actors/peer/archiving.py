@@ -1,4 +1,4 @@
-"""A peer's decisions about the group's archive: when it uploads, and when it rejects callers (docs/internals/adr/0038).
+"""A peer's decisions about the group's archive: when it uploads, and when it rejects callers.
 
 The *archive* is the bucket to which the leader uploads its committed log and snapshots. The uploads since the group's
 start are a *generation*. A member rejects callers while the generation is *pending*, that is, not yet restorable from

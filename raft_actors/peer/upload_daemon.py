@@ -1,4 +1,4 @@
-"""The thread that uploads a group's archive, and the calls that wait for it (docs/internals/adr/0038).
+"""The thread that uploads a group's archive, and the calls that wait for it.
 
 The *archive* is the bucket to which the leader uploads its log and snapshots. Each Raft peer of such a group has this
 thread, which runs `Uploads.step` (uploads.py) in a loop. A shutdown waits for it in `end`, and a node's drain in

@@ -5,7 +5,7 @@ The state comes from a backup, an archive or a surviving member; raft_actors/clu
 under a temporary name and then renamed:
 
     <path>.founding     genesis; the snapshot, if there is one; a reset to it and the entries after it; the new
-                        cluster's first command (ADR 16); term, no vote
+                        cluster's first commands; term, no vote
     <path>              the same, under its name
 
 The genesis names one voter, the directory itself, and leaves the other slots empty. Its cluster id is derived from the

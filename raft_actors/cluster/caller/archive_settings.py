@@ -1,4 +1,4 @@
-"""Changes `retain_s`, `retain_bytes_max` and `upload_every_s` of a running group (docs/internals/adr/0045).
+"""Changes `retain_s`, `retain_bytes_max` and `upload_every_s` of a running group.
 
 These settings control the group's *archive*, the bucket to which its leader uploads the log. They change when `start`
 is called with new values for a group that is already running.

@@ -1,4 +1,4 @@
-"""The final flush of a group that is shutting down: uploads its last writes to the archive (docs/internals/adr/0038).
+"""The final flush of a group that is shutting down: uploads its last writes to the archive.
 
 The *archive* is the bucket at `storage_path`. shutdown.py calls `end_archive` before it stops the members, so that a
 restore on another cluster loses no write. peer/upload_daemon.py is the leader's side.

@@ -1,4 +1,4 @@
-"""Tests on real Ray that a running group uploads its log to its archive at `storage_path` (ADR 38).
+"""Tests on real Ray that a running group uploads its log to its archive at `storage_path`.
 
 They cover `flush`, a failing bucket, a leader's death, a drain, and a newer store that takes the archive over.
 """

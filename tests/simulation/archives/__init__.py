@@ -1,1 +1,1 @@
-"""Clusters that share a bucket, in virtual time: the product's archive, peers, seeding and store (ADR 37)."""
+"""Clusters that share a bucket, in virtual time: the product's archive, peers, seeding and store."""

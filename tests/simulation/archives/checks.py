@@ -115,7 +115,7 @@ class Checks:
         self._moments = [moment._replace(is_promised=False) for moment in self._moments]
 
     def highest_flushed_version(self, origin: bytes) -> int:
-        """Of one store's generations. Another store that takes the path continues with its own numbers (ADR 39)."""
+        """Of one store's generations. Another store that takes the path continues with its own numbers."""
         generations = [store for store in self.stores if origin in (store.origin, store.cluster_id)]
         return max((each.version for store in generations for each in store.flushed.values()), default=0)
 
@@ -128,7 +128,7 @@ class Checks:
         require(history.extends(store.history), "one history", f"{store.name} has {history} after {store.history}")
         store.history = history
         first = self._writes.setdefault(history.version, store)
-        is_unique = first.cluster_id == store.cluster_id  # a clone has its original's counter (ADR 44)
+        is_unique = first.cluster_id == store.cluster_id  # a clone has its original's counter
         require(is_unique, "numbers never repeat", f"{first.name} and {store.name} gave {history.version}")
         require(history.version > store.above, "numbers rise", f"{store.name}: {history.version} <= {store.above}")
 

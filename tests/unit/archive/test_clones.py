@@ -1,4 +1,4 @@
-"""A store started from cloned disks must not share its original's archive, or overwrite its writes (ADR 44).
+"""A store started from cloned disks must not share its original's archive, or overwrite its writes.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
 store that uploads there, and `path.plan(local=...)` decides what a start does with local data.

@@ -1,4 +1,4 @@
-"""Reading an archive returns all that was uploaded, or names the damage and a usable restore point (ADR 37).
+"""Reading an archive returns all that was uploaded, or names the damage and a usable restore point.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
 store that uploads there, and `path.read()` returns the entries that a restore would get.

@@ -1,4 +1,4 @@
-"""The archive's retention: which restore points the leader's clean-up keeps, and when it may delete (ADR 45).
+"""The archive's retention: which restore points the leader's clean-up keeps, and when it may delete.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
 store that uploads there, and `path.read(time)` returns the entries that a restore to that time would get.

@@ -1,7 +1,7 @@
 """Changing the archive's settings (retention, upload interval) while the group runs, and what the change survives.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
-store that uploads there. See ADR 45.
+store that uploads there.
 """
 
 from __future__ import annotations

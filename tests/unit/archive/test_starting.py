@@ -1,4 +1,4 @@
-"""How a start chooses between local data and the archive, and waits for the archive's previous owner (ADR 37).
+"""How a start chooses between local data and the archive, and waits for the archive's previous owner.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
 store that uploads there. `path.plan(local=...)` acquires ownership, and decides to create, adopt, resume or restore.

@@ -1,4 +1,4 @@
-"""A running store detects and repairs objects lost from its archive, and a shutdown leaves it restorable (ADR 45).
+"""A running store detects and repairs objects lost from its archive, and a shutdown leaves it restorable.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
 store that uploads there, and `path.read()` returns the entries that a restore would get.

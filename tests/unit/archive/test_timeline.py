@@ -1,4 +1,4 @@
-"""Point-in-time restore: a time selects the last upload before it, or is rejected if that upload is gone (ADR 45).
+"""Point-in-time restore: a time selects the last upload before it, or is rejected if that upload is gone.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns the leader of a
 store that uploads there, and `path.read(time)` returns the entries that a restore to that time would get.

@@ -1,4 +1,4 @@
-"""The archive's uploader: what it uploads and when, what a flush guarantees, and how it handles errors (ADR 37).
+"""The archive's uploader: what it uploads and when, what a flush guarantees, and how it handles errors.
 
 `Path` simulates a storage path, with an in-memory bucket and a manual clock. `path.running()` returns a leader with a
 real uploader. `leader.flush(n)` writes n entries and returns whether they were archived, and `path.read()` returns the

@@ -458,7 +458,7 @@ class TestAnExpiredSession:
 
 
 class TestRestoredGroup:
-    """Restored from a backup while the client lives on: its log is shorter than the client has seen it (ADR 16)."""
+    """Restored from a backup while the client lives on: its log is shorter than the client has seen it."""
 
     def test_a_session_that_the_backup_knows_continues(self) -> None:
         rig = Rig().connected()

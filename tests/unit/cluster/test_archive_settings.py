@@ -1,4 +1,4 @@
-"""When a call that changes the archive's settings returns (ADR 45)."""
+"""When a call that changes the archive's settings returns."""
 
 from __future__ import annotations
 

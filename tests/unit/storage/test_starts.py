@@ -1,4 +1,4 @@
-"""The STARTS file in a data directory maps each start of the group to the last log entry of that start (ADR 44).
+"""The STARTS file in a data directory maps each start of the group to the last log entry of that start.
 
 The archive uses it to tell a store from a clone of its disks. A start without a `storage_path` has the id None.
 """

@@ -386,7 +386,7 @@ class TestGaps:
     def test_a_restore_is_reported_as_a_gap(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        """Its numbers continue above those of the generation before, and so above what a watcher has heard (ADR 16)."""
+        """Its numbers continue above those of the generation before, and so above what a watcher has heard."""
         monkeypatch.setattr(watch_hub, "LATE_S", -1.9)
         store.put("a", 1)
         backup = [b"".join(machine.snapshot()) for machine in servers.group.machines]

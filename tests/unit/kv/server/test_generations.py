@@ -1,4 +1,4 @@
-"""A restored or recreated store (a new *generation*) never reuses a version number (ADR 16).
+"""A restored or recreated store (a new *generation*) never reuses a version number.
 
 Each generation begins with a *skip* command, which raises the write counter according to the wall clock. `Store`
 applies commands directly to one `KVMachine`, without Raft or a client.
