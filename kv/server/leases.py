@@ -47,9 +47,15 @@ class LeaseRow(NamedTuple):
     permits: int = 0
     """The stored permits or parties of that wait queue, or the parties of the barrier that it has passed."""
     rank: int = 0
-    """Its rank after it has passed a barrier; in a wait queue, its flags."""
+    """Its position among the parties with which it has passed a barrier."""
     cohort: int = 0
     """Identifies the round in which it has passed a barrier; 0: it has passed none."""
+    wants_lock: bool = False
+    """Whether it holds or waits for the lock, rather than for one permit."""
+    is_holder: bool = False
+    """Whether it holds the lock or a permit."""
+    is_confirmed: bool = False
+    """Whether it waits at a barrier, and has confirmed its presence."""
 
 
 @dataclass(slots=True)

@@ -68,7 +68,7 @@ from raft_actors.kv.server.past import KeyView
 from raft_actors.kv.server.queue_entries import QueueEntry
 from raft_actors.kv.server.queues import CONSUMERS, PRODUCERS, QueuePlan, QueueTable
 from raft_actors.kv.server.rate_limits import RateTable, TokenBucket
-from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, pack_keys, read_snapshot
+from raft_actors.kv.server.snapshot import SNAPSHOT_FORMAT, bucket_fields, lease_fields, pack_keys, read_snapshot
 from raft_actors.kv.server.wait_queues import WaitQueues
 from raft_actors.protocol.codec import Malformed, pack_fields
 
@@ -744,7 +744,7 @@ class KVMachine:
         leases, rates = self._waits.rows(), self._rates.rows()
         header: list[Any] = [SNAPSHOT_FORMAT, encode_settings(self._limits), self._keys.write_count, self.now_ms]
         header += [self._leases.paused_until_ms, len(leases), len(rates), len(self._keys.records)]
-        tables = chain.from_iterable(chain((header,), leases, map(bucket_fields, rates)))
+        tables = chain.from_iterable(chain((header,), map(lease_fields, leases), map(bucket_fields, rates)))
         return chain(pack_fields(tables), pack_keys(frozen.runs()))
 
     def restore(self, chunks: Iterator[memoryview]) -> None:

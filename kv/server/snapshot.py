@@ -29,6 +29,7 @@ from raft_actors.kv.protocol.encoded import (
     pack,
     unpack,
 )
+from raft_actors.kv.protocol.leases import BARRIER
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import is_well_formed
@@ -39,6 +40,9 @@ from raft_actors.protocol.codec import FieldReader, Malformed, bytes_head, pack_
 SNAPSHOT_FORMAT: Final = "raft-actors kv 4"
 FRAGMENT_BYTES_MAX: Final = 256 * 1024
 """Most bytes of keys and records that are packed in one step."""
+HOLDS_OR_CONFIRMED: Final = 1
+WANTS_LOCK: Final = 2
+"""A lease in a wait queue has no rank, so a snapshot stores the sum of these flags in that field."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -90,6 +94,11 @@ def read_snapshot(chunks: Iterable[memoryview]) -> SnapshotContent:
     )
 
 
+def lease_fields(row: LeaseRow) -> tuple[int | bytes, ...]:
+    flags = HOLDS_OR_CONFIRMED * (row.is_holder or row.is_confirmed) + WANTS_LOCK * row.wants_lock
+    return *row[:4], row.wait_queue, row.permits, flags if row.wait_queue else row.rank, row.cohort
+
+
 def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     lease = LeaseRow(
         reader.read_count(write_count),
@@ -101,7 +110,12 @@ def _read_lease(reader: FieldReader, write_count: int) -> LeaseRow:
     is_void_contender = not lease.ttl_ms and any(lease[4:])
     if not lease.lease_id or lease.ttl_ms < 0 or lease.deadline_ms < 0 or not is_consistent or is_void_contender:
         raise Malformed("a lease is invalid")
-    return lease
+    if not lease.wait_queue:
+        return lease
+    flags, lease = lease.rank, lease._replace(rank=0)
+    if lease.wait_queue.startswith(BARRIER):
+        return lease._replace(is_confirmed=bool(flags & HOLDS_OR_CONFIRMED))
+    return lease._replace(is_holder=bool(flags & HOLDS_OR_CONFIRMED), wants_lock=bool(flags & WANTS_LOCK))
 
 
 def bucket_fields(row: tuple[bytes, TokenBucket]) -> tuple[bytes, bytes]:

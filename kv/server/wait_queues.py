@@ -28,10 +28,6 @@ from raft_actors.kv.server.names import NameTable, merged
 ADMITTED_PER_COMMAND: Final = 100
 ADMITTED_PER_ENTRY: Final = 10_000
 """The most waiters that one command, or the start of one log entry, admits. The rest follow in later log entries."""
-IS_IN: Final = 1
-"""A flag in a contender's row: it holds a permit, or has confirmed its presence at a barrier."""
-IS_LOCK: Final = 2
-"""A flag in a contender's row: it wants the lock, not one permit."""
 
 
 @dataclass(slots=True)
@@ -163,8 +159,8 @@ class SemaphoreTable(WaitQueueTable):
         """The contenders that want all permits."""
         for row in rows:
             if row.wait_queue and not row.wait_queue.startswith(BARRIER):
-                self._append(row.lease_id, row.wait_queue, row.permits).holder_count += row.rank & IS_IN
-                if row.rank & IS_LOCK:
+                self._append(row.lease_id, row.wait_queue, row.permits).holder_count += row.is_holder
+                if row.wants_lock:
                     self._locks.add(row.lease_id)
         self._backlog: set[bytes] = set()
         """The names whose first waiter could be admitted. It is derived from the state, so snapshots omit it."""
@@ -173,8 +169,8 @@ class SemaphoreTable(WaitQueueTable):
     def row(self, row: LeaseRow) -> LeaseRow:
         """Completes the snapshot row of a contender."""
         name, queue, before_count = self._find(row.lease_id)
-        flags = IS_IN * (before_count < queue.holder_count) + IS_LOCK * (row.lease_id in self._locks)
-        return LeaseRow(*row[:4], name, queue.count, flags)
+        wants_lock, is_holder = row.lease_id in self._locks, before_count < queue.holder_count
+        return row._replace(wait_queue=name, permits=queue.count, wants_lock=wants_lock, is_holder=is_holder)
 
     def is_free(self, entry: Enter) -> bool:
         permits = self._permits(entry)
@@ -289,7 +285,7 @@ class BarrierTable(WaitQueueTable):
                 self._passed[row.lease_id] = _Passed(row.rank, row.permits, row.cohort)
             elif row.wait_queue.startswith(BARRIER):
                 queue = self._append(row.lease_id, row.wait_queue.removeprefix(BARRIER), row.permits)
-                if row.rank & IS_IN:
+                if row.is_confirmed:
                     queue.confirmed.add(row.lease_id)
 
     def __contains__(self, lease_id: int) -> bool:
@@ -301,9 +297,10 @@ class BarrierTable(WaitQueueTable):
     def row(self, row: LeaseRow) -> LeaseRow:
         """Completes the snapshot row of a party."""
         if (passed := self._passed.get(row.lease_id)) is not None:
-            return LeaseRow(*row[:4], b"", passed.parties, passed.rank, passed.cohort)
+            return row._replace(permits=passed.parties, rank=passed.rank, cohort=passed.cohort)
         name, queue, _ = self._find(row.lease_id)
-        return LeaseRow(*row[:4], BARRIER + name, queue.count, IS_IN * (row.lease_id in queue.confirmed))
+        is_confirmed = row.lease_id in queue.confirmed
+        return row._replace(wait_queue=BARRIER + name, permits=queue.count, is_confirmed=is_confirmed)
 
     def is_free(self, entry: Enter) -> bool:
         return self.contender_count(entry.name) + 1 >= self._parties(entry)

@@ -80,6 +80,20 @@ class TestRoundTrip:
         header = pack_many([SNAPSHOT_FORMAT, encode_settings(limits), 1, 0, 0, 0, 0, 1])
         assert b"".join(store.snapshot()) == header + b"\xc4\x01k\xc4\x1a\x01" + bytes(23) + b"\x01v"
 
+    def test_golden_fields_of_leases_in_wait_queues(self) -> None:
+        store = Store()
+        for wanted in (entry("l"), entry("s", permits=1), entry("b", parties=3), entry("p", parties=2)):
+            for _ in range(2):
+                store.apply(encode_enter(wanted, limits=Limits()))
+        store.apply(encode_for_lease(Opcode.STANDING, 7))  # the first party of "p" confirms, so both pass
+        fields = unpack_many(b"".join(store.snapshot()))[8:]
+        assert [tuple(fields[at + 4 : at + 8]) for at in range(0, len(fields), 8)] == [
+            *((b"l", 0, 3, 0), (b"l", 0, 2, 0)),
+            *((b"s", 1, 1, 0), (b"s", 1, 0, 0)),
+            *((b"\xffb", 3, 0, 0), (b"\xffb", 3, 1, 0)),
+            *((b"", 2, 0, 8), (b"", 2, 1, 8)),
+        ]
+
     def test_put_and_append_give_the_same_snapshot_for_the_same_value(self) -> None:
         one, other = Store(), Store()
         one.put("a", "xyz")
