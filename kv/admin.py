@@ -173,7 +173,7 @@ def start(
     check_group(name)
     if stand_ins.is_replaced(name):
         if restore_from is not None or restore_point is not None:
-            LOG.warning("group=%s is a test's store, so restore_from and restore_point have no effect", name)
+            LOG.warning("store=%s belongs to a test, so restore_from and restore_point have no effect", name)
         client = connect(name, allow_pickle=allow_pickle)
         client.began = "running"
         return client
@@ -200,7 +200,7 @@ def warn_of_other_quota(client: Client, given: Limits) -> None:
         with suppress(OperationError):  # the store has started, and a missing warning must not undo that
             if (in_force := client.quota().state_bytes_max) != given.state_bytes_max:
                 LOG.warning(
-                    "group=%s keeps its quota of %d bytes, because state_bytes_max=%d applies only to a new store: "
+                    "store=%s keeps its quota of %d bytes, because state_bytes_max=%d applies only to a new store: "
                     "change the quota with store.set_quota or `raft-kv quota`",
                     *(client.group, in_force, given.state_bytes_max),
                 )

@@ -322,7 +322,7 @@ def recover(
             options = with_spread(options_of_running(running, group=plan.group, **A_STORE))
             given = {"storage_path": storage_path, "storage_options": storage_options, "upload_every_s": upload_every_s}
             if unused := [name for name, value in {**given, "config": config}.items() if value is not None]:
-                LOG.warning("group=%s keeps its running options, so %s had no effect", plan.group, " and ".join(unused))
+                LOG.warning("store=%s keeps its running options, so %s had no effect", plan.group, " and ".join(unused))
         else:
             archive = archive_options(storage_path, storage_options, upload_every_s)
             options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=archive)

@@ -860,7 +860,7 @@ class Client:
 
     def __repr__(self) -> str:
         label = "" if self._label is None else f", label={self._label!r}"
-        return f"<kv.Client of group {self.group!r}, timeout_s={self._calls.timeout_s:g}{label}>"
+        return f"<kv.Client of store {self.group!r}, timeout_s={self._calls.timeout_s:g}{label}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         options = {

@@ -51,8 +51,8 @@ FRAMING_BYTES: Final = 64
 """Overhead of a single-key command beyond its key and value, rounded up."""
 
 _NOT_A_STORE: Final = (
-    "the group is not a key-value store, or its data is damaged; check the name and data_dir, or use "
-    "`raft_actors.connect` for a group with its own state machine"
+    "this is not a key-value store, or its data is damaged; check the name and data_dir, or use "
+    "`raft_actors.connect` for a state machine of your own"
 )
 
 
@@ -192,18 +192,18 @@ def decode_settings(settings: bytes) -> Limits:
         require_whole(settings)
         values = msgpack.unpackb(settings)
     except (ValueError, msgpack.UnpackException) as broken:
-        raise ConfigError(f"the settings of the group are not valid msgpack: {_NOT_A_STORE}") from broken
+        raise ConfigError(f"the settings of the store are not valid msgpack: {_NOT_A_STORE}") from broken
     if type(values) is not dict:
-        raise ConfigError(f"the settings of the group are not a map: {_NOT_A_STORE}")
+        raise ConfigError(f"the settings of the store are not a map: {_NOT_A_STORE}")
     version = values.get("machine_version")
     if type(version) is not int:  # left out of the message: it may be nested too deeply to print
-        raise ConfigError(f"the settings of the group name no machine version: {_NOT_A_STORE}")
+        raise ConfigError(f"the settings of the store name no machine version: {_NOT_A_STORE}")
     check_machine_version(version, values.pop(CREATED_BY, None))
     known = {field.name for field in fields(Limits)}
     if values.keys() != known:
-        raise ConfigError(f"the settings of the group must have exactly the fields {sorted(known)}: {_NOT_A_STORE}")
+        raise ConfigError(f"the settings of the store must have exactly the fields {sorted(known)}: {_NOT_A_STORE}")
     if any(type(value) is not int for value in values.values()):
-        raise ConfigError(f"the settings of the group must be whole numbers ({sorted(known)}): {_NOT_A_STORE}")
+        raise ConfigError(f"the settings of the store must be whole numbers ({sorted(known)}): {_NOT_A_STORE}")
     return Limits(**values)
 
 

@@ -39,14 +39,14 @@ def require_positive(settings: Any, *, or_zero: tuple[str, ...] = ()) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RaftConfig:
-    """The Raft settings of one group, shared by all its members and clients.
+    """The Raft settings of one store, shared by all its members and clients.
 
     The settings are not stored with the data, so pass them again at each restart. Times are in milliseconds, and sizes
     are in bytes.
 
     Attributes:
         heartbeat_interval_ms: Longest time between two messages from the leader to a follower. Heartbeats take most of
-            an idle group's CPU time: 13 Ray calls per second in a group of three. Default: 150 ms.
+            an idle store's CPU time: 13 Ray calls per second in a store of three. Default: 150 ms.
         election_timeout_ms_min: Shortest time without a message from the leader before a follower starts an election. A
             voter also rejects pre-votes for this long after it has heard from its leader. Must be at least four
             heartbeat intervals, so that a few lost heartbeats or a garbage collection do not start an election (Raft
@@ -180,7 +180,7 @@ class RaftConfig:
         )
 
     def to_dict(self) -> dict[str, int]:
-        """Returns all settings by name, for a run's meta.json and for comparing two groups."""
+        """Returns all settings by name, for a run's meta.json and for comparing two stores."""
         return asdict(self)
 
 

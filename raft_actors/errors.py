@@ -1,4 +1,4 @@
-"""The root of the error tree, and the errors that every group can raise.
+"""The root of the error tree, and the errors that the key-value store shares with any other state machine.
 
 kv/errors.py, kv/durable_actors/errors.py and serve/errors.py add subclasses. A bug in the library raises AssertionError
 instead, which stops the member.
@@ -80,9 +80,9 @@ class RequestRejected(RaftActorsError):
 
 
 class ConfigError(RequestRejected, ValueError):
-    """A name, a setting or an argument is invalid, or a setting differs from the one that the existing group has.
+    """A name, a setting or an argument is invalid, or a setting differs from the one that the existing store has.
 
-    What to do: Correct the value, or omit the setting to use the existing group's value.
+    What to do: Correct the value, or omit the setting to use the existing store's value.
     """
 
 
@@ -95,7 +95,7 @@ class UnsupportedEnvironment(RequestRejected):
 
 
 class UnknownGroup(RequestRejected):
-    """No group or store of this name runs on the connected Ray cluster.
+    """No store of this name runs on the connected Ray cluster.
 
     What to do: Start it, or wait for the process that starts it.
     """
@@ -103,21 +103,20 @@ class UnknownGroup(RequestRejected):
     default_retryable = True
 
     @classmethod
-    def of(cls, group: str) -> Self:
-        """Returns the error with the standard message for this group.
+    def of(cls, name: str) -> Self:
+        """Returns the error with the standard message for this store.
 
         Args:
-            group: The name that was not found.
+            name: The name that was not found.
         """
-        start = "kv.start()" if group == "default" else f"kv.start({group!r})"
+        start = "kv.start()" if name == "default" else f"kv.start({name!r})"
         return cls(
-            f"no group {group!r} runs on this Ray cluster: start it first (a store with {start}), or check the name "
-            "with `raft-kv list`"
+            f"no store {name!r} runs on this Ray cluster: start it with {start}, or check the name with `raft-kv list`"
         )
 
 
 class NotFound(RequestRejected, LookupError):
-    """A durable actor or Serve task does not exist, or `must_exist` is set and no live node has the group's data
+    """A durable actor or Serve task does not exist, or `must_exist` is set and no live node has the store's data
     (`searched` lists the directories).
 
     What to do: Check the name, and that the disks are mounted.
@@ -125,14 +124,14 @@ class NotFound(RequestRejected, LookupError):
 
 
 class AlreadyExists(RequestRejected):
-    """A file, a group, a group's data or a Serve task (`task_id`, `status`) of this name exists already.
+    """A file, a store, a store's data or a Serve task (`task_id`, `status`) of this name exists already.
 
     What to do: Choose another name, or remove the existing one.
     """
 
 
 class IncompatibleVersion(RequestRejected):
-    """The running group, or its data, has a version of raft-actors that is incompatible with the version in this
+    """The running store, or its data, has a version of raft-actors that is incompatible with the version in this
     process.
 
     What to do: Install the same version on all nodes.
@@ -140,7 +139,7 @@ class IncompatibleVersion(RequestRejected):
 
 
 class RecoveryRejected(RequestRejected):
-    """A restore or recovery is not possible from the given data or into the given directory, or the group still has a
+    """A restore or recovery is not possible from the given data or into the given directory, or the store still has a
     quorum.
 
     What to do: Follow the message. If there is a quorum, replace the lost members instead.
@@ -182,16 +181,16 @@ class RunError(RequestRejected):
 
 
 class StartFailed(RaftActorsError):
-    """The group cannot start. The call raises this without waiting for its timeout.
+    """The store cannot start. The call raises this without waiting for its timeout.
 
     What to do: Fix the cause that the message names, and start again.
     """
 
 
 class StartTimeout(RaftActorsError, TimeoutError):
-    """The group did not commit a write within `start_timeout_s`. Its members keep trying to start.
+    """The store did not commit a write within `start_timeout_s`. Its members keep trying to start.
 
-    What to do: Fix the cause that the message names and start again, or shut the group down.
+    What to do: Fix the cause that the message names and start again, or shut the store down.
     """
 
     default_retryable = True
@@ -207,7 +206,7 @@ class MembershipError(RaftActorsError):
 
 
 class PeerFailed(RaftActorsError):
-    """The group has shut down, but a member had recorded failures. `failures` lists their messages.
+    """The store has shut down, but a member had recorded failures. `failures` lists their messages.
 
     What to do: Read the failures, and the member's log.
     """
@@ -240,7 +239,7 @@ class BucketError(RaftActorsError):
 class FaultFailed(RaftActorsError):
     """A fault could not be injected, or some faults in a run had no effect (`faults` lists them).
 
-    What to do: Start the group with `faults=True`, and check the fault's target.
+    What to do: Start the store with `faults=True`, and check the fault's target.
     """
 
     default_outcome: ClassVar[Outcome] = "not_done"
@@ -264,7 +263,7 @@ class OperationError(RaftActorsError):
 
 
 class ServiceUnavailable(OperationError):
-    """The group cannot serve the operation at present. This class itself, rather than a subclass, is raised if the
+    """The store cannot serve the operation at present. This class itself, rather than a subclass, is raised if the
     client's session expired during the operation. The outcome is then unknown.
 
     What to do: Retry later.
@@ -328,7 +327,7 @@ class FlushFailed(OperationError):
 
 
 class GenerationChanged(OperationError):
-    """The group was restored, recovered or created again between two steps of a scan or a deletion, or between a write
+    """The store was restored, recovered or created again between two steps of a scan or a deletion, or between a write
     and its flush.
 
     What to do: Check which writes still exist, then repeat the whole operation.
@@ -336,14 +335,14 @@ class GenerationChanged(OperationError):
 
 
 class Superseded(OperationError):
-    """Another cluster has become the owner of the group's archive, so this group no longer serves requests.
+    """Another cluster has become the owner of the store's archive, so this store no longer serves requests.
 
-    What to do: Connect to the new owner, and shut this group down.
+    What to do: Connect to the new owner, and shut this store down.
     """
 
 
 class ClientClosed(OperationError):
-    """The client was closed, or its group was shut down.
+    """The client was closed, or its store was shut down.
 
     What to do: Connect again.
     """
@@ -369,7 +368,7 @@ class ArchiveTooOld(ArchiveRejected):
 
 
 class RecorderUnreachable(RunError):
-    """The group is being recorded, but its recorder did not answer. The recorded run would miss operations."""
+    """The store is being recorded, but its recorder did not answer. The recorded run would miss operations."""
 
 
 class NoLeader(MembershipError):

@@ -237,11 +237,11 @@ def start(common: Common, **options: Any) -> None:
 
 @cli.command("list")
 @command_options
-def list_groups(common: Common) -> None:
+def list_stores(common: Common) -> None:
     """List the stores on the Ray cluster.
 
-    Each row shows how many members a store has, how many of them are running, and which one is the leader. Raft groups
-    with a custom state machine are listed too.
+    Each row shows how many members a store has, how many of them are running, and which one is the leader. Custom state
+    machines, from `raft_actors.start`, are listed too.
     """
     rows = []
     with common.connected():

@@ -265,7 +265,7 @@ class Hub:
                 self._step()
             except Exception:
                 log.exception(
-                    "group %s: a watch step failed with the error below; watching continues, and the step is retried "
+                    "store %s: a watch step failed with the error below; watching continues, and the step is retried "
                     "automatically",
                     self._group,
                 )

@@ -221,7 +221,7 @@ class KVServer(ApplicationActor):
         return answer
 
     def _no_result(self, answer: Answer | QueryAnswer) -> OperationError:
-        me = f"server {self._member_id} of group {self._group!r}"
+        me = f"server {self._member_id} of store {self._group!r}"
         match answer:
             case NotLeader(leader=leader):
                 whom = f"ask server {leader}" if leader is not None else "ask another one"

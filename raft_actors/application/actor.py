@@ -173,7 +173,7 @@ class ApplicationActor:
         self._reads = ReadRounds(self._ask_read_index)
         self._flushes = Flushes()
         self._error: str | None = None
-        self._failures = Failures(f"group={group} member={member_id}")
+        self._failures = Failures(f"store={group} member={member_id}")
         self._malformed_count = 0
         self._hold_count = 0
         self._running = False
@@ -335,7 +335,7 @@ class ApplicationActor:
         self._restore_backoff.reset()
         self._failures.clear(RESTORING)
         self._host, self._cluster_id, self._error, self._peer_has_failed = host, restore.cluster_id, None, False
-        LOG.info("group=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
+        LOG.info("store=%s member=%s resumes from index %s", self._group, self._member_id, restore.index)
         return True
 
     def _new_host(self, settings: bytes) -> ApplicationHost:
@@ -427,12 +427,12 @@ class ApplicationActor:
             return host.apply(request, is_time_up)
         except ApplicationStopped as stopped:
             self._error, self._apply_failed = str(stopped), True
-            LOG.error("group=%s member=%s %s", self._group, self._member_id, stopped)
+            LOG.error("store=%s member=%s %s", self._group, self._member_id, stopped)
             return host.stopped or application_messages.Stopped(index=LogIndex(0), why="unknown")
         except Exception as bug:  # our bug, not the machine's: the state is unknown, so this member stops too
             self._error, self._apply_failed = f"{type(bug).__name__}: {bug}", True
             LOG.exception(
-                "group=%s member=%s cannot apply log entries because of a bug in raft-actors: "
+                "store=%s member=%s cannot apply log entries because of a bug in raft-actors: "
                 "report this traceback, then restart the member",
                 self._group,
                 self._member_id,
@@ -651,7 +651,7 @@ class ApplicationActor:
         self._malformed_count += 1
         if self._malformed_count == 1:
             LOG.warning(
-                "group=%s member=%s rejected a malformed call from a client (further ones are only counted): %s",
+                "store=%s member=%s rejected a malformed call from a client (further ones are only counted): %s",
                 self._group,
                 self._member_id,
                 malformed,

@@ -184,7 +184,7 @@ class Sessions:
         count = reader.read_count(self.limits.sessions_max - len(self._sessions))
         if count == 0:
             raise Malformed(
-                f"the snapshot lists an empty group of sessions for index {index}: use another snapshot or backup"
+                f"the snapshot lists an empty set of sessions for index {index}: use another snapshot or backup"
             )
         before = b""
         for _ in range(count):

@@ -22,7 +22,7 @@ Every version keeps the fields of `ApplicationSettings`, so that any release can
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SessionLimits:
-    """How much a group remembers of its clients, so that a retried command takes effect once.
+    """How much a store remembers of its clients, so that a retried command takes effect once.
 
     Attributes:
         commands_max: Commands of one session whose results are kept, and so how far a client may run ahead of what it
@@ -72,11 +72,11 @@ def decode_settings(data: bytes) -> ApplicationSettings:
     if version == SETTINGS_VERSION:
         return settings
     if version < SETTINGS_VERSION:
-        creator, cure = "of an earlier version", "read its state with that version and write it into a new group"
+        creator, cure = "of an earlier version", "read its state with that version and write it into a new store"
     else:
         creator, cure = "of a later version", "use that version or a later one"
     raise IncompatibleVersion(
-        f"the group was created by raft-actors {creator} (settings version {version}), which {__version__} cannot "
+        f"the store was created by raft-actors {creator} (settings version {version}), which {__version__} cannot "
         f"read: {cure}",
         group_version=version,
         own_version=SETTINGS_VERSION,
@@ -92,7 +92,7 @@ def machine_settings(data: bytes) -> bytes:
 def _decode_any_version(data: bytes) -> ApplicationSettings:
     if type(data) is not bytes or data[:1] < b"\2":  # only the first file format has lower versions
         raise Malformed(
-            "the stored settings are not the settings of a group, so the data is damaged or from another program: "
+            "the stored settings are not the settings of a store, so the data is damaged or from another program: "
             "use another data directory or backup"
         )
     return _SETTINGS.decode(bytes((SETTINGS_VERSION,)) + data[1:])

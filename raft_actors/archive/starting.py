@@ -551,7 +551,7 @@ class RecoveryStarter(Starter):
         # A path with owners but no restorable generation belongs to a new group that has never served a caller.
         if plan.is_deferred or (plan.action is Action.CREATE and not found.listing.highest_owner):
             raise RecoveryRejected(
-                f"the archive at {found.uri} holds no state of this group, so the group cannot be recovered from it: "
+                f"the archive at {found.uri} holds no state of this store, so the store cannot be recovered from it: "
                 "bring the lost nodes back, or recover from a member's data with `raft-kv recover --from`"
             )
         return plan

@@ -106,7 +106,7 @@ def check_version(group: str, version: str) -> None:
     """Raises `IncompatibleVersion` unless the group's `version` of raft-actors equals the version in this process."""
     if version != __version__:
         raise IncompatibleVersion(
-            f"group {group!r} runs raft-actors {version}, this process has {__version__}: install {version} for this "
+            f"store {group!r} runs raft-actors {version}, this process has {__version__}: install {version} for this "
             f"process, or upgrade the store. If {__version__} is the next release, the steps are: (1) stop the "
             "programs that use the store, and end its durable actors with ray.kill, because they keep their release; "
             f"(2) with {version}, run {shell_command(group, 'shutdown')}; (3) install {__version__} for all programs "

@@ -121,7 +121,7 @@ def deadline_passed(operation: Operation, *, now_ms: int, leader_known: bool, pe
             if operation.kind.is_command
             else ": try the call again, or check with `raft-kv status` that a majority runs"
         )
-        return _failed(Timeout, operation, f"the group gave no answer {within}{advice}", "unknown")
+        return _failed(Timeout, operation, f"the store gave no answer {within}{advice}", "unknown")
     if leader_known if batch is None else batch.overloaded:
         return _failed(
             Overloaded,
@@ -190,7 +190,7 @@ def generation_changed(operation: Operation) -> OperationError:
 
 
 def no_archive(operation: Operation) -> OperationError:
-    sentence = "the group has no archive to flush to: start it with storage_path, or remove the call to flush"
+    sentence = "the store has no archive to flush to: start it with storage_path, or remove the call to flush"
     return _failed(OperationError, operation, sentence, "not_done", code="NoStoragePath")
 
 
@@ -202,14 +202,14 @@ def superseded(operation: Operation, why: str) -> OperationError:
 def too_large(operation: Operation, bytes_max: int) -> OperationError:
     size = len(operation.request) if operation.batch is None else len(operation.batch.data)
     sentence = (
-        f"the write was sent in a batch of {size} bytes, but the group accepts at most {bytes_max} bytes: split it "
+        f"the write was sent in a batch of {size} bytes, but the store accepts at most {bytes_max} bytes: split it "
         "into smaller writes"
     )
     return _failed(OperationError, operation, sentence, bytes_max=bytes_max)
 
 
 def unreadable(operation: Operation) -> OperationError:
-    sentence = "the group cannot read what this client sends: use the version of raft-actors that the group runs"
+    sentence = "the store cannot read what this client sends: use the version of raft-actors that the store runs"
     return _failed(OperationError, operation, sentence)
 
 
@@ -236,12 +236,12 @@ def closed(operation: Operation | None) -> OperationError:
     """The error for an operation whose client was closed before it began, or while it was in flight."""
     if operation is None or outcome_of(operation) == "not_done":
         return ClientClosed(
-            "the client is closed or its group was shut down, so nothing happened: connect again to get a new client",
+            "the client is closed or its store was shut down, so nothing happened: connect again to get a new client",
             outcome="not_done",
         )
     return _failed(
         ClientClosed,
         operation,
-        "the client was closed or its group was shut down before the answer arrived ({tried}), so the operation may "
+        "the client was closed or its store was shut down before the answer arrived ({tried}), so the operation may "
         "have happened or not: connect again, and repeat a write only with a condition",
     )

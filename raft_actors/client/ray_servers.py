@@ -213,7 +213,7 @@ class RayServers:
             self.request_refresh()
             return not self._is_over(done)
         except Exception as failure:  # any error from Ray fails only this call; the sender continues
-            log.debug("group %s: calling server %s failed: %s", self._group, member_id, failure)
+            log.debug("store %s: calling server %s failed: %s", self._group, member_id, failure)
             self._lose(server)
             self._end(done, None)  # the call may or may not have been sent
         return True
@@ -354,7 +354,7 @@ class RayServers:
                 with head_timeout(silence_s=SILENCE_S_MIN):
                     begin_named(keeper_name(self._group), "start_relay", this_node_id(), member_id)
         except Exception as failure:  # calls go through Ray meanwhile
-            log.debug("group %s: asking for a relay failed: %s", self._group, failure)
+            log.debug("store %s: asking for a relay failed: %s", self._group, failure)
 
     def _ask_where(self, now_s: float) -> float:
         """Ask each server that is due for its socket address. Returns when the next server is due."""
@@ -367,7 +367,7 @@ class RayServers:
                         answer: Future[str] = server.handle.client_address.remote().future()
                         answer.add_done_callback(partial(self._on_address_answer, server))
                 except Exception as failure:  # calls to this server go through Ray meanwhile
-                    log.debug("group %s: asking a server where it listens failed: %s", self._group, failure)
+                    log.debug("store %s: asking a server where it listens failed: %s", self._group, failure)
         return min((server.ask_at_s for server in asked), default=math.inf)
 
     def _on_address_answer(self, server: _Server, answer: Future[str]) -> None:

@@ -168,7 +168,7 @@ class RemoteRecorder:
                 self._send(is_last=False)
             except Exception:  # for example, a row cannot be pickled; later rows are still sent
                 LOG.exception(
-                    "group=%s rows could not be sent to the recorder, so the recorded run is incomplete: fix the error "
+                    "store=%s rows could not be sent to the recorder, so the recorded run is incomplete: fix the error "
                     "below, and record the run again",
                     self.group,
                 )
@@ -212,8 +212,8 @@ def find_recorder(group: str, timeout_s: float = ANSWER_TIMEOUT_S) -> RemoteReco
         return None  # the run ended with its actor, and is marked incomplete
     except RayError as failure:
         raise RecorderUnreachable(
-            f"the recorder of group {group!r} does not answer ({type(failure).__name__}): try again, or start the "
-            "group without record_dir"
+            f"the recorder of store {group!r} does not answer ({type(failure).__name__}): try again, or start the "
+            "store without record_dir"
         ) from failure
 
 

@@ -471,7 +471,7 @@ class GroupClient:
         self.servers.close()
         if failure is not None:  # log last, so that no caller waits for a user's log handler
             log.error(
-                "group %s: the sender failed, so the client's unfinished operations have an unknown outcome: check "
+                "store %s: the sender failed, so the client's unfinished operations have an unknown outcome: check "
                 "their data before you repeat writes, and report this traceback as a bug",
                 self.group,
                 exc_info=failure,

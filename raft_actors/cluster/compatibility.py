@@ -24,7 +24,7 @@ def judge_version(options: GroupOptions, stored: Sequence[bytes]) -> Incompatibl
         try:
             options.application.check_settings(settings)
         except IncompatibleVersion as other:
-            rejection = IncompatibleVersion(f"group {options.group!r} was not started: {other}", **other.details)
+            rejection = IncompatibleVersion(f"store {options.group!r} was not started: {other}", **other.details)
         else:
             return None
     return rejection
@@ -41,8 +41,8 @@ def judge_archive(options: GroupOptions, settings: bytes, configuration: Configu
     named = {name: value for name, value in options.expected.items() if name != "members"}
     if lines := differences(named, {"settings": settings.hex()}, options.application, "stored"):
         raise ConfigError(
-            f"group {options.group!r} was not started: its archive has other options ({'; '.join(lines)}); leave them "
-            "out to restore the archive, or give another name or storage_path to create a new group",
+            f"store {options.group!r} was not started: its archive has other options ({'; '.join(lines)}); leave them "
+            "out to restore the archive, or give another name or storage_path to create a new store",
             differences=lines,
         )
     is_named = "members" in options.expected or options.placement is not None

@@ -133,7 +133,7 @@ def _check_runtime_env(name: str, runtime_env: dict[str, Any]) -> None:
 def _at_least(seconds_min: float, risk: str) -> Check:
     def check(name: str, seconds: float) -> None:
         if not seconds >= seconds_min:  # also rejects NaN
-            raise ConfigError(f"{name}={seconds!r} must be at least {seconds_min:g} seconds, or the group would {risk}")
+            raise ConfigError(f"{name}={seconds!r} must be at least {seconds_min:g} seconds, or the store would {risk}")
 
     return check
 
@@ -232,7 +232,7 @@ class GroupOptions:
         require_capacity_for_batches(self.config)
         if self.placement is not None and len(self.placement) != self.members:
             raise ConfigError(
-                f"placement has {len(self.placement)} label selectors, but the group has {self.members} members: "
+                f"placement has {len(self.placement)} label selectors, but the store has {self.members} members: "
                 "give one for each"
             )
         self._check_archive()
@@ -245,7 +245,7 @@ class GroupOptions:
             raise ConfigError("restore_point applies only to an archive: give its storage_path, or restore_from")
         if self.restore_again and self.own_point is None:
             raise ConfigError(
-                "restore_again (--again) applies only to a restore_point of the group's own storage_path: give such a "
+                "restore_again (--again) applies only to a restore_point of the store's own storage_path: give such a "
                 "point without restore_from, or leave restore_again out"
             )
         self.reject_restore_from_own_archive()
@@ -352,7 +352,7 @@ def differences(
         elif name == "settings":
             wanted, found = (application.fixed_settings(bytes.fromhex(each or "")) for each in (value, running[name]))
             if wanted != found:
-                lines.append("settings: the size and session limits differ from those which the group was created with")
+                lines.append("settings: the size and session limits differ from those which the store was created with")
         elif name == "runtime_env" and value != running[name]:
             names = ", ".join(_differing_names(value or {}, running[name] or {})) or "form"
             lines.append(f"runtime_env: the given and the {found_as} one differ in {names}")

@@ -196,7 +196,7 @@ def environment_for_keeper(
     """
     install_s = _install_limit_s(runtime_env)
     if runtime_env.keys() - {"env_vars", "config"}:
-        with deadline.installing("the group's runtime_env", install_s, report) as wait_s:
+        with deadline.installing("the store's runtime_env", install_s, report) as wait_s:
             _await_installation(node_ids, runtime_env, wait_s)
     missing, node_ids = _missing(packages, node_ids, runtime_env, deadline.left_s)
     names = [package.name for package in missing]
@@ -227,7 +227,7 @@ def _await_installation(node_ids: Sequence[str], runtime_env: Mapping[str, Any],
             ray.cancel(ref)
     if refs and not done:
         raise StartTimeout(
-            f"the group was not started, because Ray is still installing its runtime_env after {timeout_s:.0f} s: "
+            f"the store was not started, because Ray is still installing its runtime_env after {timeout_s:.0f} s: "
             "start it without start_timeout_s, which waits up to the setup_timeout_seconds in the runtime_env's config"
         )
 

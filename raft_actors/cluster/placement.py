@@ -153,7 +153,7 @@ def first_pin(member_id: MemberId, placement: Placement, reports: Sequence[NodeR
     if placement is not None and len(machines) < 2:
         return pin_to_labels(wanted)
     if node is None:
-        raise RuntimeError("all nodes that were checked for the new group have left the Ray cluster")
+        raise RuntimeError("all nodes that were checked for the new store have left the Ray cluster")
     return pin_to_address(node.address)
 
 
@@ -260,7 +260,7 @@ def _in_few_zones(placed: Placed, reports: Sequence[NodeReport]) -> Iterator[str
     if there and unknown:
         yield (
             f"the zone of {members_named(unknown)} is not known (no label {ZONE_LABELS[0]}), and other nodes have one, "
-            "so the group may not survive the loss of a zone: set that label on every node"
+            "so the store may not survive the loss of a zone: set that label on every node"
         )
     if len(there) > 1 and (risk := zone_with_majority(nodes, len(placed))):
         yield f"{risk}: for fault tolerance, run the members in at least three zones"
@@ -271,7 +271,7 @@ def zone_with_majority(nodes: Mapping[MemberId, RayNode], size: int) -> str | No
     for zone, members in _grouped({member_id: zone for member_id, node in nodes.items() if (zone := zone_of(node))}):
         if len(members) >= majority(size) > 1:
             return (
-                f"{members_named(members)} are in the zone {zone}, so the group does not survive the loss of that zone"
+                f"{members_named(members)} are in the zone {zone}, so the store does not survive the loss of that zone"
             )
     return None
 
@@ -291,7 +291,7 @@ def _without_a_volume(placed: Placed) -> Iterator[str]:
 
 def _what_its_loss_means(members: Sequence[MemberId], size: int) -> str:
     if size - len(members) < majority(size):
-        return "the group does not survive its loss"
+        return "the store does not survive its loss"
     return f"its loss would stop {len(members)} of {size} members"
 
 

@@ -188,7 +188,7 @@ class RunRecorder:
             pass  # the next round retries
         except Exception:
             LOG.exception(
-                "group=%s the recorder cannot fetch the members' events and will retry; if this repeats, check that "
+                "store=%s the recorder cannot fetch the members' events and will retry; if this repeats, check that "
                 "record_dir is writable and has free space",
                 self._group,
             )
@@ -316,7 +316,7 @@ def start_recorder(group: str, began: str, members: int, record_dir: str, config
         get(actor.clock.remote(), START_TIMEOUT_S)
     except RayError as failure:
         raise RecorderUnreachable(
-            f"group {group!r} is running but is not recorded, because its recorder failed to start in {record_dir!r} "
+            f"store {group!r} is running but is not recorded, because its recorder failed to start in {record_dir!r} "
             f"({type(failure).__name__}): check that the directory is writable, and start again"
         ) from failure
 

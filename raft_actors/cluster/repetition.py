@@ -40,7 +40,7 @@ def require_same_origin(options: GroupOptions, origin: str | None) -> None:
     wanted = requested_origin(options)
     if origin is not None and wanted not in (None, origin):
         raise ConfigError(
-            f"group {options.group!r} was created from {origin}, and restore_from never replaces data, so {wanted} "
+            f"store {options.group!r} was created from {origin}, and restore_from never replaces data, so {wanted} "
             f"was not restored: {_how_to_restore(options)}",
             differences=[f"restore_from: given {wanted}, stored {origin}"],
         )
@@ -73,8 +73,8 @@ def repeated_point(options: GroupOptions) -> str:
 def runs_already(options: GroupOptions) -> ConfigError:
     """Returns the error for a start that would take a running group back."""
     return ConfigError(
-        f"group {options.group!r} is running, and a running group never goes back to a restore_point: leave "
-        f"restore_point out to attach to the group; to go back to {options.own_point}, {_how_to_go_back(options)}",
+        f"store {options.group!r} is running, and a running store never goes back to a restore_point: leave "
+        f"restore_point out to attach to the store; to go back to {options.own_point}, {_how_to_go_back(options)}",
         differences=[f"restore_point: given {options.own_point!r}"],
     )
 

@@ -1,4 +1,4 @@
-"""Fault injection for a group's messages, processes and disks: one model for simulated worlds and for Ray.
+"""Fault injection for a store's messages, processes and disks: one model for simulated worlds and for Ray.
 
 Names that need Ray are imported on first use, so that `Plan` can be imported without Ray.
 """

@@ -1,7 +1,7 @@
 """The public API of fault injection: `raft_actors.faults.connect(name)` returns a `Faults` handle, in any driver.
 
 For example, `faults.isolate(0)` cuts member 0 off, and `faults.heal()` ends that. The handle forwards each call to the
-group's *injector* actor (injector.py). A member has two processes: its *peer* runs Raft, its *server* the state
+store's *injector* actor (injector.py). A member has two processes: its *peer* runs Raft, its *server* the state
 machine.
 """
 
@@ -42,7 +42,7 @@ POLL_S: Final = 0.02
 
 
 class Faults(Words[str | None]):
-    """A handle to a group's fault injector. A rule change returns once all responsive processes have applied it.
+    """A handle to a store's fault injector. A rule change returns once all responsive processes have applied it.
 
     Name a member by its number, its server as `"s0"`, a client by its label (`kv.connect(..., label="c1")`). Message
     faults are inherited from `Words`: partition, isolate, cut, drop, delay, reorder, duplicate, unreliable,
@@ -329,7 +329,7 @@ class Faults(Words[str | None]):
         return list(self._ask("followers"))
 
     def close(self) -> None:
-        """Ends every fault. If the group records a run, writes all faults to that run."""
+        """Ends every fault. If the store records a run, writes all faults to that run."""
         self._ask("close")
 
     # -- inside -------------------------------------------------------------------------------------------------------
@@ -365,23 +365,23 @@ class Faults(Words[str | None]):
             raise
         except RayError as failure:
             raise FaultFailed(
-                f"the fault injector of group {self.group!r} does not answer ({type(failure).__name__}): connect again"
+                f"the fault injector of store {self.group!r} does not answer ({type(failure).__name__}): connect again"
             ) from failure
 
 
 def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 10.0) -> Faults:
-    """Returns the fault injector of a group that was started with `faults=True`. The first call creates it.
+    """Returns the fault injector of a store that was started with `faults=True`. The first call creates it.
 
     Waits until every running member receives the injector's rules.
 
     Args:
-        name: The group's name.
+        name: The store's name.
         seed: Seeds the injector's random generators, if this call creates it.
         timeout_s: Seconds to wait for the members, after the injector's process has started. Ray may need several more
             seconds to start that process.
 
     Raises:
-        FaultFailed: The group was started without `faults=True`. Or the injector could not be created, or the keeper or
+        FaultFailed: The store was started without `faults=True`. Or the injector could not be created, or the keeper or
             a member did not respond in time.
         UnknownGroup: Nothing of this name runs on the Ray cluster.
         UnsupportedEnvironment: `ray.init` has not been called.
@@ -395,10 +395,10 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 1
 def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     options = group_options(name, timeout_s)
     if not options:
-        raise FaultFailed(f"the supervising actor of group {name!r} did not answer in {timeout_s:g} s: try again")
+        raise FaultFailed(f"the supervising actor of store {name!r} did not answer in {timeout_s:g} s: try again")
     if not options["faults"]:
         raise FaultFailed(
-            f"group {name!r} was started without faults=True, so faults cannot be injected: start a new group with "
+            f"store {name!r} was started without faults=True, so faults cannot be injected: start a new store with "
             "faults=True"
         )
     here = ray.get_runtime_context().get_node_id()
@@ -411,7 +411,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
         )
     except ValueError as rejection:  # the previous injector has just ended, and Ray has not yet released its name
         raise FaultFailed(
-            f"the fault injector of group {name!r} could not be created ({rejection}): connect again"
+            f"the fault injector of store {name!r} could not be created ({rejection}): connect again"
         ) from rejection
     if was_made:
         time.sleep(2 * INJECTOR_POLL_S)  # clients that are already connected poll for the injector
@@ -421,7 +421,7 @@ def _connect(name: str, seed: int, timeout_s: float) -> Faults:
     while missing := _running(name) - set(faults.followers()):
         if time.monotonic() > deadline_s:
             raise FaultFailed(
-                f"members {sorted(missing)} of group {name!r} did not connect to the fault injector within "
+                f"members {sorted(missing)} of store {name!r} did not connect to the fault injector within "
                 f"{timeout_s:g} s: check them with `raft-kv status`, then connect again"
             )
         time.sleep(POLL_S)

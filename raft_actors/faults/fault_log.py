@@ -121,7 +121,7 @@ class FaultLog:
     ) -> Fault:
         if len(self.faults) >= FAULTS_MAX:
             raise ConfigError(
-                f"the limit of {FAULTS_MAX} faults in one run is reached: start a new group to inject more"
+                f"the limit of {FAULTS_MAX} faults in one run is reached: start a new store to inject more"
             )
         fault = Fault(
             fault_id=f"{self._prefix}{len(self.faults) + 1}",

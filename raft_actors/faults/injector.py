@@ -144,7 +144,7 @@ class Subscribers:
 
 
 class FaultInjector:
-    """Runs the fault plan of one group. All methods are coroutines on one loop."""
+    """Runs the fault plan of one store. All methods are coroutines on one loop."""
 
     def __init__(self, group: str, data_dir: str | None, seed: int, node_id: str) -> None:
         """`node_id` is the Ray node that the injector runs on; that node is never killed."""
@@ -282,7 +282,7 @@ class FaultInjector:
             for node in _nodes(rule):
                 if not await self._may_be(node):
                     raise FaultFailed(
-                        f"there is no {node!r} in group {self._group!r}, so no fault was added: pass the number of "
+                        f"there is no {node!r} in store {self._group!r}, so no fault was added: pass the number of "
                         "a member that `raft-kv member list` shows"
                     )
 
@@ -386,7 +386,7 @@ class FaultInjector:
         return [fault.row() for fault in self._fault_log.ineffective()]
 
     async def close(self) -> list[dict[str, object]]:
-        """Ends every fault, writes all faults to the group's run if there is one, and returns their rows."""
+        """Ends every fault, writes all faults to the store's run if there is one, and returns their rows."""
         self._plan.heal()
         await self._process_faults.expire()
         await asyncio.gather(self._process_faults.end_all(), self._settle())
@@ -401,7 +401,7 @@ class FaultInjector:
                 await self._write([fault for fault in self._fault_log.faults if fault.ended_ns is not None])
             except (RaftActorsError, RayError) as failure:
                 LOG.warning(
-                    "group=%s could not write its faults to the recorded run, and will try again: %s",
+                    "store=%s could not write its faults to the recorded run, and will try again: %s",
                     self._group,
                     failure,
                 )

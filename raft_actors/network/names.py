@@ -22,7 +22,7 @@ _ACTOR: Final = re.compile(r"raft:(?P<group>[A-Za-z0-9_.-]{1,64}):(?P<part>peer|
 def check_group(name: object) -> str:
     """Returns `name` if it is a valid group name, safe in paths and actor names. Raises `ConfigError` otherwise."""
     if not isinstance(name, str) or _GROUP.fullmatch(name) is None:
-        raise ConfigError(f"{name!r} cannot name a group: use 1 to 64 of A-Z a-z 0-9 _ . - and do not begin with a dot")
+        raise ConfigError(f"{name!r} cannot name a store: use 1 to 64 of A-Z a-z 0-9 _ . - and do not begin with a dot")
     return name
 
 

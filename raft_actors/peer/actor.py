@@ -98,7 +98,7 @@ class RayPeer(Peer):
         self._made_with = options
         self._member = str(options.member_id)
         self._rows = FetchedRecorder()
-        retried = Failures(f"group={options.group} member={options.member_id}")
+        retried = Failures(f"store={options.group} member={options.member_id}")
         environment = _Node(options, CallRecords(options.member_id, self._rows), retried)
         super().__init__(options, environment, retried=retried, node=ray.util.get_node_ip_address())
         address = listener_address(ray.get_runtime_context().get_session_name(), options.group, options.member_id)
@@ -395,7 +395,7 @@ class _Node:
 
     def end_process(self, why: str) -> None:
         LOG.error(
-            "group=%s member=%s exits its process so that Ray restarts it (check `raft-kv status` if this repeats): %s",
+            "store=%s member=%s exits its process so that Ray restarts it (check `raft-kv status` if this repeats): %s",
             self._options.group,
             self._options.member_id,
             why,

@@ -194,7 +194,7 @@ class ArchiveControl:
         if not self.is_pending:
             return None
         cause = "" if self.error is None else f" ({self.error})"
-        why = f"the group serves no caller until its first snapshot is uploaded to {self.uri}: wait and retry{cause}"
+        why = f"the store serves no caller until its first snapshot is uploaded to {self.uri}: wait and retry{cause}"
         return AwaitingFirstSnapshot(why=why[:TEXT_CHARS_MAX])
 
     def confirms(self, cluster_id: bytes) -> bool:

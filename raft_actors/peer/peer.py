@@ -264,7 +264,7 @@ class Peer:
         A concurrent call is rejected instead of waiting, because the first call may hang on the disk.
         """
         if not self._bootstrapping.acquire(blocking=False):
-            return f"member {self._options.member_id} writes the record of a group, and its disk has not answered yet"
+            return f"member {self._options.member_id} writes the record of a store, and its disk has not answered yet"
         try:
             with self._lock:
                 if self._status.genesis == genesis:

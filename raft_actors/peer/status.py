@@ -9,7 +9,7 @@ The answers are built from three parts. The Ray actor (actor.py) adds `ProcessRo
     status    PeerRow         = OwnDescription + RunningRow (together: OwnRow) + ProcessRow
 
 Logging: INFO is quiet (roles, states, configuration, errors), DEBUG traces messages and writes. Every line carries
-group, member and term.
+store, member and term.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class EventJournal:
             term_now = self._term
         if LOG.isEnabledFor(level):
             pairs = " ".join(f"{name}={value}" for name, value in details.items() if name != "term")
-            LOG.log(level, "group=%s member=%s term=%s %s %s", self._group, self._member_id, term_now, kind, pairs)
+            LOG.log(level, "store=%s member=%s term=%s %s %s", self._group, self._member_id, term_now, kind, pairs)
 
     @property
     def is_tracing(self) -> bool:
@@ -102,7 +102,7 @@ class EventJournal:
 
     def trace(self, text: str) -> None:
         """Log one trace line at DEBUG, without keeping it."""
-        LOG.debug("group=%s member=%s term=%s %s", self._group, self._member_id, self._term, text)
+        LOG.debug("store=%s member=%s term=%s %s", self._group, self._member_id, self._term, text)
 
     def since(self, process: int, number: int) -> list[PeerEvent]:
         """Returns the kept events after `number`; all of them if `process` is not ours, as numbers are per process."""
@@ -266,7 +266,7 @@ class PeerStatus:
             return f"{member} is {self.state.value}"
         listed = genesis.configuration.find(self.options.member_id)
         if genesis.group != self.options.group or listed is None:
-            return f"the record is of group {genesis.group!r} and does not name {member}"
+            return f"the record is of store {genesis.group!r} and does not name {member}"
         if listed.directory_id != self.incarnation.directory_id:
             return f"the record names another data directory for {member}"
         return None

@@ -178,6 +178,6 @@ class UploadDaemon:
                 self._environment.write_superseded(why)
                 self._is_stored = True
             except (StorageError, OSError) as failure:
-                LOG.debug("could not write the DEPOSED file, which marks the group as superseded: %s", failure)
+                LOG.debug("could not write the DEPOSED file, which marks the store as superseded: %s", failure)
             finally:
                 self._storing.release()

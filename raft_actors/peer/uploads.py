@@ -125,7 +125,7 @@ class Uploads:
             why = str(failure) if isinstance(failure, RaftActorsError) else describe(failure)
             if why != archive.error and not isinstance(failure, RaftActorsError):
                 LOG.exception(
-                    "group=%s the archive upload failed unexpectedly and is retried: report this if it repeats",
+                    "store=%s the archive upload failed unexpectedly and is retried: report this if it repeats",
                     self._engine.genesis.group,
                 )
             progress = UploadProgress(due_ms=now_ms() + round(self._limits.retry_s_max * 1000), error=why)
@@ -151,8 +151,8 @@ class Uploads:
         status = uploader.status
         if status.successor is not None:
             self._supersede(
-                f"{self._archive.uri} has been taken by {status.successor}, so this group now rejects all calls: use "
-                "the new owner's group, or shut this group down with flush=False (--no-flush) and start it without "
+                f"{self._archive.uri} has been taken by {status.successor}, so this store now rejects all calls: use "
+                "the new owner's store, or shut this store down with flush=False (--no-flush) and start it without "
                 "storage_path"
             )
         return UploadProgress(

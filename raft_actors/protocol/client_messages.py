@@ -237,5 +237,5 @@ def _check(data: bytes, form: Struct) -> None:
     if type(data) is not bytes or data[:1] != bytes((PROTOCOL_VERSION,)) or len(data) < form.size:
         raise Malformed(
             f"expected a request of version {PROTOCOL_VERSION}: "
-            "install in the client the version of raft-actors that the group runs"
+            "install in the client the version of raft-actors that the store runs"
         )

@@ -277,7 +277,7 @@ def decode_genesis(data: bytes) -> Genesis:
     try:
         group = name.decode()
     except UnicodeDecodeError as rejection:
-        raise CodecError("the group's name is not UTF-8") from rejection
+        raise CodecError("the store's name is not UTF-8") from rejection
     return Genesis(cluster_id=cluster_id, group=group, configuration=configuration, settings=settings)
 
 

@@ -197,7 +197,7 @@ EVENTS: Final = FrameSchema(
     clock="t_event",
     columns=(
         _time("t_event", "when it happened", row_name="time"),
-        _member("member", "whom it happened to; null: the group, or a durable actor"),
+        _member("member", "whom it happened to; null: the store, or a durable actor"),
         Column("kind", "state, role, term, leader, commit, snapshot, restart, config, error, ...", required=True),
         _details("details", "what else is known; kind `leader` has `term`"),
     ),

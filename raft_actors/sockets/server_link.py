@@ -63,7 +63,7 @@ def _connect(address: str) -> _Socket:
     if not same_user(connected):
         raise PermissionError(
             errno.EACCES,
-            f"another user listens at the socket {address!r}: run the client as the same user as the group",
+            f"another user listens at the socket {address!r}: run the client as the same user as the store",
         )
     return connected
 

@@ -139,7 +139,7 @@ def open_data_directory(
             held.append(lock := _lock(files, descriptor, path))
             if is_open_to_others(files, descriptor) or is_open_to_others(files, lock):
                 close_to_others(files, descriptor, path)
-            _write_holder(files, lock, f"member {member_id} of group {group}")
+            _write_holder(files, lock, f"member {member_id} of store {group}")
             identity = read_identity(files, descriptor, path, group, member_id)
             if not any(name.endswith((SEGMENT_SUFFIX, SNAPSHOT_SUFFIX)) for name in files.list_names(descriptor)):
                 # A directory id is announced only once a log exists. If the old id was announced, its log and votes are
@@ -376,8 +376,8 @@ def read_identity(files: Files, directory: int, path: str, group: str, member_id
         raise _identity_damaged(path, f"damaged ({rejection}); put back an intact copy") from rejection
     if (identity.group, identity.member_id) != (group, member_id):
         raise StorageError(
-            f"data directory {path} belongs to member {identity.member_id} of group {identity.group!r}, not to member "
-            f"{member_id} of group {group!r}; give each member its own data_dir",
+            f"data directory {path} belongs to member {identity.member_id} of store {identity.group!r}, not to member "
+            f"{member_id} of store {group!r}; give each member its own data_dir",
             path=path,
         )
     return identity

@@ -276,7 +276,7 @@ def decode_record(frame: RecordFrame) -> Entry | HardState | Truncate | Reset | 
             return decode_genesis(body)
     except CodecError as rejection:
         raise ImpossibleRecord(f"record of type {kind}: {rejection}") from rejection
-    raise ImpossibleRecord(f"a record of type {kind} and of this form does not belong into a group")
+    raise ImpossibleRecord(f"a record of type {kind} and of this form does not belong into a write group")
 
 
 def _require_readable_format(frame: RecordFrame) -> None:
@@ -372,14 +372,14 @@ def decode_identity(frame: RecordFrame) -> Identity:
 def encode_name(group: str) -> bytes:
     """Encodes a group's name for the end of a file header."""
     name = group.encode()
-    assert 0 < len(name) <= GROUP_NAME_BYTES_MAX, f"a group's name of {len(name)} bytes should not have come this far"
+    assert 0 < len(name) <= GROUP_NAME_BYTES_MAX, f"a store's name of {len(name)} bytes should not have come this far"
     return name
 
 
 def read_name(name: bytes, length: int) -> str:
     """Decodes a group's name of the declared `length`. Raises `ImpossibleRecord` or UnicodeDecodeError."""
     if len(name) != length or not name:
-        raise ImpossibleRecord(f"a group's name of {len(name)} bytes where {length} are announced")
+        raise ImpossibleRecord(f"a store's name of {len(name)} bytes where {length} are announced")
     return name.decode()
 
 
@@ -401,7 +401,7 @@ def damaged(directory: str, name: str, offset: int, index: int, why: str) -> Log
 def foreign(directory: str, name: str, member_id: int, group: str) -> StorageError:
     """The error for a file of another data directory that was found in the one at this path."""
     return StorageError(
-        f"{os.path.join(directory, name)} belongs to another data directory (member {member_id} of group "
+        f"{os.path.join(directory, name)} belongs to another data directory (member {member_id} of store "
         f"{group!r}); put back the files that belong here",
         path=directory,
     )

@@ -343,7 +343,7 @@ def _read_group(directory: DataDirectory, segment: Segment, at: int, chain: int,
                 records.append(Append(entries=tuple(entries)))
             if not is_trailer_of(frame, count, here - at):
                 raise damaged(
-                    directory.path, segment.name, here, frame.entry_index, "a trailer that does not fit its group"
+                    directory.path, segment.name, here, frame.entry_index, "a trailer that does not fit its write group"
                 )
             last = EntryId(Term(frame.entry_term), LogIndex(frame.entry_index))
             return _Group(records=records, last=last, end_offset=frame.end_offset, chain=frame.chain)
@@ -431,7 +431,7 @@ class _Walk:
         if not state.base_is_known and not state.entries and state.base.index == group.last.index:
             state.base, state.base_is_known = group.last, True
         if state.last != group.last:
-            raise self._damaged(self._at, f"the group ends at {state.last} and its trailer says {group.last}")
+            raise self._damaged(self._at, f"the write group ends at {state.last} and its trailer says {group.last}")
         self._log.pending = group.records
 
     def _damaged(self, offset: int, why: str) -> LogDamaged:

@@ -269,13 +269,13 @@ def member_source(target: RestoreTarget, storage: FileStorage) -> RestoreSource:
     old, snapshot = storage.recovered, storage.recovered.snapshot
     if old.genesis is None:
         raise RecoveryRejected(
-            f"member {target.member_id} of group {target.group!r} never belonged to a cluster, so its data directory "
+            f"member {target.member_id} of store {target.group!r} never belonged to a cluster, so its data directory "
             "is empty: recover from another member"
         )
     slots = configuration_of(old, old.genesis).slots(preferred=target.member_id)
     if target.member_id not in slots:
         raise RecoveryRejected(
-            f"member {target.member_id} of group {target.group!r} was removed from the group, according to its own "
+            f"member {target.member_id} of store {target.group!r} was removed from the store, according to its own "
             "log: recover from another member"
         )
 

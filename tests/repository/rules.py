@@ -241,6 +241,24 @@ def vague_docstrings(sources: Sources) -> Iterator[str]:
 VAGUE = re.compile(r"\b(?:whoever|nobody|somebody|he|him|his|himself)\b|^(?:Of|As|Who|Whose|The same)\b", re.IGNORECASE)
 
 
+def groups_in_messages(sources: Sources) -> Iterator[str]:
+    """The code says "group", but an error, a log line, a repr or a help text says "store"."""
+    for file in sources.files:
+        docstrings = {node.value for node in ast.walk(file.tree) if isinstance(node, ast.Expr)}
+        for node in ast.walk(file.tree):
+            match node:
+                case ast.Constant(value=str() as text) if node not in docstrings and says_group(text):
+                    yield f"{file.path}:{node.lineno}: {text!r:.80} says 'group' to a user; say 'store'"
+
+
+def says_group(text: str) -> bool:
+    """Whether the text calls a store a group. A single word is no message, but a key or a metric's label."""
+    return bool(re.search("[ =]", text) and re.search(r"\bgroups?\b", OTHER_GROUPS.sub("", text), re.IGNORECASE))
+
+
+OTHER_GROUPS = re.compile(r"(?:write|placement)\s+groups?|group by|^Group the|group: |`group`")
+
+
 def missing_inits(sources: Sources) -> Iterator[str]:
     """Every folder with modules has an `__init__.py`, so that the wheel and import-linter include the folder."""
     for file in sources.files:

@@ -20,6 +20,7 @@ RULES: tuple[Callable[[Sources], Iterator[str]], ...] = (
     rules.unbounded_head_calls,
     rules.missing_docstrings,
     rules.vague_docstrings,
+    rules.groups_in_messages,
     rules.missing_inits,
     rules.faulty_exports,
 )

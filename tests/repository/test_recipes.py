@@ -119,7 +119,7 @@ def test_a_factory_is_a_plain_method_that_names_its_class(name: str) -> None:
 
 def test_a_lock_has_its_public_type_and_repr(store: kv.Client) -> None:
     assert (type(store.lock("x")), type(store.aio.lock("x"))) == (kv.Lock, kv.AsyncLock)
-    assert repr(store.lock("x")) == "<kv.Lock 'x' of group 'recipes'>"
+    assert repr(store.lock("x")) == "<kv.Lock 'x' of store 'recipes'>"
 
 
 def test_the_clients_define_all_their_methods() -> None:

@@ -78,6 +78,8 @@ BROKEN = [
     (rules.missing_docstrings, {"kv/server/x.py": "import json"}, "no module docstring"),
     (rules.vague_docstrings, {"kv/server/x.py": 'X = 1\n"""Of one call."""'}, "kv/server/x.py:2: 'Of' in a docstring"),
     (rules.vague_docstrings, {"kv/server/x.py": 'def f():\n """Nobody knows."""'}, "'Nobody' in a docstring"),
+    (rules.groups_in_messages, {"kv/x.py": 'raise Timeout(f"group {name!r} is slow")'}, "kv/x.py:1: 'group ' says"),
+    (rules.groups_in_messages, {"kv/x.py": 'LOG.info("group=%s", name)'}, "say 'store'"),
     (rules.missing_inits, {"kv/__init__.py": "", "kv/cli/main.py": ""}, "kv/cli/main.py: its folder"),
     (rules.faulty_exports, {"kv/__init__.py": LAZY.replace(" as Client", "")}, "Client is not exported"),
     (rules.faulty_exports, {"kv/__init__.py": LAZY, "kv/client.py": ""}, "raft_actors.kv.client defines no Client"),
@@ -100,6 +102,7 @@ PERMITTED = [
     (rules.unbounded_head_calls, {"kv/admin.py": "create_or_find(name, lambda: Keeper.options().remote())"}),
     (rules.missing_docstrings, {"kv/server/x.py": FINE}),
     (rules.vague_docstrings, {"kv/server/x.py": 'NAME = "nobody"\n"""The user of one machine."""'}),
+    (rules.groups_in_messages, {"kv/x.py": '"""A group."""\nf("a write group", f"store {group}", label="group")'}),
     (rules.missing_inits, {"kv/__init__.py": "", "kv/client.py": ""}),
     (rules.faulty_exports, {"kv/__init__.py": LAZY} | CLIENT),
     (

@@ -31,7 +31,7 @@ class TestNamesCannotLeaveTheirPlace:
         "name", ["", ".", "..", ".x", "a/b", "../x", "a\0b", "a:b", "a b", "a\n", "ä", "x" * 65, b"a", 1]
     )
     def test_an_invalid_group_name_is_rejected(self, name: object) -> None:
-        with pytest.raises(ConfigError, match="cannot name a group"):
+        with pytest.raises(ConfigError, match="cannot name a store"):
             check_group(name)
 
     def test_a_valid_group_name_is_used_unchanged(self) -> None:

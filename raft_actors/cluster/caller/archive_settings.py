@@ -51,7 +51,7 @@ def change_archive_settings(group: str, given: Mapping[str, Any], deadline_s: fl
             return
         if time.monotonic() > deadline_s:
             raise StartTimeout(
-                f"group {group!r} runs, but its archive has not confirmed {' and '.join(given)} in time "
+                f"store {group!r} runs, but its archive has not confirmed {' and '.join(given)} in time "
                 f"({row.get('archive_error') or 'no leader has reported the values'}); a change may still take effect: "
                 "check `raft-kv status`, and repeat the call"
             )

@@ -98,7 +98,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
     view = confirmed_membership(group, min(ASK_TIMEOUT_S, timeout_s))
     if view is None:
         raise NoQuorum(
-            f"group {group!r} has no leader that a majority confirms, so nothing was saved: check the members with "
+            f"store {group!r} has no leader that a majority confirms, so nothing was saved: check the members with "
             "`raft-kv status`, then try again"
         )
     last: Exception | None = None
@@ -119,7 +119,7 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
         at = header.meta.last
         return Backup(path=path, member=member, index=at.index, term=at.term, state_bytes=writer.size)
     raise BackupError(
-        f"nothing was saved within {timeout_s:.0f} s from group {group!r} "
+        f"nothing was saved within {timeout_s:.0f} s from store {group!r} "
         f"({last or 'no member finished sending its snapshot'}): try again, with a longer timeout if the state is "
         "large"
     )
@@ -145,7 +145,7 @@ def _state_covering(group: str, index: LogIndex, deadline_s: float) -> _Source:
                 return row.member_id, header, _state_of(group, row.member_id, header)
         time.sleep(POLL_S)
     raise BackupError(
-        f"no snapshot of group {group!r} was taken in time ({last}), so nothing was saved: check the members with "
+        f"no snapshot of store {group!r} was taken in time ({last}), so nothing was saved: check the members with "
         "`raft-kv status`, then try again"
     )
 
@@ -242,7 +242,7 @@ def restore_group(reader: BackupReader, options: GroupOptions, *, on_bytes: OnCo
     require_ray()
     group = options.group
     rejection = (
-        f"a group {group!r} runs on this Ray cluster already: restore under another name, or first shut that group "
+        f"a store {group!r} runs on this Ray cluster already: restore under another name, or first shut that store "
         "down and delete its data"
     )
     where = _restorer_placement(options)
@@ -304,12 +304,12 @@ def _reject_data(options: GroupOptions, rejection: str) -> None:
     for report in survey(live_nodes(), options.data_dir, options.group):
         if report.problem is not None:
             raise RecoveryRejected(
-                f"cannot check whether group {options.group!r} already has data ({report.problem}), so nothing was "
+                f"cannot check whether store {options.group!r} already has data ({report.problem}), so nothing was "
                 "restored: fix the cause, then try again"
             )
         for found in report.found:
             raise AlreadyExists(
-                f"group {options.group!r} has data on node {report.node.address} ({found.path}): restore under another "
-                "name, or start that group and shut it down with --delete-data",
+                f"store {options.group!r} has data on node {report.node.address} ({found.path}): restore under another "
+                "name, or start that store and shut it down with --delete-data",
                 path=found.path,
             )

@@ -94,7 +94,7 @@ def start_and_write(
     _warn(options, how)
     if options.record_dir is not None:
         start_recorder(options.group, how, options.members, options.record_dir, options.config.to_dict())
-    LOG.info("group=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
+    LOG.info("store=%s %s: %s members, log at index %s", options.group, rebuilt_as or how, options.members, index)
     return how
 
 
@@ -114,7 +114,7 @@ def _warn(options: GroupOptions, began: Began) -> None:
     if began == "resumed" and options.placement is not None:
         sentences.append(unused_placement(options.placement, {row.id: row.node for row in rows}, live_nodes()))
     for sentence in filter(None, sentences):
-        LOG.warning("group=%s %s", options.group, sentence)
+        LOG.warning("store=%s %s", options.group, sentence)
 
 
 def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: PhaseReporter) -> int | None:
@@ -147,7 +147,7 @@ def _committed_write(group: str, deadline_s: float, timeout_s: float, phases: Ph
             why = each_reason_once(waiting_for) or archive_problem(rows) or "no member reports a cause"
             cure = (rows and rows[0].advice) or f"run {shell_command(group, 'doctor')}, fix the cause, and start again"
             raise StartTimeout(
-                f"group {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); the members "
+                f"store {group!r} has members, but committed no write within {timeout_s:.0f} s ({why}); the members "
                 f"keep trying; {cure}",
                 waiting_for=waiting_for,
             )

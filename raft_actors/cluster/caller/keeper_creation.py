@@ -94,7 +94,7 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
             keeper, was_made, sent = _created(*arguments, deadline, report)
             warn_of_loose_code(options.machine, sent)
     if sent:
-        LOG.info("group=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
+        LOG.info("store=%s sent %s to the members, because a node lacks them", options.group, ", ".join(sent))
     return keeper, was_made
 
 
@@ -111,7 +111,7 @@ def _reporting(group: str, phases: PhaseReporter) -> Iterator[Callable[[str], No
         cancel()
         phases.report(STARTING_KEEPER, sentence)
         if sentence:
-            timers.append(threading.Timer(QUIET_S, LOG.warning, ("group=%s %s", group, sentence)))
+            timers.append(threading.Timer(QUIET_S, LOG.warning, ("store=%s %s", group, sentence)))
             timers[-1].start()
 
     try:
@@ -142,7 +142,7 @@ def warn_of_loose_code(machine: object, sent: Collection[str] = ()) -> None:
 def could_not_be_made(group: str, why: str) -> StartFailed:
     """Returns the error for a keeper that could not be created, typically because its node lacks a package."""
     return StartFailed(
-        f"group {group!r}: its keeper actor could not be created ({why}); a group does not inherit the environment of "
+        f"store {group!r}: its keeper actor could not be created ({why}); a store does not inherit the environment of "
         "the job that starts it, and gets only raft-actors and the state machine's own package: install what these "
         "import on every node of the cluster, or pass it in runtime_env="
     )
@@ -197,7 +197,7 @@ def _create_in_helper_process(
         while errors is None:
             if time.monotonic() > max(deadline.at_s, earliest_s):
                 raise StartTimeout(
-                    f"group {group!r} did not start: its keeper actor was not created within {deadline.timeout_s:.0f} "
+                    f"store {group!r} did not start: its keeper actor was not created within {deadline.timeout_s:.0f} "
                     f"s ({answer.get('installing') or 'check `ray status`'}); try again"
                 )
             try:

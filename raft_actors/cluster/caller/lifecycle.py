@@ -102,8 +102,8 @@ def start_group(options: GroupOptions, given: Mapping[str, Any], deadline: Deadl
             # The keeper's creator was killed before Ray finished creating it, or a shutdown is under way: retry.
             if deadline.has_passed:
                 raise StartFailed(
-                    f"group {options.group!r} did not start: its keeper (the actor that supervises the members) "
-                    f"exited during the start ({ended}); another process may be shutting the group down, so try again",
+                    f"store {options.group!r} did not start: its keeper (the actor that supervises the members) "
+                    f"exited during the start ({ended}); another process may be shutting the store down, so try again",
                     retryable=True,
                 ) from ended
             time.sleep(POLL_S)
@@ -117,7 +117,7 @@ def _start_or_attach(
     options: GroupOptions, given: Mapping[str, Any], deadline: Deadline, phases: PhaseReporter
 ) -> Began:
     if options.archive is None and given.keys() & ARCHIVE_SETTINGS and find_actor(keeper_name(options.group)) is None:
-        raise _no_archive(given, f"group {options.group!r} is not running", "give its storage_path too")
+        raise _no_archive(given, f"store {options.group!r} is not running", "give its storage_path too")
     keeper, existed = _keeper(options, deadline, phases)
     running = _within(keeper.options.remote(), deadline.at_s, options.group, made_here=not existed)
     check_version(options.group, running["version"])
@@ -156,7 +156,7 @@ def _start_or_attach(
                 was_running = began == "running" or (existed and saw_recovery)
                 unused = unused_requests(options, running, lambda: ask("rollbacks"), was_running=was_running)
                 for warning in dict.fromkeys((*warnings, *unused, *unused_code(options, running))):
-                    LOG.warning("group=%s %s", options.group, warning)
+                    LOG.warning("store=%s %s", options.group, warning)
                 return began
         retries = progress["stuck"] or set(progress["failed"]) - {*progress["stopped"], *progress["crashes"]}
         blocked.raise_if_lasting(
@@ -194,7 +194,7 @@ def _next_progress(keeper: Any, group: str, deadline: Deadline, last: StartProgr
 
 def _timed_out(group: str, deadline: Deadline, progress: StartProgress) -> StartTimeout:
     return StartTimeout(
-        f"group {group!r} did not start within {deadline.timeout_s:.0f} s ({how_far(progress)}); it keeps "
+        f"store {group!r} did not start within {deadline.timeout_s:.0f} s ({how_far(progress)}); it keeps "
         "trying: fix the cause, or shut it down",
         waiting_for=dict(progress["waiting_for"]),
     )
@@ -205,7 +205,7 @@ def _check_options(options: GroupOptions, given: Mapping[str, Any], running: Run
         raise nothing_to_recover_from(options)
     if given.keys() & ARCHIVE_SETTINGS and running["storage_path"] is None:
         cure = "shut it down and start it with a storage_path"
-        raise _no_archive(given, f"group {options.group!r} runs without one", cure)
+        raise _no_archive(given, f"store {options.group!r} runs without one", cure)
     lines = differences(given, running, options.application)
     if not lines:
         return
@@ -215,7 +215,7 @@ def _check_options(options: GroupOptions, given: Mapping[str, Any], running: Run
     if "members" in given and given["members"] != running["members"]:
         cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"
     raise ConfigError(
-        f"group {options.group!r} runs with other options ({'; '.join(lines)}): {cure}",
+        f"store {options.group!r} runs with other options ({'; '.join(lines)}): {cure}",
         differences=lines,
     )
 
@@ -237,8 +237,8 @@ def _keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReporter) ->
             return found, not was_made
         time.sleep(POLL_S)
     raise StartFailed(
-        f"group {options.group!r} did not start: its keeper (the actor that supervises the members) can neither be "
-        "created nor found; another process may be shutting the group down, so try again",
+        f"store {options.group!r} did not start: its keeper (the actor that supervises the members) can neither be "
+        "created nor found; another process may be shutting the store down, so try again",
         retryable=True,
     )
 
@@ -268,13 +268,13 @@ def _with_running_members_options(options: GroupOptions, deadline_s: float) -> G
             return options
         if time.monotonic() > deadline_s:
             raise StartFailed(
-                f"group {options.group!r} has members without a keeper, probably from an interrupted shutdown, and "
-                "none of them reports its data_dir: shut the group down first, then start it again"
+                f"store {options.group!r} has members without a keeper, probably from an interrupted shutdown, and "
+                "none of them reports its data_dir: shut the store down first, then start it again"
             )
         time.sleep(POLL_S)
     member_rows(options.group)  # raises if the members run another release
     if options.runtime_env is not None:
-        LOG.warning("group=%s runtime_env does not apply to the members that are already running", options.group)
+        LOG.warning("store=%s runtime_env does not apply to the members that are already running", options.group)
     return replace(
         options.without_requests(),  # a keeper restores nothing while members run
         must_exist=options.must_exist,
@@ -294,7 +294,7 @@ def _within(ref: Any, deadline_s: float, group: str, *, made_here: bool = False)
         return get(ref, max(0.5, deadline_s - time.monotonic()))
     except ray.exceptions.GetTimeoutError:
         raise StartTimeout(
-            f"group {group!r} did not start: Ray has not started its keeper actor in time; see `ray status` for "
+            f"store {group!r} did not start: Ray has not started its keeper actor in time; see `ray status` for "
             "missing nodes or resources, then try again"
         ) from None
     except RuntimeEnvSetupError as failure:  # the runtime_env given for the members
@@ -358,7 +358,7 @@ class Blocked:
 def _why_blocked(group: str, progress: StartProgress) -> StartFailed | None:
     if progress["stuck"]:
         return StartFailed(
-            f"group {group!r} cannot start ({progress['stuck']}): it keeps trying, so fix the cause and start it "
+            f"store {group!r} cannot start ({progress['stuck']}): it keeps trying, so fix the cause and start it "
             f"again, or run {shell_command(group, 'shutdown')}",
             waiting_for=dict(progress["waiting_for"]),
         )
@@ -376,9 +376,9 @@ def _why_blocked(group: str, progress: StartProgress) -> StartFailed | None:
 def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[int], advice: str | None) -> StartFailed:
     """Returns the error for a start that these failed members block. Members in `stopped` need a manual restart."""
     by_hand = " ".join(str(member_id) for member_id in sorted(reasons) if member_id in stopped)
-    then = f"run {shell_command(group, f'restart-member {by_hand}')}" if by_hand else "start it again"
+    then = f"run {shell_command(store, f'restart-member {by_hand}')}" if by_hand else "start it again"
     return StartFailed(
-        f"group {group!r} cannot start without members that fail ({each_reason_once(reasons)}): fix the cause, then "
+        f"store {group!r} cannot start without members that fail ({each_reason_once(reasons)}): fix the cause, then "
         f"{then}; to start it with other options or code, run {shell_command(group, 'shutdown')} first"
         + (f"; {advice}" if advice else ""),
         waiting_for=dict(reasons),

@@ -71,7 +71,7 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
         "cannot add the member, because its id is already in use: leave the id out to get a free one, or replace the "
         "existing member"
     ),
-    ChangeRejection.NOT_MEMBER: "the member is no longer in the group: see `raft-kv member list` for the valid ids",
+    ChangeRejection.NOT_MEMBER: "the member is no longer in the store: see `raft-kv member list` for the valid ids",
     ChangeRejection.ALREADY_VOTER: "the member votes already, so it does not need to be promoted",
     ChangeRejection.LAGS: (
         "cannot promote the member, because it lags too far behind the leader or has not answered recently: wait, and "
@@ -79,7 +79,7 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
     ),
     ChangeRejection.LAST_VOTER: (
         "cannot remove or replace the member, because it is the last voter: add another member first, or shut the "
-        "group down"
+        "store down"
     ),
     ChangeRejection.WOULD_STALL: (
         "cannot remove or replace the member, because too few of the remaining voters answer to form a majority: find "
@@ -89,7 +89,7 @@ _REJECTIONS: Final[Mapping[ChangeRejection, str]] = {
 
 NOT_PERSISTENT: Final = (
     "{0.node.address}:{0.group_path} is lost when its {0.ephemeral_scope} stops, unlike the members' present disks; "
-    "mount a volume there, or start the group with a storage_path"
+    "mount a volume there, or start the store with a storage_path"
 )
 
 TIMEOUT_S: Final = 10.0
@@ -111,7 +111,7 @@ def reject(reason: ChangeRejection) -> NoReturn:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberRow:
-    """One slot in a group's configuration, as the leader sees it. A slot holds a voter or a learner, or is empty."""
+    """One slot in a store's configuration, as the leader sees it. A slot holds a voter or a learner, or is empty."""
 
     id: int
     is_: str
@@ -140,7 +140,7 @@ def _within_timeout(method: Callable[P, T]) -> Callable[P, T]:
 
 
 class Members:
-    """Lists and changes the members of one group.
+    """Lists and changes the members of one store.
 
     Every method takes `timeout_s` (None means no limit), and can raise `MembershipError` and `HeadUnreachable`.
 
@@ -158,7 +158,7 @@ class Members:
 
     @_within_timeout
     def list(self, *, timeout_s: float | None = TIMEOUT_S) -> list[MemberRow]:
-        """Returns one row for each slot of the group, as confirmed by the leader.
+        """Returns one row for each slot of the store, as confirmed by the leader.
 
         Args:
             timeout_s: Seconds that the call may take.
@@ -204,7 +204,7 @@ class Members:
             new = member_id if member_id is not None else min(set(range(MEMBERS_MAX + 1)) - taken.keys())
             if new in taken and taken[new].voter:
                 raise MembershipError(
-                    f"cannot add member {new}, because group {self._group!r} has a member {new} already: leave the id "
+                    f"cannot add member {new}, because store {self._group!r} has a member {new} already: leave the id "
                     "out to get a free one, or replace that member"
                 )
             if new in taken:  # an earlier call added this member, and it is still joining
@@ -212,7 +212,7 @@ class Members:
                 return None
             if len(taken) >= MEMBERS_MAX or not 0 <= new < 10_000:
                 raise MembershipError(
-                    f"cannot add member {new} to group {self._group!r}, which has {len(taken)} members: a group has at "
+                    f"cannot add member {new} to store {self._group!r}, which has {len(taken)} members: a store has at "
                     f"most {MEMBERS_MAX} members, with ids from 0 to 9999; remove a member, or choose a valid id"
                 )
             wanted[:] = [new]
@@ -246,9 +246,9 @@ class Members:
 
     @_within_timeout
     def rebalance(self, *, timeout_s: float | None = FILL_TIMEOUT_S, on_progress: Progress | None = None) -> int:
-        """Moves members that share a machine to machines without a member, while the group serves requests.
+        """Moves members that share a machine to machines without a member, while the store serves requests.
 
-        Use this method after a group has started on a small Ray cluster, such as a lone head, and workers have joined.
+        Use this method after a store has started on a small Ray cluster, such as a lone head, and workers have joined.
         A member that moves gets a new id, and keeps its new node from being scaled down.
 
         Args:
@@ -259,7 +259,7 @@ class Members:
             The number of machines that the members are on afterwards.
 
         Raises:
-            MembershipError: The group has a `placement`. Or the free machines cannot run a member, or their disks are
+            MembershipError: The store has a `placement`. Or the free machines cannot run a member, or their disks are
                 lost with their containers. Or `timeout_s` has passed; the keeper then continues.
         """
         deadline_s, change_s = self._deadlines(limit_s(timeout_s))
@@ -285,8 +285,8 @@ class Members:
             time.sleep(FILL_POLL_S)
             if time.monotonic() > deadline_s:
                 raise MembershipError(
-                    f"the members of group {self._group!r} are not on {spread} machines yet, and the timeout has "
-                    f"passed ({reported}): the group continues to move them; see `raft-kv member list`",
+                    f"the members of store {self._group!r} are not on {spread} machines yet, and the timeout has "
+                    f"passed ({reported}): the store continues to move them; see `raft-kv member list`",
                     outcome="unknown",
                     retryable=True,
                 )
@@ -326,7 +326,7 @@ class Members:
         member = self._find_member(member_id, deadline_s)
         if member.directory_id is None:
             raise MembershipError(
-                f"cannot promote member {member_id}, because its slot is empty: wait until the group has started the "
+                f"cannot promote member {member_id}, because its slot is empty: wait until the store has started the "
                 "member on a node (see `raft-kv member list`)"
             )
         if member.voter:
@@ -419,19 +419,19 @@ class Members:
                 if time.monotonic() <= deadline_s:
                     continue  # the target lost leadership immediately, or another member was elected first
                 raise TransferFailed(
-                    f"leadership of group {self._group!r} moved to member {leader} instead of member {to}: try again",
+                    f"leadership of store {self._group!r} moved to member {leader} instead of member {to}: try again",
                     outcome="not_done",
                 )
             if not isinstance(ended, TransferEnded):
                 raise TransferFailed(
-                    f"the leader, member {view.leader}, did not confirm in time whether leadership of group "
+                    f"the leader, member {view.leader}, did not confirm in time whether leadership of store "
                     f"{self._group!r} moved: run `raft-kv member list` to see the current leader",
                     outcome="unknown",
                 )
             again = ended.why in (TransferEnd.NOT_LEADER, TransferEnd.STEPPED_DOWN)
             if not again or time.monotonic() > deadline_s:
                 raise TransferFailed(
-                    f"leadership of group {self._group!r} did not move ({ended.why.value}): member {view.leader} "
+                    f"leadership of store {self._group!r} did not move ({ended.why.value}): member {view.leader} "
                     "still leads; see `raft-kv member list` for members that lag, and try again",
                     outcome="not_done",
                 )
@@ -456,7 +456,7 @@ class Members:
         if not options or options["placement"] is not None:
             why = "has a placement, which decides where its members run" if options else "has no keeper that answers"
             raise MembershipError(
-                f"cannot rebalance group {self._group!r}, because it {why}: move a single member with `raft-kv member "
+                f"cannot rebalance store {self._group!r}, because it {why}: move a single member with `raft-kv member "
                 "replace ID --node NODE`"
             )
         taken = {peer["node"] for peer in peers}
@@ -469,7 +469,7 @@ class Members:
         usable = {node.address for node in free} - unfit.keys()
         if unfit and not usable:
             raise MembershipError(
-                f"no member of group {self._group!r} can move to a free machine: {min(unfit.values())}"
+                f"no member of store {self._group!r} can move to a free machine: {min(unfit.values())}"
             )
         return usable
 
@@ -497,7 +497,7 @@ class Members:
                 return view
             if time.monotonic() > deadline_s:
                 raise NoLeader(
-                    f"group {self._group!r} has no leader that a majority confirms, so its members cannot be listed or "
+                    f"store {self._group!r} has no leader that a majority confirms, so its members cannot be listed or "
                     "changed: check the members with `raft-kv status`, and run `raft-kv recover` if a majority is "
                     "lost permanently"
                 )
@@ -507,7 +507,7 @@ class Members:
         member = self._view(deadline_s).member(member_id)
         if member is None:
             raise MembershipError(
-                f"group {self._group!r} has no member {member_id}: see `raft-kv member list` for the valid ids"
+                f"store {self._group!r} has no member {member_id}: see `raft-kv member list` for the valid ids"
             )
         return member
 
@@ -555,7 +555,7 @@ class Members:
             if time.monotonic() > deadline_s:
                 outcome = "the change may still take effect" if may_be_logged else "nothing was changed"
                 raise MembershipError(
-                    f"the members of group {self._group!r} could not be changed in time ({why}), and {outcome}: check "
+                    f"the members of store {self._group!r} could not be changed in time ({why}), and {outcome}: check "
                     "`raft-kv member list`, and try again",
                     outcome="unknown" if may_be_logged else "not_done",
                     retryable=True,
@@ -570,7 +570,7 @@ class Members:
         for source, target in view.moves:
             if wanted.member_id in (source, target):
                 raise MembershipError(
-                    f"member {source} of group {self._group!r} is moving to another machine as member {target}: wait "
+                    f"member {source} of store {self._group!r} is moving to another machine as member {target}: wait "
                     "until `raft-kv member list` shows only one of them, and try again",
                     retryable=True,
                 )
@@ -578,7 +578,7 @@ class Members:
             if keep_slot:
                 return None
             raise MembershipError(
-                f"member {wanted.member_id} of group {self._group!r} was replaced meanwhile, and was not removed: "
+                f"member {wanted.member_id} of store {self._group!r} was replaced meanwhile, and was not removed: "
                 "check `raft-kv member list`, and repeat the removal if you still want it"
             )
         if now.directory_id is None:
@@ -623,8 +623,8 @@ class Members:
             time.sleep(FILL_POLL_S)
             if time.monotonic() > deadline_s:
                 raise MembershipError(
-                    f"member {member_id} of group {self._group!r} is not a voter yet, and the timeout has passed "
-                    f"({reported}): the group continues to add it; follow the progress with `raft-kv member list`",
+                    f"member {member_id} of store {self._group!r} is not a voter yet, and the timeout has passed "
+                    f"({reported}): the store continues to add it; follow the progress with `raft-kv member list`",
                     outcome="unknown",
                     retryable=True,
                 )
@@ -649,7 +649,7 @@ def change_settings(group: str, settings: Mapping[str, float], deadline_s: float
         )
     except MembershipError as failure:
         raise StartTimeout(
-            f"group {group!r} runs, but has not confirmed the new {' and '.join(settings)} in time ({failure})"
+            f"store {group!r} runs, but has not confirmed the new {' and '.join(settings)} in time ({failure})"
         ) from failure
     ask(keeper_name(group), "wake", timeout_s=ASK_TIMEOUT_S)
 

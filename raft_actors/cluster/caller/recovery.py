@@ -143,9 +143,9 @@ def carry_out(plan: RecoveryPlan, options: GroupOptions) -> Genesis:
     from reading the old directory. The old directory is then unchanged, and the group stays stopped.
     """
     stop_without_quorum(plan.group)
-    rejection = f"group {plan.group!r} is being started by another process: shut it down, then recover it again"
+    rejection = f"store {plan.group!r} is being started by another process: shut it down, then recover it again"
     with restorer_of(options, there(plan.node.node_id), rejection=rejection) as restorer:
-        what = f"recovering group {plan.group!r} on node {plan.node.address}"
+        what = f"recovering store {plan.group!r} on node {plan.node.address}"
         ask_restorer(lambda: restorer.open_member.remote(plan.member), STEP_TIMEOUT_S, what)
         genesis: Genesis = ask_restorer(restorer.restore.remote, STEP_TIMEOUT_S, what)
         return genesis
@@ -169,7 +169,7 @@ def _reject_quorum(group: str, quorum_timeout_s: float) -> None:
     view = confirmed_membership(group, quorum_timeout_s)
     if view is not None:
         raise RecoveryRejected(
-            f"group {group!r} has a quorum, led by member {view.leader}, so it needs no recovery: restart the missing "
+            f"store {group!r} has a quorum, led by member {view.leader}, so it needs no recovery: restart the missing "
             "members, or replace them with `raft-kv member replace`",
             leader=view.leader,
         )
@@ -195,7 +195,7 @@ def _node_of(member: MemberId, reports: Sequence[NodeReport], group: str, data_d
     if member in several:
         addresses = " and ".join(sorted(node.address for node, _ in several[member]))
         raise RecoveryRejected(
-            f"member {member} of group {group!r} has data on {addresses}, and only one directory can be recovered: "
+            f"member {member} of store {group!r} has data on {addresses}, and only one directory can be recovered: "
             "move the outdated directory away, then try again"
         )
     if member not in one:
@@ -204,7 +204,7 @@ def _node_of(member: MemberId, reports: Sequence[NodeReport], group: str, data_d
         there = [f"the directories of members {held} were found: recover from one of those members"] if held else []
         there += [report.problem for report in reports if report.problem is not None]
         raise RecoveryRejected(
-            f"member {member} of group {group!r} has no data directory under {root} on any reachable node; "
+            f"member {member} of store {group!r} has no data directory under {root} on any reachable node; "
             + ("; ".join(there) or "no other member has one there either: check the name and data_dir")
         )
     return one[member][0]

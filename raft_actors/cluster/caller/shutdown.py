@@ -58,7 +58,7 @@ NAME_WAIT_S: Final = 10.0
 
 DELETE_ATTEMPTS: Final = 40
 NOT_DELETED: Final = (
-    "no data was deleted, because no running actor knows the group's data_dir: delete the group's directories on "
+    "no data was deleted, because no running actor knows the store's data_dir: delete the store's directories on "
     "each node by hand"
 )
 
@@ -114,17 +114,17 @@ def stop_group(
         raise _stopped_without_flush(group, unflushed) from unflushed
     if failures:
         raise PeerFailed(
-            f"group {group!r} was shut down, but with errors: {'; '.join(failures)}; fix their causes before you "
-            "start the group again",
+            f"store {group!r} was shut down, but with errors: {'; '.join(failures)}; fix their causes before you "
+            "start the store again",
             failures=failures,
         )
 
 
 def _stopped_without_flush(group: str, cause: Unflushed) -> Unflushed:
-    stopped = f"group {group!r} is stopped and nothing is deleted"
+    stopped = f"store {group!r} is stopped and nothing is deleted"
     if isinstance(cause, Superseded):
         return Superseded(
-            f"{stopped}, but another cluster has taken its storage_path, so this group's last writes are not in the "
+            f"{stopped}, but another cluster has taken its storage_path, so this store's last writes are not in the "
             "archive: to read them, start it again on these nodes without storage_path",
             **cause.details,
         )
@@ -174,7 +174,7 @@ def _stop_keeper_and_members(
         left = delete()
     if delete_data and storage_path:
         LOG.warning(
-            "group=%s its archive stays in %s, and a start with that storage_path restores it; only the local data "
+            "store=%s its archive stays in %s, and a start with that storage_path restores it; only the local data "
             "was deleted",
             group,
             storage_path,
@@ -194,7 +194,7 @@ def _flush(
         except (FlushFailed, Superseded) as failure:
             return failure
     elif directories_with_data(survey(live_nodes(), data_dir, group)):
-        return FlushFailed("the group has data on disk, but no member runs that could upload it")
+        return FlushFailed("the store has data on disk, but no member runs that could upload it")
     return None
 
 
@@ -254,7 +254,7 @@ def _end_faults(group: str) -> None:
         note_change()
         if answer_of(injector.close.remote(), END_FAULTS_S) is None:
             LOG.warning(
-                "group=%s its fault injector did not stop in time and was killed: the last faults may be missing "
+                "store=%s its fault injector did not stop in time and was killed: the last faults may be missing "
                 "from the recorded run, so repeat the run if you need them",
                 group,
             )
@@ -316,7 +316,7 @@ def _delete(group: str, data_dir: str | None, timeout_s: float) -> list[str]:
     answers = answers_of(
         asked,
         timeout_s,
-        ["a node did not answer, so data may be left there: delete the group's directories on that node by hand"],
+        ["a node did not answer, so data may be left there: delete the store's directories on that node by hand"],
     )
     return [problem for problems in answers.values() for problem in problems]
 

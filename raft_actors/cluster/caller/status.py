@@ -76,7 +76,7 @@ class MemberStatus:
     disk_free_bytes: int | None = None
     disk_total_bytes: int | None = None
     archive_path: str | None = None
-    """Path of the group's archive; None without `storage_path`. Only the leader reports the next four fields."""
+    """Path of the store's archive; None without `storage_path`. Only the leader reports the next four fields."""
     archive_owner: int | None = None
     """The owner number under which this generation writes to the archive; None until the bucket has answered."""
     archive_index: int | None = None
@@ -104,7 +104,7 @@ class MemberStatus:
     """If another cluster has taken over the archive, a description of that cluster. The member then serves no
     requests."""
     dropped_archive: str | None = None
-    """If the group had an archive and was then started without `storage_path`, the path of that archive."""
+    """If the store had an archive and was then started without `storage_path`, the path of that archive."""
     directory_id: str | None = None
     incarnation: int | None = None
     uptime_s: float | None = None
@@ -117,7 +117,7 @@ class MemberStatus:
     """How many exceptions have contributed to `failure`; 0 if the member has stopped retrying, or the number is
     unknown."""
     keeper_failure: str | None = None
-    """The exception that keeps repeating in the group's keeper, or that Ray's memory monitor has recently killed the
+    """The exception that keeps repeating in the store's keeper, or that Ray's memory monitor has recently killed the
     keeper; the same in every row."""
     advice: str | None = None
     """What to do about the voters that cannot run on their data; the same in every row."""
@@ -143,7 +143,7 @@ class MemberStatus:
     replace_after_s: float | None = None
     """The setting of `start`, according to the member's log. None if the default is in force."""
     recover_after_s: float | None = None
-    """Like `replace_after_s`. The setting has no effect while the group runs without an archive."""
+    """Like `replace_after_s`. The setting has no effect while the store runs without an archive."""
     dropped: dict[str, int] | None = None
     """Counts of incoming messages that the member dropped, by reason."""
 
@@ -289,8 +289,8 @@ def dropped_archive(rows: Sequence[MemberStatus]) -> str | None:
     """Returns a warning if the group had an archive but was last started without `storage_path`; otherwise None."""
     for path in filter(None, (row.dropped_archive for row in rows)):
         return (
-            f"the group was started without storage_path, so its archive at {path} gets no more writes: if that is a "
-            "mistake, shut the group down and start it with storage_path"
+            f"the store was started without storage_path, so its archive at {path} gets no more writes: if that is a "
+            "mistake, shut the store down and start it with storage_path"
         )
     return None
 
@@ -318,7 +318,7 @@ def archive_problem(rows: Sequence[MemberStatus]) -> str | None:
     for row in rows:
         if row.archive_error and row.archive_pending:
             return (
-                f"the group serves no requests until its first snapshot reaches {row.archive_path}; fix this upload "
+                f"the store serves no requests until its first snapshot reaches {row.archive_path}; fix this upload "
                 f"error: {row.archive_error}"
             )
         if row.archive_error:

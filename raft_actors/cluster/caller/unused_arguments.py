@@ -40,7 +40,7 @@ def unused_requests(
     if options.restore_from is not None:
         warnings.append(repetition.unread_source(options))
     if options.take_over:
-        warnings.append(f"take_over has no effect on a running group: {_how_to_apply(options)}")
+        warnings.append(f"take_over has no effect on a running store: {_how_to_apply(options)}")
     return warnings
 
 
@@ -49,7 +49,7 @@ def unused_code(options: GroupOptions, running: Mapping[str, Any]) -> Iterator[s
     given: Mapping[str, Any] = options.public()
     for name in ("state_machine",) if options.uses_files else ("state_machine", "storage"):
         if given[name] != running[name]:
-            yield f"{name}={given[name]} has no effect, as the group runs {running[name]}: {_how_to_apply(options)}"
+            yield f"{name}={given[name]} has no effect, as the store runs {running[name]}: {_how_to_apply(options)}"
 
 
 def _how_to_apply(options: GroupOptions) -> str:

@@ -25,9 +25,9 @@ def nothing_to_resume(options: GroupOptions, reports: Sequence[NodeReport]) -> N
     searched += [] if options.archive is None else [options.archive.uri(group)]
     path_options = "data_dir" if options.archive is None else "storage_path, data_dir"
     return NotFound(
-        f"group {group!r} has no data on any live node (looked in {', '.join(searched)}): check the name, "
+        f"store {group!r} has no data on any live node (looked in {', '.join(searched)}): check the name, "
         f"{path_options} and $RAFT_ACTORS_HOME, and that all disks are mounted and all nodes have joined; to create "
-        "an empty group, leave must_exist out",
+        "an empty store, leave must_exist out",
         searched=searched,
     )
 
@@ -35,7 +35,7 @@ def nothing_to_resume(options: GroupOptions, reports: Sequence[NodeReport]) -> N
 def nothing_to_recover_from(options: GroupOptions) -> ConfigError:
     """Returns the error for a start with `recover_after_s` that has no archive."""
     return ConfigError(
-        f"group {options.group!r} was not started, because recover_after_s applies only to a group with an archive: "
+        f"store {options.group!r} was not started, because recover_after_s applies only to a store with an archive: "
         "give a storage_path too, or leave recover_after_s out"
     )
 
@@ -61,7 +61,7 @@ def unfit_nodes(group: str, nodes: Mapping[MemberId, RayNode], unfit: Mapping[st
         addresses.setdefault(why, []).append(address)
     reasons = "; ".join(f"on {', '.join(where)}, {why}" for why, where in addresses.items())
     return StartFailed(
-        f"group {group!r} was not started: {reasons}",
+        f"store {group!r} was not started: {reasons}",
         waiting_for={int(member_id): unfit[node.address] for member_id, node in nodes.items() if node.address in unfit},
     )
 
@@ -93,10 +93,10 @@ def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Hold
         )
     if sum(isinstance(each, Holds) for each in voters) < majority(len(voters)):
         return None
-    cure = "leave them out to resume the group, or give another name or data_dir to create a new group"
+    cure = "leave them out to resume the store, or give another name or data_dir to create a new store"
     if options.expected.get("members", stored["members"]) != stored["members"]:
         cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"
     return ConfigError(
-        f"group {options.group!r} was not started: its data has other options ({'; '.join(lines)}); {cure}",
+        f"store {options.group!r} was not started: its data has other options ({'; '.join(lines)}); {cure}",
         differences=lines,
     )

@@ -183,7 +183,7 @@ class ArchiveStart:
         location = options.archive or options.restore_from
         assert location is not None, "ArchiveStart requires storage_path or restore_from"
         self._options, self._archive, self._stop = options, options.archive, stop
-        assert ports.restorers is not None, "a group with an archive has restorers"
+        assert ports.restorers is not None, "a store with an archive has restorers"
         self._nodes, self._actors, self._restorers = ports.nodes, ports.actors, ports.restorers
         self._now_s, self._poll_s = ports.clock.now_s, ports.pace.restorer_s
         self._is_recovery = is_recovery
@@ -382,7 +382,7 @@ class ArchiveStart:
         if decision.action is Action.RESTORE and (quarantined := self._call("settle")) and source is not None:
             self._warn_of_old_data(source, quarantined)
         if decision.loss is not None:
-            LOG.warning("group=%s %s", self._options.group, decision.loss)
+            LOG.warning("store=%s %s", self._options.group, decision.loss)
         if decision.action is not Action.CREATE:
             self._end_restorer()
         self.decision = decision
@@ -409,7 +409,7 @@ class ArchiveStart:
             self._call("begin", cluster_id)
         except (RaftActorsError, RayError) as failure:
             LOG.warning(
-                "group=%s could not be recorded in its archive, so the start is retried: %s",
+                "store=%s could not be recorded in its archive, so the start is retried: %s",
                 self._options.group,
                 failure,
             )
@@ -501,7 +501,7 @@ class ArchiveStart:
         self.extension.begin()
         while not self._restorers.wait(ref, self._poll_s):
             if self._stop.is_set():
-                raise Undecided("the group is being shut down")
+                raise Undecided("the store is being shut down")
             sentence = self._restorers.ask(self._restorer, "activity", ASK_S)
             self.progress = sentence or self.progress
             if self.extension.note(self.progress) > STEP_S_MAX:
@@ -534,7 +534,7 @@ class ArchiveStart:
         level = logging.WARNING if self._is_recovery else logging.INFO
         for sentence in sentences:
             if sentence not in self.warnings:
-                LOG.log(level, "group=%s %s", self._options.group, sentence)
+                LOG.log(level, "store=%s %s", self._options.group, sentence)
                 self.warnings.append(sentence)
 
     # -- once the members run ------------------------------------------------------------------------------------------

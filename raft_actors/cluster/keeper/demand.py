@@ -62,11 +62,11 @@ class MachineDemand:
                 self._task = self._nodes.request_machine(sorted(shortage.unfit))
             self._known = {node.node_id for node in nodes}
             action = "has asked Ray's autoscaler for one: if none joins, raise max_workers or add a node"
-        status = f"the group needs another machine for its members, and the keeper {action}"
+        status = f"the store needs another machine for its members, and the keeper {action}"
         if unfit := next((node for node in nodes if node.node_id in shortage.unfit), None):
             status += f"; the free node {unfit.address} cannot take a member ({shortage.unfit[unfit.node_id]})"
         if status != self.status:
-            LOG.warning("group=%s %s", self._group, status)
+            LOG.warning("store=%s %s", self._group, status)
         self.status = status
 
     def end_check(self) -> None:

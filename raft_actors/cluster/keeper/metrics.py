@@ -35,17 +35,17 @@ PERIOD_S: Final = 5.0
 TIMEOUT_S: Final = 2.0
 
 METRICS: Final = {
-    "raft_members": "Number of voters in the group.",
+    "raft_members": "Number of voters in the store.",
     "raft_has_quorum": "1 if a majority of the voters is running and there is a leader, else 0.",
     "raft_shared_machine": "1 if two running voters are on the same machine, else 0.",
     "raft_repairs_total": "Repairs that the keeper made by itself, by `kind`: move, replace, spread ...",
     "raft_keeper_start_time_seconds": "When the keeper's process started, in seconds since 1970.",
     "raft_archive_lag_seconds": "Time since the archive at `storage_path` last held all committed entries.",
     "raft_archive_failing": "1 if uploads to the archive are failing, else 0.",
-    "raft_archive_owner": "The owner number under which the group writes to its archive.",
-    "raft_superseded": "1 if another cluster has taken over the archive, so the group serves no requests; else 0.",
-    "raft_recovering": "1 while the keeper recovers the group from the loss of a majority, else 0.",
-    "raft_recoveries": "Number of recoveries that the keeper has begun since the group was started.",
+    "raft_archive_owner": "The owner number under which the store writes to its archive.",
+    "raft_superseded": "1 if another cluster has taken over the archive, so the store serves no requests; else 0.",
+    "raft_recovering": "1 while the keeper recovers the store from the loss of a majority, else 0.",
+    "raft_recoveries": "Number of recoveries that the keeper has begun since the store was started.",
     "raft_durable_recent_restarts": "Restarts of the store's durable actors in the last 10 minutes.",
     "raft_durable_crash_loops": "Living durable actors with 5 restarts in 10 minutes, one of them in the last 3.",
     "raft_up": "1 if the member is running, else 0.",

@@ -51,11 +51,11 @@ NOT_STARTED: Final = (
 DIRECTORY_AWAY: Final = "the member's data directory is on no live node: bring back the node or the disk that holds it"
 LOST: Final = (
     "the member ran before, but its data directory is on no live node: bring back the node or the disk that holds it; "
-    "to start with no data instead, shut the group down and start it again"
+    "to start with no data instead, shut the store down and start it again"
 )
-RECEIVING: Final = "the member is receiving the group's initial configuration"
+RECEIVING: Final = "the member is receiving the store's initial configuration"
 NOT_NAMED: Final = (
-    "the member's data directory is empty, and is not the directory in the group's configuration: bring the old "
+    "the member's data directory is empty, and is not the directory in the store's configuration: bring the old "
     "directory back"
 )
 
@@ -105,7 +105,7 @@ def of_the_present_cluster(descriptions: Descriptions, cluster: str | None = Non
             ids = " and ".join(sorted(records[record].cluster_id.hex() for record in left))
             is_settled = all(each and each["state"] != PeerState.STARTING.value for each in descriptions.values())
             raise (RuntimeError if is_settled else Undecided)(
-                f"the members' data directories belong to unrelated Raft clusters (ids {ids}), so the group cannot "
+                f"the members' data directories belong to unrelated Raft clusters (ids {ids}), so the store cannot "
                 "start: keep the directories of one cluster, and move the others out of data_dir"
             )
         over = records.keys() - {present}

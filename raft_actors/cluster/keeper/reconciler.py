@@ -202,7 +202,7 @@ class Reconciler:
             risk = zone_with_majority(nodes, view.size) if len(zones_of(self._nodes)) > 1 else None
             if risk not in (None, self._zone_risk):
                 LOG.warning(
-                    "group=%s %s: see %s", self._options.group, risk, shell_command(self._options.group, "doctor")
+                    "store=%s %s: see %s", self._options.group, risk, shell_command(self._options.group, "doctor")
                 )
             self._zone_risk = risk
 
@@ -413,20 +413,20 @@ class Reconciler:
         """Logs and counts a step that the keeper has taken without being asked."""
         self.repair_counts[kind] += 1
         level = logging.INFO if kind == "record" else logging.WARNING
-        LOG.log(level, "group=%s repair=%s %s", self._options.group, kind, reason)
+        LOG.log(level, "store=%s repair=%s %s", self._options.group, kind, reason)
 
     def _change(self, change: Change, view: Membership) -> object:
         """Asks the leader for a change of the configuration in `view`, and returns the answer, if any."""
-        LOG.info("group=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
+        LOG.info("store=%s asks member %s to %s", self._options.group, view.leader, plan.in_words(change))
         answer = self._actors.ask(view.leader, partial(ChangeRequested, made_for=view.index, change=change))
         if isinstance(answer, ChangeStarted):
             self._known_indexes.add(answer.index)
         elif isinstance(answer, ChangeRejected):
-            LOG.info("group=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
+            LOG.info("store=%s the leader rejected the change: %s", self._options.group, answer.reason.value)
         return answer
 
     def _end(self, member_id: MemberId, why: str) -> None:
-        LOG.warning("group=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
+        LOG.warning("store=%s member=%s the keeper stops the member's actors: %s", self._options.group, member_id, why)
         state, _ = self._states.pop(member_id, (None, 0.0))
         self._answered.discard(member_id)
         node_id = self._tried_nodes.pop(member_id, None)
@@ -478,7 +478,7 @@ class Reconciler:
             return False
         new_path = self._ports.nodes.quarantine(node, found)
         LOG.warning(
-            "group=%s member=%s the member's old data directory is quarantined at %s: delete it if you do not need it",
+            "store=%s member=%s the member's old data directory is quarantined at %s: delete it if you do not need it",
             self._options.group,
             found.member_id,
             new_path,

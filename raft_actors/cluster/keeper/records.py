@@ -57,7 +57,7 @@ def options_after(record: RecoveryRecord, options: GroupOptions) -> GroupOptions
     original start are not repeated: its `restore_point` would undo flushed writes, and its `take_over` would stop a
     cluster that has acquired the archive since.
     """
-    assert options.archive is not None, "a group without an archive is never recovered by its keeper"
+    assert options.archive is not None, "a store without an archive is never recovered by its keeper"
     start_id = blake2b(f"{options.archive.start_id} {record.number}".encode(), digest_size=8).hexdigest()
     archive = replace(options.archive, start_id=start_id, recovers=options.archive.recovers or options.archive.start_id)
     return replace(options.without_requests(), archive=archive)
@@ -129,5 +129,5 @@ class KeeperRecords:
         self._store.put(self._key(name), json.dumps(value))
 
     def _key(self, name: str) -> str:
-        assert self._archive is not None, "only a group with an archive has records"
+        assert self._archive is not None, "only a store with an archive has records"
         return f"{name}:{self._group}:{self._archive.start_id}"

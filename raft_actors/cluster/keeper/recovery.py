@@ -88,7 +88,7 @@ def reason_to_begin(state: KeeperState, lost_for_s: float) -> str | None:
     if after_s is not None and lost_for_s >= after_s:
         return f"{lost}, and recover_after_s={after_s:g}"
     if is_requested(state) and lost_for_s >= NODES_WAIT_S:
-        return f"{lost}, and a start has asked for the group"
+        return f"{lost}, and a start has asked for the store"
     return None
 
 
@@ -129,8 +129,8 @@ def what_happens_next(state: KeeperState) -> str:
     after_s = [state.options.recover_after_s, NODES_WAIT_S if is_requested(state) else None]
     soonest_s = min((each for each in after_s if each is not None and each < math.inf), default=None)
     then = (
-        "bring those nodes back, or start the group again to recover it without its last unflushed writes"
+        "bring those nodes back, or start the store again to recover it without its last unflushed writes"
         if soonest_s is None
-        else f"unless those nodes return within {soonest_s:g} s of their loss, the group is recovered"
+        else f"unless those nodes return within {soonest_s:g} s of their loss, the store is recovered"
     )
-    return f"the group has lost its majority with the nodes of {members_named(state.lost)}: {then}"
+    return f"the store has lost its majority with the nodes of {members_named(state.lost)}: {then}"

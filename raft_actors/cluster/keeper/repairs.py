@@ -64,7 +64,7 @@ LAUNCH_S: Final = 30.0
 pod's whole notice, so a deleted pod ends without delay."""
 FAILURES_MAX: Final = 3
 """The keeper does not spread the members onto a node on which this many new members have failed to start."""
-EPHEMERAL: Final = "its disk is lost with its container, and the group has no archive"
+EPHEMERAL: Final = "its disk is lost with its container, and the store has no archive"
 
 RepairKind: TypeAlias = Literal[
     "move", "finish_move", "cancel_move", "replace", "shrink", "spread", "transfer", "record", "evacuate", "restart"

@@ -54,7 +54,7 @@ class Restorers:
 
     def begin_probe(self, node: RayNode, witness: RayNode, options: GroupOptions) -> Any:
         """Begins to check that `node` sees the same archive as `witness`, the node of a running member."""
-        assert options.archive is not None, "only a group's own archive is probed"
+        assert options.archive is not None, "only a store's own archive is probed"
         return probing.begin_check(node, witness, options.archive, options.group)
 
     def wait_for_probe(self, call: Any, timeout_s: float) -> bool:

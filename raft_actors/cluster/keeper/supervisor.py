@@ -44,7 +44,7 @@ REQUEST_TTL_S: Final = 5.0
 """Seconds after which a start's request for a recovery expires unless it is repeated."""
 STOP_TIMEOUT_S: Final = 15.0
 SHUTTING_DOWN: Final = (
-    "the group is being shut down: wait for the shutdown, or shut it down again if it was interrupted"
+    "the store is being shut down: wait for the shutdown, or shut it down again if it was interrupted"
 )
 CHECKING: Final = "the keeper cannot check the members"
 
@@ -57,7 +57,7 @@ class Supervisor:
         self._actors, self._now_s, self._pace = ports.actors, ports.clock.now_s, ports.pace
         self._state = KeeperState(options=options)
         """Replaced only by the supervision thread. The state is immutable, so other threads read it without a lock."""
-        self._failures = Failures(f"group={options.group}", self._now_s)
+        self._failures = Failures(f"store={options.group}", self._now_s)
         self._stop, self._wakeup = ports.clock.event(), ports.clock.event()
         self._recovery_number = 0
         self.repair_counts = no_repairs()
@@ -175,7 +175,7 @@ class Supervisor:
         nodes, records, group = self._ports.nodes, self._ports.records, self._options.group
         match action:
             case do.CreateMember() if self._stop.is_set():
-                raise plan.Undecided("the group is being shut down")
+                raise plan.Undecided("the store is being shut down")
             case do.Evacuate() | do.RecordRecovery() if self._stop.is_set():
                 pass
             case do.Reconcile() if self._stop.is_set():
@@ -257,7 +257,7 @@ class Supervisor:
             case do.ReportRestart(reason):
                 self._reconciler.report("restart", reason)
             case do.Warn(text, is_routine):
-                LOG.log(logging.INFO if is_routine else logging.WARNING, "group=%s %s", group, text)
+                LOG.log(logging.INFO if is_routine else logging.WARNING, "store=%s %s", group, text)
             case do.FinishCheck(failure):
                 if failure is None:
                     self._failures.clear(CHECKING)
@@ -266,13 +266,13 @@ class Supervisor:
             case do.Stop():
                 self._begin_to_stop()
             case do.Exit():
-                LOG.warning("group=%s the keeper restarts on another node, because Ray is draining its node", group)
+                LOG.warning("store=%s the keeper restarts on another node, because Ray is draining its node", group)
                 end_process()
         return None
 
     @property
     def _archive_start(self) -> keeper.ArchiveStart:
-        assert self._archive is not None, "only the start of a group with an archive has actions on an archive"
+        assert self._archive is not None, "only the start of a store with an archive has actions on an archive"
         return self._archive
 
     def _list_actors(self) -> seen.ActorsListed:

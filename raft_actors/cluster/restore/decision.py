@@ -93,11 +93,11 @@ def _loss(plan: StartPlan) -> str:
     archived = newest and f"log entry {newest.last.index}, uploaded at {format_time(found.written_us(newest))}"
     if survivor is None:
         return (
-            f"the group is recovered from its archive at {found.uri}, which ends at {archived}: all flushed writes are "
+            f"the store is recovered from its archive at {found.uri}, which ends at {archived}: all flushed writes are "
             "kept, and any write that was acknowledged after that entry is lost"
         )
     return (
-        f"the group is recovered from the data of member {survivor.member_id}, which ends at log entry "
+        f"the store is recovered from the data of member {survivor.member_id}, which ends at log entry "
         f"{survivor.last.index}{f' (the archive ends at {archived})' if archived else ''}: all flushed writes are "
         "kept, any write that only the lost members held is lost, and writes with an unknown outcome may take effect"
     )

@@ -52,8 +52,8 @@ class RestoredDirectory:
         target = self.target
         if peek_identity(target.path, group=target.group, member_id=target.member_id) is not None:
             raise AlreadyExists(
-                f"member {target.member_id} of group {target.group!r} already has data in {target.path}: restore under "
-                "another name, or delete that group with its data first",
+                f"member {target.member_id} of store {target.group!r} already has data in {target.path}: restore under "
+                "another name, or delete that store with its data first",
                 path=target.path,
             )
 

@@ -30,7 +30,7 @@ class OtherArchive:
         """The archive to restore from: the one with this group's name under `restore_from`, or `restore_from` itself if
         only that path holds an archive."""
         source = self._options.restore_from
-        assert source is not None, "the group has no restore_from"
+        assert source is not None, "the store has no restore_from"
         below, itself = (
             open_bucket(uri, source.storage_options, is_read_only=True)
             for uri in (source.uri(self._options.group), source.storage_path)

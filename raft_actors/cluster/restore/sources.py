@@ -79,7 +79,7 @@ def open_old_directory(options: GroupOptions, target: RestoreTarget, clock: Bloc
     """
     if peek_identity(target.path, group=target.group, member_id=target.member_id) is None:
         raise RecoveryRejected(
-            f"member {target.member_id} of group {target.group!r} has no data directory at {target.path}: "
+            f"member {target.member_id} of store {target.group!r} has no data directory at {target.path}: "
             "check data_dir, or recover from another member"
         )
     settings = None

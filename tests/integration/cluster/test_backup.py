@@ -138,7 +138,7 @@ class TestSaveAndRestore:
         assert [path.name for path in tmp_path.iterdir()] == [file.name]
         result = run(NAME, "snapshot", "restore", str(file), "--data-dir", str(tmp_path / "data"))
         assert (result.exit_code, result.stdout) == (1, "")
-        assert f"a group '{NAME}' runs on this Ray cluster" in result.stderr
+        assert f"a store '{NAME}' runs on this Ray cluster" in result.stderr
         with pytest.raises(AlreadyExists, match="runs on this Ray cluster"):
             kv.restore_snapshot(str(file), NAME, data_dir=module_data_dir)
         assert not (tmp_path / "data").exists()
@@ -174,7 +174,7 @@ class TestSaveAndRestore:
         assert not actors_of("nothing")
 
     def test_saving_an_unknown_group_fails_and_writes_no_file(self, ray_cluster: None, tmp_path: Path) -> None:
-        with pytest.raises(UnknownGroup, match="no group 'nobody' runs"):
+        with pytest.raises(UnknownGroup, match="no store 'nobody' runs"):
             kv.save_snapshot("nobody", str(tmp_path / "file"))
         assert not list(tmp_path.iterdir())
 

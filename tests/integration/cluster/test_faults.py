@@ -183,9 +183,9 @@ class TestLinks:
             injector.partition([0, 1], [1, 2])
         with pytest.raises(FaultFailed, match="clients, which run in user processes"):
             injector.kill("c1")
-        with pytest.raises(FaultFailed, match="no 7 in group"):
+        with pytest.raises(FaultFailed, match="no 7 in store"):
             injector.isolate(7)
-        with pytest.raises(FaultFailed, match="no 's7' in group"):
+        with pytest.raises(FaultFailed, match="no 's7' in store"):
             injector.cut("c1", "s7")
         with pytest.raises(FaultFailed, match="unknown method 'append'"):
             injector.cut(0, 1, method="append")

@@ -219,7 +219,7 @@ class TestServers:
         (reply,) = answers([actor(server_name).query.remote(bytes(request))])
         answer = QUERY_ANSWER.decode(reply)
         assert isinstance(answer, Unknown)
-        assert "version of raft-actors that the group runs" in answer.why
+        assert "version of raft-actors that the store runs" in answer.why
 
     def test_an_unknown_command_is_committed_and_then_rejected_as_malformed(self, store: kv.Client) -> None:
         attempt = int.from_bytes(os.urandom(7))

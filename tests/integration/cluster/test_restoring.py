@@ -175,7 +175,7 @@ def test_a_repeated_point_keeps_the_writes_and_a_restore_keeps_the_settings(
         point = datetime.now(UTC)
         store.put("k", "accident", timeout_s=PATIENCE_S)
     start(recover_after_s=60, replace_after_s=math.inf).close()
-    with pytest.raises(ConfigError, match="a running group never goes back"):
+    with pytest.raises(ConfigError, match="a running store never goes back"):
         start(restore_point=point)
     kv.shutdown(group_name)
 

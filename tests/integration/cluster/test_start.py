@@ -84,7 +84,7 @@ class TestStartingARunningStore:
     def test_rafts_log_is_in_a_file_that_ray_does_not_show_to_the_driver(self, running: str) -> None:
         for name, line in ((keeper_name(running), "created, with"), (peer_name(running, 0), "role=leader")):
             shown = Path(ray.get(find_actor(name).__ray_call__.remote(lambda _: stderr_path()), timeout=PATIENCE_S))
-            assert f"group={running}" not in shown.read_text()
+            assert f"store={running}" not in shown.read_text()
             assert line in shown.with_suffix(".raft.log").read_text()
 
     def test_each_option_that_differs_is_listed(self, running: str) -> None:
@@ -131,7 +131,7 @@ class TestInvalidArguments:
     @pytest.mark.parametrize("name", ["", ".hidden", "a b", "a/b", "../x", "x" * 65, "grün", "a\n", 3, None])
     def test_an_invalid_name_is_rejected(self, ray_cluster: None, name: object) -> None:
         for call in (kv.start, kv.connect, kv.status, kv.shutdown):
-            with pytest.raises(ConfigError, match="cannot name a group: use 1 to 64 of"):
+            with pytest.raises(ConfigError, match="cannot name a store: use 1 to 64 of"):
                 call(name)
 
     @pytest.mark.parametrize("members", [0, -1, 16, 2.0, "3", True])
@@ -146,12 +146,12 @@ class TestInvalidArguments:
         assert actors_of("odd") == []
 
     def test_a_placement_of_the_wrong_length_is_rejected(self, ray_cluster: None) -> None:
-        with pytest.raises(ConfigError, match="1 label selectors, but the group has 3 members"):
+        with pytest.raises(ConfigError, match="1 label selectors, but the store has 3 members"):
             kv.start("odd", placement=[{"rack": "1"}])
 
     def test_an_unknown_store_raises_unknown_group(self, ray_cluster: None) -> None:
         for call in (kv.connect, kv.status, kv.shutdown):
-            with pytest.raises(UnknownGroup, match="no group 'nobody' runs"):
+            with pytest.raises(UnknownGroup, match="no store 'nobody' runs"):
                 call("nobody")
 
     def test_a_call_before_ray_init_says_to_call_it(self, tmp_path: Path) -> None:
@@ -307,7 +307,7 @@ class TestEndingAndResuming:
             with kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG) as store:
                 assert store.append("k", [expected]) > 0
                 found = store.get("k")
-            assert f"group={group_name} {expected}: 1 members, log at index" in caplog.text
+            assert f"store={group_name} {expected}: 1 members, log at index" in caplog.text
             kv.shutdown(group_name, delete_data=expected == "resumed")
             assert actors_of(group_name) == []
         assert found == ["created", "resumed"]
@@ -333,7 +333,7 @@ class TestEndingAndResuming:
             assert store.put("k", bytes(3 * MIB // 2)) > 0
             assert ray.get(store.servers[0].put.remote("k", bytes(3 * MIB // 2))) > 0
         kv.start(group_name, config=created).close()
-        with pytest.raises(ConfigError, match="which the group was created with"):
+        with pytest.raises(ConfigError, match="which the store was created with"):
             kv.start(group_name, config=kv.Config(raft=FAST, limits=Limits(value_bytes_max=3 * MIB)))
         kv.shutdown(group_name)
 
@@ -388,7 +388,7 @@ class TestDirectoriesThatCannotBeUsed:
             kv.start(group_name, members=5, data_dir=data_dir, config=CONFIG, start_timeout_s=1)
         members = eventually(lambda: all_failed(group_name, 5))
         errors = {member.id: str(member.error) for member in members}
-        assert "belongs to member 0 of group 'another'" in errors[0]
+        assert "belongs to member 0 of store 'another'" in errors[0]
         assert "give each member its own data_dir" in errors[0]
         assert f"has format {records.FORMAT_VERSION + 1}" in errors[1]
         assert "upgrade raft-actors" in errors[1]

@@ -78,7 +78,7 @@ def test_with_an_archive_a_start_is_advised() -> None:
     @Scenario(**WITH_ARCHIVE).play
     def _(world: Scenario) -> None:
         text, commands = lose(world, 2)
-        assert (commands, "start the group again" in text) == ([], True)
+        assert (commands, "start the store again" in text) == ([], True)
         world.is_start_waiting, world.autoscaler.node_type = True, {}
         world.heal()
 

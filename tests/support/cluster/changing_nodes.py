@@ -73,7 +73,7 @@ def change_nodes(nodes: Nodes, saw: dict[str, Any]) -> None:
         MACHINES[row.node or ""] for row in kv.status(NAME).members if row.state == "running"
     )
 
-    with pytest.raises(kv.ConfigError, match="recover_after_s applies only to a group with an archive"):
+    with pytest.raises(kv.ConfigError, match="recover_after_s applies only to a store with an archive"):
         kv.start(NAME, recover_after_s=60)
     kv.start(NAME, replace_after_s=5).close()
     ray.kill(keeper_of(NAME), no_restart=False)

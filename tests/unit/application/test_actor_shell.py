@@ -473,7 +473,7 @@ class TestBadInput:
         async def scenario(pair: Pair) -> None:
             answer = QUERY_ANSWER.decode(await pair.actor.query(data))
             assert isinstance(answer, Unknown)
-            assert "version of raft-actors that the group runs" in answer.why
+            assert "version of raft-actors that the store runs" in answer.why
             assert (await pair.actor.status())["malformed"] == 1
 
         run_with_actor(scenario)

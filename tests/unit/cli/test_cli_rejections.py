@@ -119,7 +119,7 @@ class TestWithoutRay:
     def test_an_invalid_name_is_rejected_before_connecting(self, unused_address: str) -> None:
         result = invoke("--name", "a/b", "status", "--address", unused_address)
         assert result.exit_code == 2
-        assert "cannot name a group" in result.stderr
+        assert "cannot name a store" in result.stderr
 
 
 def commands_of(group: click.Group, *words: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:

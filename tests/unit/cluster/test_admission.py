@@ -47,7 +47,7 @@ class TestStoppedData:
         assert error_cases.OPTIONS_DIFFER.matches(rejection)
         assert rejection.differences[0] == "members: given 1, stored 3"
         assert rejection.differences[1].startswith("settings:")
-        assert str(rejection).startswith("group 'g' was not started")
+        assert str(rejection).startswith("store 'g' was not started")
 
     def test_the_newest_log_decides_the_stored_options(self) -> None:
         """Member 2 was removed, and its directory still counts three."""
@@ -74,5 +74,5 @@ class TestANewGroup:
     def test_the_rejection_names_each_reason_once(self) -> None:
         nodes = admission.first_nodes(options_of(3), [node("a"), node("b"), node("c")])
         rejection = admission.unfit_nodes("g", nodes, {"a": "it is tmpfs", "c": "it is tmpfs"})
-        assert str(rejection) == "group 'g' was not started: on a, c, it is tmpfs"
+        assert str(rejection) == "store 'g' was not started: on a, c, it is tmpfs"
         assert rejection.waiting_for == {0: "it is tmpfs", 2: "it is tmpfs"}

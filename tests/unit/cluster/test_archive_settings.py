@@ -83,7 +83,7 @@ def test_only_the_starts_own_values_need_no_bucket(leader: Leader) -> None:
 
 def test_a_store_without_an_archive_rejects_the_settings() -> None:
     options = store_options("jobs", kv.Config(), members=1, data_dir=None)
-    with pytest.raises(kv.ConfigError, match="retain_s can apply only to an archive, and group 'jobs' runs without"):
+    with pytest.raises(kv.ConfigError, match="retain_s can apply only to an archive, and store 'jobs' runs without"):
         lifecycle._check_options(options, {"retain_s": None}, options.public())
 
 

@@ -68,9 +68,9 @@ class TestFailures:
         assert failures.repeated() is None
 
     def test_the_log_has_it_once_with_its_traceback(self, caplog: pytest.LogCaptureFixture) -> None:
-        fail(Failures("group=g"), 100)
+        fail(Failures("store=g"), 100)
         (record,) = caplog.records
-        assert record.getMessage() == "group=g it cannot read: KeyError: 'x'"
+        assert record.getMessage() == "store=g it cannot read: KeyError: 'x'"
         assert record.exc_info is not None
 
 

@@ -356,7 +356,7 @@ def test_a_slot_of_a_move_cannot_be_removed_or_replaced(call: str, member_id: in
     leader = three()
     for change in (BeginMove(source=MemberId(2), target=MemberId(3)), add(3), promote(3)):
         leader.make(change)
-    with pytest.raises(MembershipError, match="member 2 of group 'g' is moving to another machine as member 3"):
+    with pytest.raises(MembershipError, match="member 2 of store 'g' is moving to another machine as member 3"):
         getattr(leader, call)(member_id)
     assert leader.asked == []
 

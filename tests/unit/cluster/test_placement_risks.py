@@ -30,7 +30,7 @@ def test_a_machine_and_a_volume_for_each_are_fine() -> None:
 
 def test_members_that_share_a_machine() -> None:
     (line,) = told([node("a"), node("b")], "aba")
-    assert line.startswith("members 0 and 2 share the machine address-a: the group does not survive its loss;")
+    assert line.startswith("members 0 and 2 share the machine address-a: the store does not survive its loss;")
     (line,) = told([node("a"), node("b", address="address-a")], "aba")
     assert line.startswith("members 0, 1 and 2 share the machine address-a"), "two nodes of Ray may be one machine"
     assert [line.rpartition(": ")[2] for line in told([node("a"), node("b"), node("c")], "aabbc")] == [
@@ -44,7 +44,7 @@ def test_members_in_a_zone_that_nobody_knows_or_all_in_one() -> None:
     (line,) = told([a, b, c], "abc")
     assert line.startswith(f"the zone of member 1 is not known (no label {ZONE}), and other nodes have one")
     (line,) = told([a, c, d, node("e", zone="1")], "ade")
-    assert line.startswith("members 0, 1 and 2 are in the zone 1, so the group does not survive the loss of that zone")
+    assert line.startswith("members 0, 1 and 2 are in the zone 1, so the store does not survive the loss of that zone")
     assert told([a, d, node("e", zone="1")], "ade") == [], "there is no other zone to go to"
 
 

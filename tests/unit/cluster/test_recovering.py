@@ -103,7 +103,7 @@ class TestTheSource:
     def test_is_never_an_empty_store_if_the_archive_has_vanished(self, old: rig.Leader) -> None:
         old.path.bucket.objects.clear()
         for survivors in ([], [self.survivor(old, 1)]):
-            with pytest.raises(RecoveryRejected, match="holds no state of this group"):
+            with pytest.raises(RecoveryRejected, match="holds no state of this store"):
                 self.plan(old, self.starter(old, *survivors))
 
 

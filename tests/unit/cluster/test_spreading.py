@@ -22,7 +22,7 @@ def cluster(used: str, free: str = "") -> tuple[str, list[MemberStatus], list[Ra
     [
         ("a1 a2 b1", "a3 b2 c1", "zone; run `raft-kv --name g member replace 1 --node c1`"),
         ("a1 a2 b1", "b2", "without a member, and then run `raft-kv --name g member replace 1 --node NODE`"),
-        ("a1 a2", "c1", "members 0 and 1 are in the zone a, so the group does not survive the loss of that zone"),
+        ("a1 a2", "c1", "members 0 and 1 are in the zone a, so the store does not survive the loss of that zone"),
     ],
 )
 def test_a_zone_with_a_majority_is_shown_with_a_command_that_helps(used: str, free: str, end: str) -> None:

@@ -59,7 +59,7 @@ def test_the_injectors_startup_time_does_not_count_against_the_timeout(connect: 
 
 def test_members_that_do_not_subscribe_are_named_at_the_timeout(connect: Any) -> None:
     world = FakeInjector(starts_s=1.0, follows_s=60.0)
-    with pytest.raises(FaultFailed, match=r"\[0, 1, 2\] of group .* did not connect to the fault injector"):
+    with pytest.raises(FaultFailed, match=r"\[0, 1, 2\] of store .* did not connect to the fault injector"):
         connect(world, SimpleNamespace(remote=lambda *_: world))
     assert world.now_s < 12.0
 

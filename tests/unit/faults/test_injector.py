@@ -45,7 +45,7 @@ def test_a_rejected_fault_does_not_disturb_a_fault_added_concurrently(
         await asyncio.to_thread(asked.wait, 20.0)
         fault = await injector.add("isolate", (Isolate(node=0),))
         answer.set()
-        with pytest.raises(FaultFailed, match="no 7 in group"):
+        with pytest.raises(FaultFailed, match="no 7 in store"):
             await rejected
         (row,) = await injector.faults()
         assert (row["fault_id"], row["t_end"]) == (fault, None)

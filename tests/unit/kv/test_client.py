@@ -285,7 +285,7 @@ class TestTheClientItself:
         given = Client("prod", timeout_s=2.5, allow_pickle=False, label="c1")
         data = pickle.dumps(given)
         back = pickle.loads(data)
-        assert repr(back) == repr(given) == "<kv.Client of group 'prod', timeout_s=2.5, label='c1'>"
+        assert repr(back) == repr(given) == "<kv.Client of store 'prod', timeout_s=2.5, label='c1'>"
         assert back.__reduce__() == given.__reduce__()
         assert len(pickle.dumps(store)) < 500
 

@@ -155,7 +155,7 @@ class TestAwaitingTheFirstSnapshot:
         bench = Bench(is_pending=True)
         bench.archive.role_changed(Role.LEADER, Term(9), 0)
         bench.upload(flushed_index=0, error="403", due_ms=0)
-        why = "the group serves no caller until its first snapshot is uploaded to s3://b/g: wait and retry (403)"
+        why = "the store serves no caller until its first snapshot is uploaded to s3://b/g: wait and retry (403)"
         assert bench.archive.rejection(0) == bench.reports[-1].rejection == AwaitingFirstSnapshot(why=why)
         bench.upload()
         assert bench.archive.rejection(0) is bench.reports[-1].rejection is None

@@ -22,8 +22,8 @@ def test_an_event_is_one_line_with_group_member_and_term(
         journal.note("role", {"role": "leader", "term": 7})
         journal.note("config", {"index": 3})
     assert caplog.messages == [
-        "group=prod member=2 term=7 role role=leader",
-        "group=prod member=2 term=7 config index=3",
+        "store=prod member=2 term=7 role role=leader",
+        "store=prod member=2 term=7 config index=3",
     ]
 
 
@@ -34,7 +34,7 @@ def test_traces_are_logged_at_debug_level_only(journal: EventJournal, caplog: py
     with caplog.at_level(logging.DEBUG, "raft_actors.peer"):
         assert journal.is_tracing
         journal.trace("write 2: Append")
-    assert caplog.messages == ["group=prod member=2 term=0 write 2: Append"]
+    assert caplog.messages == ["store=prod member=2 term=0 write 2: Append"]
 
 
 def test_events_are_kept_by_number_and_bounded(journal: EventJournal) -> None:

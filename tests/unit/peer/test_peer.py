@@ -190,10 +190,10 @@ class TestBringUp:
     def test_a_foreign_directory_fails_and_may_be_tried_by_the_next_process(self, begin: Begin) -> None:
         """No STOPPED file is written, so putting the right directory there is enough."""
         node = Node()
-        node.rejecting = StorageError("belongs to group 'other'; give each member its own")
+        node.rejecting = StorageError("belongs to store 'other'; give each member its own")
         peer = begin(node)
         wait_for_state(peer, "failed")
-        assert error_of(peer) == "belongs to group 'other'; give each member its own"
+        assert error_of(peer) == "belongs to store 'other'; give each member its own"
         assert failures_of(peer) == [error_of(peer)]
         assert node.stopped is None
         node.rejecting = None
@@ -276,7 +276,7 @@ class TestBootstrap:
         ("record", "why"),
         [
             (encode_genesis(genesis(2, 3)), "does not name member 1"),
-            (encode_genesis(genesis(1, group="other")), "the record is of group 'other'"),
+            (encode_genesis(genesis(1, group="other")), "the record is of store 'other'"),
             (
                 encode_genesis(genesis(1, 2, directory_ids=other_directory_id)),
                 "names another data directory for member 1",

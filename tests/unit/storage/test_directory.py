@@ -297,8 +297,8 @@ class TestLock:
         storage = open_at(tmp_path / "0")
         with pytest.raises(DirectoryLocked) as caught:
             open_at(tmp_path / "0")
-        assert f"process {os.getpid()}, member 0 of group test" in str(caught.value)
-        assert caught.value.holder == f"process {os.getpid()}, member 0 of group test"
+        assert f"process {os.getpid()}, member 0 of store test" in str(caught.value)
+        assert caught.value.holder == f"process {os.getpid()}, member 0 of store test"
         storage.close()
         open_at(tmp_path / "0").close()
 
@@ -331,7 +331,7 @@ class TestIdentity:
     def test_the_directory_of_another_group_or_member_is_rejected(self, tmp_path):
         open_at(tmp_path / "0").close()
         text = str(rejected(tmp_path / "0", error_cases.FOREIGN_DIRECTORY, root=tmp_path, group="other"))
-        assert "member 0 of group 'test'" in text
+        assert "member 0 of store 'test'" in text
         rejected(tmp_path / "0", error_cases.FOREIGN_DIRECTORY, root=tmp_path, member_id=1)
 
     def test_a_newer_format_is_rejected(self, tmp_path, monkeypatch):

@@ -353,7 +353,7 @@ class TestRecoveryInPlace:
         without = Configuration(members=CONFIGURATION.members[1:])
         storage.write([vote(1), append(entry(1, 1, without))])
         storage.close()
-        with pytest.raises(RecoveryRejected, match="was removed from the group"):
+        with pytest.raises(RecoveryRejected, match="was removed from the store"):
             recover(target)
         assert os.listdir(tmp_path / GROUP) == ["0"]
 

@@ -58,9 +58,9 @@ def _awaits_successor(step: Step, member_id: MemberId) -> bool:
 def _find_missing_members(step: Step) -> None:
     outdated = [member_id for member_id, each in step.check.descriptions.items() if plan.is_superseded(each)]
     if queries.has_lost_restored_member(step.state) and step.state.recovery is not None:
-        recovering.begin(step, "the recovered group has lost its majority before all members had joined")
+        recovering.begin(step, "the recovered store has lost its majority before all members had joined")
     elif queries.has_lost_restored_member(step.state):
-        step.actions.append(do.ReportRestart("the group is restored again, because it has lost its majority"))
+        step.actions.append(do.ReportRestart("the store is restored again, because it has lost its majority"))
         step.begin_again(sorted(step.state.actors.members))
     elif step.state.configuration is None and step.state.actors.cluster is not None and outdated:
         step.end(outdated)  # Ray has restarted them on old directories, and no reconciler runs yet to end them
