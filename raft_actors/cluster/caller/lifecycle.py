@@ -376,7 +376,7 @@ def _why_blocked(group: str, progress: StartProgress) -> StartFailed | None:
 def members_failed(group: str, reasons: Mapping[int, str], stopped: Collection[int], advice: str | None) -> StartFailed:
     """Returns the error for a start that these failed members block. Members in `stopped` need a manual restart."""
     by_hand = " ".join(str(member_id) for member_id in sorted(reasons) if member_id in stopped)
-    then = f"run {shell_command(store, f'restart-member {by_hand}')}" if by_hand else "start it again"
+    then = f"run {shell_command(group, f'restart-member {by_hand}')}" if by_hand else "start it again"
     return StartFailed(
         f"store {group!r} cannot start without members that fail ({each_reason_once(reasons)}): fix the cause, then "
         f"{then}; to start it with other options or code, run {shell_command(group, 'shutdown')} first"
