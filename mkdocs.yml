@@ -121,6 +121,8 @@ nav:
           - reference/api/store.md
           - reference/api/client.md
           - reference/api/recipes.md
+          - reference/api/types.md
+          - reference/api/admin.md
           - reference/api/durable-actors.md
           - reference/api/serve.md
           - reference/api/optuna.md

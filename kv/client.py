@@ -368,7 +368,7 @@ class Client:
     ) -> Asked[dict[str, Any]]:
         """Returns the values of these keys, all read at one point in time. Keys that do not exist are left out.
 
-        A value that this client cannot decode, or is not allowed to unpickle, is returned as a `kv.Encoded`.
+        A value that this client cannot decode, or is not allowed to unpickle, is returned as a `kv.types.Encoded`.
 
         Args:
             keys: The keys to read.
@@ -392,7 +392,7 @@ class Client:
     ) -> Asked[dict[str, Any]]:
         """Returns keys and their values in ascending key order, all read at one point in time.
 
-        A value that this client cannot decode, or is not allowed to unpickle, is returned as a `kv.Encoded`.
+        A value that this client cannot decode, or is not allowed to unpickle, is returned as a `kv.types.Encoded`.
 
         Args:
             prefix: Include only keys that start with this prefix.
@@ -527,7 +527,7 @@ class Client:
         Use it as `for change in store.watch("engines/")`. When this call returns, the watch has read the current keys,
         and it reports every later write as a change. The watch's `synced` becomes true once the iteration has yielded
         all of the initial keys. A value that this client cannot decode, or is not allowed to unpickle, is yielded as a
-        `kv.Encoded`.
+        `kv.types.Encoded`.
 
         Args:
             prefix: Include only keys that start with this prefix.

@@ -1,10 +1,15 @@
-"""The errors of the key-value store, and the rejections that its state machine can return.
+"""Every error that a call of `kv` can raise. Those that callers usually catch are also in `kv` itself.
 
-The classes are what users catch; their bases are in raft_actors/errors.py. A `Rejection` is one specific reason, with
-its error class and message template.
-
-Messages contain sizes, versions and types, but never keys or values, because errors end up in logs.
+Example:
+    try:
+        store.flush()
+    except kv.errors.FlushFailed as error:
+        print(error.outcome, error.retryable)
 """
+
+# This file defines the store's own errors, and the rejections that its state machine can return. A `Rejection` is one
+# specific reason, with its error class and message template. Messages contain sizes, versions and types, but never keys
+# or values, because errors end up in logs.
 
 from __future__ import annotations
 
@@ -12,7 +17,103 @@ import queue
 from dataclasses import dataclass
 from typing import Any, ClassVar, Final, Generic, TypeVar
 
-from raft_actors.errors import OperationError, Outcome, Timeout
+from raft_actors.errors import (
+    AlreadyExists,
+    ArchiveDamaged,
+    ArchiveInUse,
+    ArchiveRejected,
+    BackupError,
+    BucketError,
+    ClientClosed,
+    ConfigError,
+    DiskFull,
+    FlushFailed,
+    GenerationChanged,
+    HeadUnreachable,
+    IncompatibleVersion,
+    LogFull,
+    MembershipError,
+    NoQuorum,
+    NotFound,
+    OperationError,
+    Outcome,
+    Overloaded,
+    PeerFailed,
+    RaftActorsError,
+    RecoveryRejected,
+    RequestRejected,
+    RunError,
+    ServiceUnavailable,
+    StartFailed,
+    StartTimeout,
+    StorageError,
+    Superseded,
+    Timeout,
+    UnknownGroup,
+    UnsupportedEnvironment,
+)
+from raft_actors.kv.durable_actors.errors import ActorReplaced, ChangesLost, DurableActorError, Interrupted
+
+__all__ = [
+    "ActorReplaced",
+    "AlreadyExists",
+    "ArchiveDamaged",
+    "ArchiveInUse",
+    "ArchiveRejected",
+    "BackupError",
+    "BucketError",
+    "Cancelled",
+    "ChangesLost",
+    "ClaimLost",
+    "ClientClosed",
+    "ConfigError",
+    "Conflict",
+    "DiskFull",
+    "DurableActorError",
+    "Empty",
+    "FlushFailed",
+    "Full",
+    "GenerationChanged",
+    "HeadUnreachable",
+    "HistoryGone",
+    "IncompatibleVersion",
+    "Interrupted",
+    "InvalidArgument",
+    "LeaseEnded",
+    "LogFull",
+    "MembershipError",
+    "NoQuorum",
+    "NotFound",
+    "NotHeld",
+    "OperationError",
+    "OperationRejected",
+    "Overloaded",
+    "PeerFailed",
+    "RaftActorsError",
+    "RateExceeded",
+    "RecoveryRejected",
+    "RequestRejected",
+    "RunError",
+    "ServiceUnavailable",
+    "SizeLimitExceeded",
+    "StartFailed",
+    "StartTimeout",
+    "StorageError",
+    "StoreFull",
+    "Superseded",
+    "Timeout",
+    "TypeMismatch",
+    "UnknownGroup",
+    "UnsupportedEnvironment",
+    "UseAio",
+    "ValueUnreadable",
+    "VersionMismatch",
+]
+
+
+def __dir__() -> list[str]:
+    return __all__
+
 
 HALF_CHARACTER: Final = (
     "half a character (a lone surrogate), which UTF-8 cannot encode: remove the surrogate, or use the text's bytes"

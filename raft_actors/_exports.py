@@ -11,15 +11,21 @@ from __future__ import annotations
 
 import ast
 import importlib
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Mapping
 from typing import Any
 
 
-def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
+def lazy_exports(
+    namespace: dict[str, Any], *, moved: Mapping[str, str] | None = None
+) -> tuple[Callable[[str], object], Callable[[], list[str]], list[str]]:
     """Returns `__getattr__`, `__dir__` and `__all__` for the package whose `globals()` are `namespace`.
 
     Call it in the `else:` branch of `if TYPE_CHECKING:`. A type checker that saw `__getattr__` would accept any
     misspelled name, and one that saw a computed `__all__` would find no public names.
+
+    `moved` maps a submodule to the names, separated by spaces, that have moved there from the package. The package
+    still serves such a name, with a `DeprecationWarning`, but does not list it.
     """
     package = namespace["__name__"]
     source = ast.parse(namespace["__loader__"].get_data(namespace["__file__"]))
@@ -31,8 +37,14 @@ def lazy_exports(namespace: dict[str, Any]) -> tuple[Callable[[str], object], Ca
         for alias in statement.names
         if alias.asname == alias.name
     }
+    new_homes = {name: submodule for submodule, names in (moved or {}).items() for name in names.split()}
 
     def find(name: str) -> object:
+        if name in new_homes:
+            short = package.rpartition(".")[2]
+            advice = f"{short}.{name} is deprecated, and will be removed in 3.0: use {short}.{new_homes[name]}.{name}"
+            warnings.warn(advice, DeprecationWarning, stacklevel=2)
+            return getattr(find(new_homes[name]), name)
         if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
         if modules[name] == package:  # a subpackage

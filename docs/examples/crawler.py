@@ -28,7 +28,7 @@ def discover(store: kv.Client, urls: list[str], t: kv.Transaction) -> None:
             t.enqueue(store.queue("frontier"), url)
 
 
-def finish(store: kv.Client, job: kv.Claim, links: list[str], t: kv.Transaction) -> None:
+def finish(store: kv.Client, job: kv.types.Claim, links: list[str], t: kv.Transaction) -> None:
     """All of this happens or none of it. If none, another worker gets the page."""
     discover(store, links, t)
     t.put(f"links{job.value}", links)

@@ -18,7 +18,7 @@ class Candidate:
     def run(self, name: str) -> None:
         """Wait until this one leads, and do the work of the leader as long as it does."""
 
-        def schedule(term: kv.Permit) -> None:
+        def schedule(term: kv.types.Permit) -> None:
             while term.alive:
                 self.store.put("scheduled by", name, fence=term)  # rejected if another one leads by now
                 time.sleep(0.1)

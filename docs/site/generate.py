@@ -24,6 +24,9 @@ from raft_actors.kv.cli.main import cli as raft_kv
 
 PAGE_OF_PACKAGE = {
     kv: "store",
+    kv.admin: "admin",
+    kv.errors: "exceptions",
+    kv.types: "types",
     raft_actors: "groups",
     faults: "faults",
     analysis: "analysis",
@@ -35,7 +38,13 @@ WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
 
 def public_names() -> dict[str, object]:
-    return {f"{each.__name__}.{name}": getattr(each, name) for each in PAGE_OF_PACKAGE for name in each.__all__}
+    """A name that `kv` shares with `kv.errors` or `kv.types` has its entry under the shorter path."""
+    return {
+        f"{package.__name__}.{name}": getattr(package, name)
+        for package in PAGE_OF_PACKAGE
+        for name in package.__all__
+        if not (package in (kv.errors, kv.types) and name in kv.__all__)
+    }
 
 
 def is_error(value: object) -> bool:

@@ -38,7 +38,7 @@ def actors(common: Common, prefix: str) -> None:
     common.show([_row(state, common.format) for state in states], COLUMNS)
 
 
-def _row(state: kv.DurableState, output: str) -> dict[str, Any]:
+def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
     when = state.last_commit
     if output != "table":
         return asdict(state) | {"last_commit": when and when.isoformat()}
@@ -82,7 +82,7 @@ def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pic
                 if shows_values
                 else _description(store, key, common.format)
             )
-        except kv.NotFound:
+        except kv.errors.NotFound:
             raise missing from None
     click.echo(text)
 
@@ -90,7 +90,7 @@ def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pic
 def _description(store: kv.Client, key: str, output: str) -> str:
     """Raises `NotFound`."""
     if (listed := next(listed_actors(store, key), None)) is None or listed.key != key:
-        raise kv.NotFound(key)
+        raise kv.errors.NotFound(key)
     values, sizes = read_with_sizes(store, key)
     sizes = {name: sizes.get(name, 0) for name in sorted(values, key=lambda name: -sizes.get(name, 0))}
     unsaved = {name: reason for name, reason in listed.notes.unsaved.items() if name not in values}
@@ -116,7 +116,7 @@ class _Preview(reprlib.Repr):
     """Shows the beginning of a value of any size."""
 
     def repr1(self, x: Any, level: int) -> str:
-        if isinstance(x, kv.Encoded):
+        if isinstance(x, kv.types.Encoded):
             return "<pickle>"
         if type(x) is int and x.bit_length() > PREVIEW_BITS_MAX:
             return f"<int of {x.bit_length():,} bits>"

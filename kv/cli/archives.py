@@ -1,6 +1,6 @@
 """`raft-kv archive list`, `owners`, `verify` and `delete`. They access the archive directly, without a Ray cluster.
 
-The *archive* is the data that a store uploads to its --storage-path. The commands wrap kv/archives.py.
+The *archive* is the data that a store uploads to its --storage-path. The commands wrap kv/admin/archives.py.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def list_points(common: Common, **where: Any) -> None:
     prints the time ranges that can be restored. Pass a restore point's name, or a time, to `raft-kv start
     --restore-point`. If the bucket does not respond, the command fails after about a minute.
     """
-    report = kv.inspect_archive(common.name, **where)
+    report = kv.admin.inspect_archive(common.name, **where)
     _show_points(common, report)
     for span in report.spans:
         say(_describe(span))
@@ -66,7 +66,7 @@ def owners(common: Common, **where: Any) -> None:
     number. The command shows the last 20 owners, newest first, with their clusters and last heartbeats. STORAGE_PATH is
     the --storage-path that the store was started with, and --name selects the store.
     """
-    common.show([_row(owner) for owner in kv.inspect_archive(common.name, **where).owners], OWNER_COLUMNS)
+    common.show([_row(owner) for owner in kv.admin.inspect_archive(common.name, **where).owners], OWNER_COLUMNS)
 
 
 @archive.command()
@@ -87,7 +87,7 @@ def verify(common: Common, **where: Any) -> None:
                 bar = stack.enter_context(click.progressbar(length=total_bytes, label="verifying", file=sys.stderr))
             bar.update(read_bytes - bar.pos)
 
-        report = kv.verify_archive(common.name, **where, progress=advance)
+        report = kv.admin.verify_archive(common.name, **where, progress=advance)
     _show_points(common, report)
     if report.flaws:
         raise click.ClickException(f"The archive at {report.uri} is damaged. {_outlook(report)}")
@@ -105,11 +105,11 @@ def delete(common: Common, yes: bool, **where: Any) -> None:
     that path are kept.
     """
     if not yes:
-        report = kv.inspect_archive(common.name, **where)
+        report = kv.admin.inspect_archive(common.name, **where)
         click.confirm(
             f"Permanently delete the archive at {report.uri}, with all its restore points?", abort=True, err=True
         )
-    count = kv.delete_archive(common.name, **where, on_progress=say)
+    count = kv.admin.delete_archive(common.name, **where, on_progress=say)
     say(
         f"Deleted the archive ({count:,} objects)."
         if count
@@ -117,7 +117,7 @@ def delete(common: Common, yes: bool, **where: Any) -> None:
     )
 
 
-def describe_settings(of: kv.ArchiveReport | MemberStatus) -> str:
+def describe_settings(of: kv.admin.ArchiveReport | MemberStatus) -> str:
     """Returns the archive's settings in force, as the options of `raft-kv start`."""
     return (
         f"Archive settings: --retain {of.retain_s:.10g} --retain-bytes-max {of.retain_bytes_max} "
@@ -125,29 +125,29 @@ def describe_settings(of: kv.ArchiveReport | MemberStatus) -> str:
     )
 
 
-def _show_points(common: Common, report: kv.ArchiveReport) -> None:
+def _show_points(common: Common, report: kv.admin.ArchiveReport) -> None:
     common.show([_row(point) | _span_around(point, report) for point in report.points], POINT_COLUMNS)
     for flaw in report.flaws:
         say(flaw)
 
 
-def _span_around(point: kv.ArchivePoint, report: kv.ArchiveReport) -> dict[str, Any]:
+def _span_around(point: kv.admin.ArchivePoint, report: kv.admin.ArchiveReport) -> dict[str, Any]:
     """Returns the restorable time range around a point, for JSON and YAML. Both ends are None if its log was pruned."""
     spans = (span for span in report.spans if span.start <= point.written <= (span.end or point.written))
     row = next(map(_row, spans), {})
     return {"span_start": row.get("start"), "span_end": row.get("end")}
 
 
-def _row(item: kv.ArchivePoint | kv.ArchiveOwner | kv.ArchiveSpan) -> dict[str, Any]:
+def _row(item: kv.admin.ArchivePoint | kv.admin.ArchiveOwner | kv.admin.ArchiveSpan) -> dict[str, Any]:
     return {name: field.isoformat() if isinstance(field, datetime) else field for name, field in asdict(item).items()}
 
 
-def _describe(span: kv.ArchiveSpan) -> str:
+def _describe(span: kv.admin.ArchiveSpan) -> str:
     end = "now" if span.end is None else span.end.isoformat()
     return f"Restorable: any time from {span.start.isoformat()} to {end} (owner {span.owner})."
 
 
-def _outlook(report: kv.ArchiveReport) -> str:
+def _outlook(report: kv.admin.ArchiveReport) -> str:
     if report.newest is not None:
         return f"A restore would use the restore point {report.newest}."
     if report.latest_intact is not None:

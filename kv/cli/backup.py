@@ -1,6 +1,6 @@
 """The commands for backup and disaster recovery: `raft-kv snapshot save`, `snapshot restore`, `dump` and `recover`.
 
-The commands wrap kv/backup.py. A backup is a binary snapshot; a *dump* is JSON lines (input_files.py).
+The commands wrap kv/admin/backup.py. A backup is a binary snapshot; a *dump* is JSON lines (input_files.py).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raft_actors.cluster.caller.backup import Backup
 from raft_actors.cluster.deadline import START_TIMEOUT_S
 from raft_actors.config import MIB
 from raft_actors.errors import MembershipError
-from raft_actors.kv.backup import SAVE_TIMEOUT_S, SavedStore, open_backup
+from raft_actors.kv.admin.backup import SAVE_TIMEOUT_S, SavedStore, open_backup
 from raft_actors.kv.cli.input_files import dump_lines
 from raft_actors.kv.cli.options import (
     Commands,
@@ -90,7 +90,7 @@ def save(common: Common, file: str, force: bool, storage_options: dict[str, str]
 def _save(common: Common, file: str, **options: Any) -> Backup:
     with common.connected(), showing_progress() as on_progress:
         transfer = _Transfer(on_progress)
-        return kv.save_snapshot(
+        return kv.admin.save_snapshot(
             common.name,
             file,
             **options,
@@ -268,13 +268,13 @@ def _recover_from_archive(common: Common, yes: bool) -> None:
         )
         click.confirm(question, abort=True, err=True)
     with showing_progress() as on_progress:
-        kv.recover_from_archive(
+        kv.admin.recover_from_archive(
             common.name, start_timeout_s=common.timeout or USE_DEFAULT, on_progress=on_progress
         ).close()
 
 
 def _recover_from_member(common: Common, member: int, yes: bool, options: Mapping[str, Any]) -> None:
-    plan = kv.plan_recovery(common.name, member, data_dir=options["data_dir"])
+    plan = kv.admin.plan_recovery(common.name, member, data_dir=options["data_dir"])
     rows = [
         {column: getattr(each, column) for column in HOLDING_COLUMNS} | {"error": each.problem}
         for each in plan.holdings
@@ -290,7 +290,7 @@ def _recover_from_member(common: Common, member: int, yes: bool, options: Mappin
             err=True,
         )
     with showing_progress() as on_progress:
-        kv.recover(
+        kv.admin.recover(
             plan,
             force_new_cluster=True,
             data_dir=options["data_dir"],
@@ -323,7 +323,7 @@ def _restore(common: Common, path: str, arguments: dict[str, Any]) -> int:
     with showing_progress() as on_progress:
         transfer = _Transfer(on_progress)
         on_progress("verifying the backup")
-        kv.restore_snapshot(
+        kv.admin.restore_snapshot(
             path,
             common.name,
             **arguments,

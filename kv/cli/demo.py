@@ -71,7 +71,7 @@ class LiveView:
         self._began_s = self._shown_s - run_s
         self.live = live_screen(sys.stderr)
 
-    def show(self, status: kv.Status) -> None:
+    def show(self, status: kv.types.Status) -> None:
         """Shows the status and the operations, unless the last update was only a moment ago."""
         now_s, before_s = time.monotonic(), self._shown_s
         if now_s - before_s < (LINE_INTERVAL_S if self.live is None else TABLE_INTERVAL_S):
@@ -92,7 +92,7 @@ class LiveView:
             self.live.console.print(text, highlight=False, markup=False)
 
 
-def in_words(status: kv.Status) -> str:
+def in_words(status: kv.types.Status) -> str:
     """Describes the leader, the term and the number of running members."""
     running = sum(1 for member in status.members if member.state == "running")
     leader = "no leader" if status.leader is None else f"leader: member {status.leader}"
@@ -227,7 +227,7 @@ def _work_through_a_kill(name: str, clients: Sequence[DemoClient], seconds: floa
     ):
         at_work = [threads.submit(client.run) for client in clients]
 
-        def run_until(until_s: float, done: Callable[[kv.Status], bool] = lambda _: False) -> None:
+        def run_until(until_s: float, done: Callable[[kv.types.Status], bool] = lambda _: False) -> None:
             while time.monotonic() < until_s and not done(watch.latest):
                 view.show(watch.latest)
                 _raise_failure(at_work, POLL_S)

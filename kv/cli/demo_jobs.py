@@ -41,7 +41,7 @@ class JobWorker:
     def __init__(self, store: kv.Client, number: int) -> None:
         self._store, self._number = store, number
         self._jobs = store.queue(QUEUE)
-        self._held: kv.Claim | None = None
+        self._held: kv.types.Claim | None = None
         """Kept, because a claim that is garbage collected is released."""
 
     def hold_one(self) -> tuple[int, int, str]:
@@ -105,7 +105,7 @@ def run_jobs(store: kv.Client) -> JobsOutcome:
     )
 
 
-def _wait_until_drained(jobs: kv.Queue, at_work: list[Any]) -> None:
+def _wait_until_drained(jobs: kv.types.Queue, at_work: list[Any]) -> None:
     """Waits until no job is unfinished, for `TIMEOUT_S` at most. Raises the exception of a worker."""
     deadline_s = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline_s:

@@ -152,13 +152,13 @@ class StatusPoller:
         self._thread.join()
 
     @property
-    def latest(self) -> kv.Status:
+    def latest(self) -> kv.types.Status:
         """The newest status. Raises the polling thread's exception, if it failed."""
         if self._failure is not None:
             raise self._failure
         return self._latest
 
-    def wait_for(self, is_so: Callable[[kv.Status], bool], what: str, timeout_s: float) -> kv.Status:
+    def wait_for(self, is_so: Callable[[kv.types.Status], bool], what: str, timeout_s: float) -> kv.types.Status:
         """Returns the latest status once it satisfies `is_so`. Raises `NotInTime`, naming `what`, on timeout."""
         deadline_s = time.monotonic() + timeout_s
         with self._changed:
@@ -199,18 +199,18 @@ class Killed:
     at_ns: int
     """Time of the kill, by this process's `time.monotonic_ns`."""
 
-    def is_back(self, status: kv.Status) -> bool:
+    def is_back(self, status: kv.types.Status) -> bool:
         """Whether the killed member runs again, in a new process."""
         return any(
             each.id == self.member and each.state == "running" and each.pid != self.pid for each in status.members
         )
 
-    def is_replaced(self, status: kv.Status) -> bool:
+    def is_replaced(self, status: kv.types.Status) -> bool:
         """Whether a later term has a leader."""
         return status.leader is not None and max(member.term for member in status.members) > self.term
 
 
-def kill_leader(status: kv.Status) -> Killed:
+def kill_leader(status: kv.types.Status) -> Killed:
     """Sends SIGKILL to the leader's peer process.
 
     Raises `NotInTime` when there is no leader, ProcessLookupError when its process has just ended by itself.
@@ -308,7 +308,7 @@ class DemoClient:
             self.stop.wait(REJECTED_PAUSE_S)
 
 
-def seen(found: kv.Versioned[Any] | None) -> Found:
+def seen(found: kv.types.Versioned[Any] | None) -> Found:
     """Converts the result of a get for the linearizability checker."""
     if found is None:
         return Found(value=UNSEEN, version=0)

@@ -25,7 +25,7 @@ from typing import BinaryIO, Final, NamedTuple, TypeAlias
 
 from raft_actors._version import __version__
 from raft_actors.errors import RaftActorsError
-from raft_actors.kv.backup import ExpiringKey, QueueName, SavedStore, SettingsName
+from raft_actors.kv.admin.backup import ExpiringKey, QueueName, SavedStore, SettingsName
 from raft_actors.kv.cli.render import json_text, noted, read_json
 from raft_actors.kv.config import BATCH_BYTES_LARGEST
 from raft_actors.kv.errors import ValueUnreadable

@@ -23,7 +23,7 @@ import click
 from raft_actors.archive.transfers import downloaded
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault
 from raft_actors.errors import OperationError, RaftActorsError
-from raft_actors.kv.backup import QueueName, SettingsName
+from raft_actors.kv.admin.backup import QueueName, SettingsName
 from raft_actors.kv.cli.input_files import (
     BLANKS,
     INPUT_FORMATS,

@@ -298,7 +298,7 @@ def status(common: Common) -> None:
         )
 
 
-def _recovery_hint(found: kv.Status, *, has_archive: bool) -> str:
+def _recovery_hint(found: kv.types.Status, *, has_archive: bool) -> str:
     """Returns a sentence on how to restore a store without a quorum from its archive, unless the keeper has advice."""
     if found.keeper_phase == RECOVERING:
         return " The keeper is recovering the store."

@@ -309,12 +309,12 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def archive_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the archive's arguments for `kv.recover`."""
+    """Returns the archive's arguments for `kv.admin.recover`."""
     return {name: given[name] for name in ("storage_path", "storage_options", "upload_every_s", "take_over")}
 
 
 def start_arguments(common: Common, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments for `kv.start` and `kv.restore_snapshot`. An option is passed on under its own name."""
+    """Returns the arguments for `kv.start` and `kv.admin.restore_snapshot`. An option keeps its name."""
     record_dir = given["record_dir"]
     return {
         **{name: value for name, value in given.items() if name != "allow_unsafe_data_dir"},

@@ -22,7 +22,7 @@ def read_durable(store: Client, key: str) -> dict[str, Any]:
 
     An attribute that holds a `Table` is returned as a dict. Attributes of built-in data are readable without the
     actor's classes, and with `allow_pickle=False`. Any other attribute or entry that this process cannot unpickle, or
-    may not, is returned as a `kv.Encoded`.
+    may not, is returned as a `kv.types.Encoded`.
 
     Args:
         store: A client of the store.

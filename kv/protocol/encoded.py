@@ -94,7 +94,7 @@ class Encoded:
     def __init__(self, data: bytes) -> None:
         if type(data) is not bytes or not data or data[0] not in KIND_BYTES:
             raise ValueError(
-                "an encoded value is bytes that start with a known kind, and this data is not: get a kv.Encoded "
+                "an encoded value is bytes that start with a known kind, and this data is not: get a kv.types.Encoded "
                 "from store.encode(value)"
             )
         _set_data(self, data)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+_KV: Final = "raft_actors.kv."
 _DURABLE: Final = "raft_actors.kv.durable_actors."
 _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_the_actor"): "load_actor",
@@ -19,9 +20,12 @@ _STORED_NAMES: Final = {
 _MOVED: Final = {
     (_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods",
     ("raft_actors.cluster.caller.group", "MemberStatus"): "raft_actors.cluster.caller.status",
+    **{(_KV + "admin", name): _KV + "lifecycle" for name in ("Status", "membership", "shutdown", "start", "status")},
 }
 """The names that are no longer in the same module as the rest of their old one."""
 _MODULES: Final = {
+    _KV + "archives": _KV + "admin.archives",
+    _KV + "backup": _KV + "admin.backup",
     # `kv.durable` wraps a class's methods with code from these modules, so a pickle of the class itself names them.
     _DURABLE + "instance": _DURABLE + "calls.instance",
     _DURABLE + "nested": _DURABLE + "calls.nested",

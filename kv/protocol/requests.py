@@ -142,7 +142,7 @@ class LeaseToken:
         """The store has rejected a write that names this lease. A mere token has no use for that."""
 
     def __repr__(self) -> str:
-        return f"<kv.{type(self).__name__} {self.id} of store {self.group!r}>"
+        return f"<kv.types.{type(self).__name__} {self.id} of store {self.group!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return LeaseToken, (self.group, self.id)

@@ -131,7 +131,7 @@ def decode_listed(value: Encoded, allow_pickle: bool) -> Any:
 
 @lru_cache(LOGGED_MAX)
 def _log_unreadable(reason: str) -> None:
-    LOG.warning("a listing returns a kv.Encoded instead of a value, because %s", reason)
+    LOG.warning("a listing returns a kv.types.Encoded instead of a value, because %s", reason)
 
 
 def _summary(failure: Exception) -> str:

@@ -101,7 +101,7 @@ class NamedHandle(Handle):
 
     def __repr__(self) -> str:
         settings = "".join(f", {setting}={value!r}" for setting, value in self._settings.items())
-        return f"<kv.{type(self).__name__} {self._name!r} of store {self._leases.group!r}{settings}>"
+        return f"<kv.types.{type(self).__name__} {self._name!r} of store {self._leases.group!r}{settings}>"
 
     def _pickled_state(self) -> dict[str, Any]:
         """The state for `__reduce__`. If this handle already follows the stored settings, so does its copy."""

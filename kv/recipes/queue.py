@@ -53,7 +53,7 @@ class DeadLetter:
         return self._requests.decode(self.encoded)
 
     def __repr__(self) -> str:
-        return f"<kv.DeadLetter {self.number} after {self.tries} tries: {self.error!r:.200}>"
+        return f"<kv.types.DeadLetter {self.number} after {self.tries} tries: {self.error!r:.200}>"
 
 
 class Queue(QueueCalls):
@@ -282,7 +282,7 @@ class Queue(QueueCalls):
 
         The dict is in order of item numbers, which increase in the order in which items were put. If it has fewer than
         `limit` items, no more were waiting. A value that this client cannot decode, or is not allowed to unpickle, is
-        returned as a `kv.Encoded`.
+        returned as a `kv.types.Encoded`.
 
         Args:
             start_after: Include only items with a higher number than this.

@@ -60,7 +60,7 @@ TIMEOUT_MS: Final = 2000
 
 
 class KVServer(ApplicationActor):
-    """One member of a store. Pickled values are not opened here: they come back as `kv.Encoded`."""
+    """One member of a store. Pickled values are not opened here: they come back as `kv.types.Encoded`."""
 
     def __init__(
         self,

@@ -14,10 +14,10 @@ import ray
 from raft_actors.client.discovery import group_options
 from raft_actors.errors import ConfigError, RaftActorsError, UnknownGroup
 from raft_actors.kv import stand_ins
-from raft_actors.kv.admin import shutdown, start
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config
 from raft_actors.kv.discovery import TIMEOUT_S
+from raft_actors.kv.lifecycle import shutdown, start
 from raft_actors.network.actors import NICENESS_VARIABLE
 
 

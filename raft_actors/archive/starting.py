@@ -220,7 +220,7 @@ def _reject_a_deletion(found: Survey) -> None:
     if found.is_being_deleted:
         raise ArchiveDamaged(
             f"the deletion of the archive at {found.uri} was started and has not finished: run `raft-kv archive "
-            "delete` or kv.delete_archive again to complete it",
+            "delete` or kv.admin.delete_archive again to complete it",
             name=None,
             point=None,
         )

@@ -55,7 +55,7 @@ def unread_source(options: GroupOptions) -> str:
 
 
 def _how_to_restore(options: GroupOptions) -> str:
-    archive = "" if options.archive is None else ", delete its own archive with kv.delete_archive"
+    archive = "" if options.archive is None else ", delete its own archive with kv.admin.delete_archive"
     return (
         "restore under another name; or, to discard this store, start it without restore_from and restore_point, call "
         f"kv.shutdown({options.group!r}, delete_data=True){archive}, and repeat this start"

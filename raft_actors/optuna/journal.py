@@ -139,7 +139,7 @@ class JournalBackend(BaseJournalBackend):
         while True:
             try:
                 page = self._records.peek(start_after=max(0, last - 1), limit=PAGE_RECORDS, timeout_s=self._timeout_s)
-            except kv.GenerationChanged:
+            except kv.errors.GenerationChanged:
                 continue  # reading the page again shows whether the restore has lost records
             self._require_history(holds=not last or last in page)
             yield from ((number, item) for number, item in page.items() if number != last)
@@ -217,7 +217,7 @@ class JournalBackend(BaseJournalBackend):
         head = {"format": FORMAT, "id": key[:ID_DIGITS], "after": after}
         try:
             item = self._store.encode({**head, "json": text})
-        except kv.SizeLimitExceeded as rejection:
+        except kv.errors.SizeLimitExceeded as rejection:
             self._write_in_parts(key, text, head, rejection.size_bytes_max, until_s)
         else:
             self._records.put(item, key=key, timeout=_left_s(until_s))

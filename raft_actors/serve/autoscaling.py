@@ -52,7 +52,7 @@ class QueueLengthPolicy:
         self._store_name = store
         self._interval_s = poll_interval_s
         self._failures = Failures(f"queue={queue_name}")
-        self._queue: kv.Queue | None = None
+        self._queue: kv.types.Queue | None = None
         self._polling: threading.Thread | None = None
         self._poll_at_s = -math.inf
         self._reading = 0, -math.inf

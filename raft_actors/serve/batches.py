@@ -84,7 +84,7 @@ class ClaimedItem:
         await self.release(delay_s=delay_s, error=error)
 
 
-def may_be_shared(claim: kv.AsyncBatchClaim) -> bool:
+def may_be_shared(claim: kv.types.AsyncBatchClaim) -> bool:
     """Whether these items may stay in one claim. Only a claim of its own can remove an item without a key, or return an
     item to the queue with its count of tries."""
     return len(claim) == 1 or (None not in claim.keys and max(claim.tries) == 1)
@@ -94,11 +94,11 @@ class TaskBatch:
     """The items of one claim. Only the consumer's event loop uses it. See `may_be_shared`."""
 
     def __init__(
-        self, store: kv.AsyncClient, queue: kv.AsyncQueue, claim: kv.AsyncBatchClaim, *, allow_pickle: bool
+        self, store: kv.AsyncClient, queue: kv.types.AsyncQueue, claim: kv.types.AsyncBatchClaim, *, allow_pickle: bool
     ) -> None:
         self.queue: Final = queue
         self.claim: Final = claim
-        self.fence: Final = kv.LeaseToken(claim.group, claim.id)
+        self.fence: Final = kv.types.LeaseToken(claim.group, claim.id)
         """With the claim itself as a fence, the local clock would end the claim during an outage."""
         self.allow_pickle: Final = allow_pickle
         self._store = store
@@ -112,7 +112,7 @@ class TaskBatch:
         self._committing: asyncio.Task[None] | None = None
 
     @cached_property
-    def encoded(self) -> list[kv.Encoded]:
+    def encoded(self) -> list[kv.types.Encoded]:
         return self.claim.encoded
 
     def has_others(self, item: ClaimedItem) -> bool:

@@ -132,7 +132,7 @@ class Consumer:
             with contextlib.suppress(RaftActorsError):
                 await store.delete(self._report_key, timeout_s=FAREWELL_S)
 
-    async def _claim(self, context: ConsumerContext, queue: kv.AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
+    async def _claim(self, context: ConsumerContext, queue: kv.types.AsyncQueue, group: asyncio.TaskGroup) -> NoReturn:
         """Claims as many tasks as there are free slots, and starts them. Cancelling this coroutine interrupts the wait
         for tasks, but not a running task."""
         allow_pickle, occupied = self._config.adapter_config.allow_pickle, set[asyncio.Task[None]]()
@@ -152,7 +152,7 @@ class Consumer:
                 occupied.add(group.create_task(_occupy_slot(*self._start(context, item))))
             del claim, item  # an idle consumer must not keep arguments alive
 
-    async def _claim_up_to(self, count: int, queue: kv.AsyncQueue) -> kv.AsyncBatchClaim | None:
+    async def _claim_up_to(self, count: int, queue: kv.types.AsyncQueue) -> kv.types.AsyncBatchClaim | None:
         ttl_s = self._config.adapter_config.ttl_s
         return await with_retries(
             self._failures,

@@ -172,7 +172,7 @@ class ClaimedTask:
             return await self._abandon()
         try:
             args, kwargs = self._item.value
-        except kv.ValueUnreadable as failure:
+        except kv.errors.ValueUnreadable as failure:
             return await self._reject(f"the task's arguments cannot be read by this consumer: {failure}")
         self.call = self._context.handlers.call(self._record.name, args, kwargs)
         end = await self._wait_for(self.call)
@@ -285,7 +285,7 @@ class ClaimedTask:
         """Returns the arguments as text for a dead letter. If the item was claimed far more often than a task may run,
         the arguments are not unpickled, because unpickling them may be what crashes the replicas."""
         if self._item.tries <= 2 * self._config.runs_max:
-            with contextlib.suppress(kv.ValueUnreadable):
+            with contextlib.suppress(kv.errors.ValueUnreadable):
                 match self._item.value:
                     case [args, kwargs]:
                         return text_of(args), text_of(kwargs)
@@ -300,7 +300,7 @@ class ClaimedTask:
         async def finish() -> TaskRecord:
             try:
                 return await self._commit_end(ended, letter)
-            except (kv.StoreFull, kv.Full, kv.SizeLimitExceeded) as rejection:
+            except (kv.StoreFull, kv.Full, kv.errors.SizeLimitExceeded) as rejection:
                 if rejection.retryable and self._context.shortage.may_wait(time.monotonic()):
                     raise
                 LOG.error(

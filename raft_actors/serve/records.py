@@ -123,8 +123,8 @@ class TaskRecord:
             )
         stand_in = None if self.error is None else TaskFailed(self.error)
         try:
-            return stand_in if self.result is None else kv.decode(kv.Encoded(self.result), allow_pickle)
-        except kv.ValueUnreadable:
+            return stand_in if self.result is None else kv.decode(kv.types.Encoded(self.result), allow_pickle)
+        except kv.errors.ValueUnreadable:
             if stand_in is None:
                 raise
             return stand_in

@@ -190,7 +190,7 @@ def new_task_id() -> str:
     return str(uuid.uuid4())
 
 
-def queue_of(store: kv.AsyncClient, queue_name: str) -> kv.AsyncQueue:
+def queue_of(store: kv.AsyncClient, queue_name: str) -> kv.types.AsyncQueue:
     return store.queue(store_queue_name(queue_name), tries=CLAIMS_MAX)
 
 

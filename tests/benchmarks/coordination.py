@@ -57,7 +57,7 @@ class Neighbour:
     def __init__(self, name: str) -> None:
         self._name = name
         self._store = kv.connect(name, timeout_s=TIMEOUT_S)
-        self._permit: kv.Permit | None = None
+        self._permit: kv.types.Permit | None = None
 
     def ping(self) -> None:
         """Does nothing: the baseline of an actor call."""

@@ -52,7 +52,7 @@ def measure_queues(store: kv.Client) -> Iterator[Figure]:
     yield Figure(name="log bytes for an item with 100 idle consumers / with one", value=ratio, at_most=2.0)
 
 
-def _claim(claim: Callable[..., kv.LeaseToken | None]) -> float:
+def _claim(claim: Callable[..., kv.types.LeaseToken | None]) -> float:
     """Consumes items, and returns the time of the last acknowledgement."""
     done_s, job = 0.0, claim(timeout_s=IDLE_S)
     while job is not None:

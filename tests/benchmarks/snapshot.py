@@ -162,7 +162,7 @@ def growth(small: Pause, large: Pause) -> Figure:
     )
 
 
-def longest_stall_ms(status: kv.Status, members: Container[int] | None = None) -> float:
+def longest_stall_ms(status: kv.types.Status, members: Container[int] | None = None) -> float:
     """Returns the longest recent stall of a peer or server among these members, by default all."""
     return max(
         (

@@ -115,17 +115,17 @@ def _put_until(stop: threading.Event, puts: Outstanding) -> None:
         puts.put(f"soak/{number % KEYS}", VALUE)
 
 
-def elections(before: kv.Status, after: kv.Status) -> int:
+def elections(before: kv.types.Status, after: kv.types.Status) -> int:
     """Terms that began between the two: pre-vote keeps a mere attempt from counting (dissertation §9.6)."""
     return max(member.term for member in after.members) - max(member.term for member in before.members)
 
 
-def log_bytes(status: kv.Status) -> int:
+def log_bytes(status: kv.types.Status) -> int:
     """Size of the largest member's log files."""
     return max(member.log_bytes or 0 for member in status.members)
 
 
-def rss_by_process(status: kv.Status) -> dict[int, int]:
+def rss_by_process(status: kv.types.Status) -> dict[int, int]:
     """Resident memory of each peer and server by its pid, as far as they run on this machine."""
     found = {}
     for pid in [pid for member in status.members for pid in (member.pid, member.server_pid) if pid is not None]:
@@ -134,7 +134,7 @@ def rss_by_process(status: kv.Status) -> dict[int, int]:
     return found
 
 
-def rss_bytes(status: kv.Status) -> int:
+def rss_bytes(status: kv.types.Status) -> int:
     """Returns the total resident memory of all peers and servers."""
     return sum(rss_by_process(status).values())
 

@@ -22,7 +22,7 @@ def fresh_store(purpose: str, *, members: int = 3, **options: Any) -> Iterator[k
         shutil.rmtree(directory)
 
 
-def wait_until_whole(watch: StatusPoller, members: int, timeout_s: float) -> kv.Status:
+def wait_until_whole(watch: StatusPoller, members: int, timeout_s: float) -> kv.types.Status:
     """The status once all members follow one leader and have caught up with what it had committed by then.
 
     Raises `NotInTime`.
@@ -32,7 +32,7 @@ def wait_until_whole(watch: StatusPoller, members: int, timeout_s: float) -> kv.
     return watch.wait_for(lambda status: is_whole(status, members, committed), "all members in step", timeout_s)
 
 
-def is_whole(status: kv.Status, members: int, committed: int) -> bool:
+def is_whole(status: kv.types.Status, members: int, committed: int) -> bool:
     """Whether all members run, follow one leader, have their server, and have applied up to the index `committed`.
 
     Not up to what is committed now: while somebody writes, followers are always a message behind.

@@ -87,8 +87,8 @@ def member(number: int, **said: object) -> MemberStatus:
     return dataclasses.replace(row, **said)  # type: ignore[arg-type]
 
 
-def status(*members: MemberStatus) -> kv.Status:
-    return kv.Status(name="s", members=members)
+def status(*members: MemberStatus) -> kv.types.Status:
+    return kv.types.Status(name="s", members=members)
 
 
 class TestWhole:

@@ -128,7 +128,7 @@ def cloned_before_the_path(root: Path) -> str:
 def going_back(root: Path) -> str:
     fill(start(root))
     kv.shutdown(NAME, delete_data=True)
-    newest, *_, oldest = kv.inspect_archive(NAME, root / "archive").points
+    newest, *_, oldest = kv.admin.inspect_archive(NAME, root / "archive").points
     for _ in range(3):
         assert count(start(root, restore_point=oldest.name)) == 0
         kv.shutdown(NAME, delete_data=True)
@@ -142,7 +142,7 @@ def before_the_accident(root: Path) -> str:
     before = datetime.now(UTC)
     store.delete_prefix("key/", timeout_s=CALL_S)
     kv.shutdown(NAME)
-    (span,) = kv.inspect_archive(NAME, root / "archive").spans
+    (span,) = kv.admin.inspect_archive(NAME, root / "archive").spans
     assert span.start < before
     assert count(start(root, restore_point=before)) == KEYS
     return f"the time before delete_prefix has all {KEYS} keys"
@@ -180,7 +180,7 @@ def vanished_objects(root: Path) -> str:
         time.sleep(0.5)
     noticed_s = time.monotonic() - lost_s
     store.flush(timeout_s=CALL_S)
-    assert not kv.verify_archive(NAME, root / "archive").flaws
+    assert not kv.admin.verify_archive(NAME, root / "archive").flaws
     restore_and_lose()
     kv.shutdown(NAME, delete_data=True)
     assert count(start(root)) == KEYS
@@ -192,7 +192,7 @@ def another_programs_files(root: Path) -> str:
     (root / "archive" / NAME / "checkpoint_000000" / "model.pt").write_text("weights")
     fill(start(root))
     kv.shutdown(NAME, delete_data=True)
-    assert not kv.verify_archive(NAME, root / "archive").flaws
+    assert not kv.admin.verify_archive(NAME, root / "archive").flaws
     assert count(start(root)) == KEYS
     return f"beside a checkpoint the archive is sound, and restores {KEYS} keys"
 

@@ -16,7 +16,7 @@ from tests.repository.rules import says_group
 
 PUBLIC = [
     (name, getattr(package, name))
-    for package in (raft_actors, kv, faults, analysis, testing, optuna)
+    for package in (raft_actors, kv, kv.admin, kv.errors, kv.types, faults, analysis, testing, optuna)
     for name in package.__all__
 ]
 
@@ -42,7 +42,7 @@ def names_in(section: str, function: Any) -> list[str]:
     text = inspect.cleandoc(function.__doc__ or "")
     twin = re.search(r"(?:Like|as) `(\w+)\.(\w+)`", text)
     if twin and function.__qualname__.startswith("Async") and "\nArgs:\n" not in text:
-        return names_in(section, getattr(getattr(kv, twin[1]), twin[2]))
+        return names_in(section, getattr(dict(PUBLIC)[twin[1]], twin[2]))
     body = text.partition(f"\n{section}:\n")[2].partition("\n\n")[0]
     return re.findall(r"^    \**(\w+): ", body, re.MULTILINE)
 

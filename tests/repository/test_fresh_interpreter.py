@@ -32,7 +32,10 @@ WITHOUT_RAY = (
     "raft_actors.recording.*",
     "raft_actors.kv",
     "raft_actors.kv.protocol.commands",
+    "raft_actors.kv.admin",
+    "raft_actors.kv.admin.archives",
     "raft_actors.kv.errors",
+    "raft_actors.kv.types",
     "raft_actors.kv.server.machine",
 )
 WITH_RAY = tuple(f"raft_actors/application/{name}.py" for name in ("actor", "peer_link", "snapshot_transfer"))
@@ -97,6 +100,14 @@ def test_a_users_own_modules_of_our_folders_names_are_left_alone(ours: Sources, 
     assert loaded_with(modules, ["kv", "analysis"], tmp_path) == []
     done = run("import kv, raft_actors\nprint(kv.OWN, raft_actors.kv.OperationError.__name__)", tmp_path)
     assert done.stdout == "1 OperationError\n", done.stderr
+
+
+def test_kv_types_does_not_hide_the_standard_module_from_a_python_started_in_its_folder() -> None:
+    code = "import sys; assert 'types' not in sys.modules; import typing, types; print(types.SimpleNamespace(a=1))"
+    done = subprocess.run(
+        [sys.executable, "-S", "-c", code], cwd=ROOT / "kv", capture_output=True, text=True, check=False
+    )
+    assert done.stdout == "namespace(a=1)\n", done.stderr
 
 
 @pytest.mark.parametrize("name", ["kv", "analysis"])

@@ -17,7 +17,9 @@ from raft_actors import analysis, kv
 FACTORS = {"": 1, "ms": 1, "KiB": 2**10, "GiB": 2**30, "MiB": 2**20}
 
 
-@pytest.mark.parametrize("public", [raft_actors, kv, analysis, kv.Client], ids=lambda public: public.__name__)
+@pytest.mark.parametrize(
+    "public", [raft_actors, kv, kv.admin, kv.types, analysis, kv.Client], ids=lambda public: public.__name__
+)
 def test_help_opens_with_an_example_and_a_map_of_names_that_exist(public: Any) -> None:
     opening = "\n".join(pydoc.plain(pydoc.render_doc(public)).splitlines()[:45])
     assert "Example:" in opening
@@ -45,8 +47,25 @@ def test_help_explains_each_setting_with_its_unit_and_default(settings: Any) -> 
     "name",
     [
         *("", "Group", "Members", "StateMachine", "RaftConfig", "SessionLimits", "analysis", "analysis.Run"),
-        *("kv", "kv.Client", "kv.Config", "kv.Limits", "kv.Claim", "kv.Lock", "kv.Semaphore", "kv.Lease"),
-        *("kv.Queue", "kv.Watch", "kv.Transaction", "kv.Barrier", "kv.Election", "kv.Counter", "kv.RateLimiter"),
+        *(
+            "kv",
+            "kv.Client",
+            "kv.Config",
+            "kv.Limits",
+            "kv.types.Claim",
+            "kv.types.Lock",
+            "kv.types.Semaphore",
+            "kv.types.Lease",
+        ),
+        *(
+            "kv.types.Queue",
+            "kv.types.Watch",
+            "kv.Transaction",
+            "kv.types.Barrier",
+            "kv.types.Election",
+            "kv.types.Counter",
+            "kv.types.RateLimiter",
+        ),
         *("kv.AsyncClient", "faults.Faults"),
     ],
 )

@@ -101,12 +101,12 @@ def test_handles_expose_only_their_public_attributes(store: kv.Client) -> None:
         assert public(permit) == LEASE | {"release"}
         assert public(claim) == LEASE | {"release", "ack", "value", "tries", "number", "key"}
     assert public(store.lock("x")) == {"acquire", "try_acquire", "locked", "release", "cancel"}
-    assert public(kv.Watch) == {"close", "synced"}
+    assert public(kv.types.Watch) == {"close", "synced"}
 
 
 @pytest.mark.parametrize("name", ["Lease", "Permit", "Claim", "Lock", "Semaphore", "Barrier", "Watch", "Transaction"])
 def test_the_class_for_coroutines_has_the_same_surface(name: str) -> None:
-    assert public(getattr(kv, f"Async{name}")) == public(getattr(kv, name))
+    assert public(getattr(kv.types, f"Async{name}")) == public(getattr(kv.types, name))
 
 
 @pytest.mark.parametrize("name", ["lock", "semaphore", "election", "barrier", "queue", "counter", "rate_limiter"])
@@ -118,8 +118,8 @@ def test_a_factory_is_a_plain_method_that_names_its_class(name: str) -> None:
 
 
 def test_a_lock_has_its_public_type_and_repr(store: kv.Client) -> None:
-    assert (type(store.lock("x")), type(store.aio.lock("x"))) == (kv.Lock, kv.AsyncLock)
-    assert repr(store.lock("x")) == "<kv.Lock 'x' of store 'recipes'>"
+    assert (type(store.lock("x")), type(store.aio.lock("x"))) == (kv.types.Lock, kv.types.AsyncLock)
+    assert repr(store.lock("x")) == "<kv.types.Lock 'x' of store 'recipes'>"
 
 
 def test_the_clients_define_all_their_methods() -> None:

@@ -22,7 +22,7 @@ UNLIMITED_BY_DEFAULT = re.compile(
 
 
 def public_calls() -> Iterator[tuple[str, Any]]:
-    for package in (raft_actors, kv, faults, analysis, testing, optuna):
+    for package in (raft_actors, kv, kv.admin, kv.types, faults, analysis, testing, optuna):
         for name in package.__all__:
             public = getattr(package, name)
             if inspect.isfunction(public):

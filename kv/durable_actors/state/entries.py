@@ -124,7 +124,7 @@ class TableEntries:
         return f"the entry {key!r:.80} of the table in {self.attribute}"
 
     def readable(self) -> dict[Any, Any]:
-        """Returns the loaded entries, with a `kv.Encoded` for each that cannot be read here."""
+        """Returns the loaded entries, with a `kv.types.Encoded` for each that cannot be read here."""
         entries = {}
         for key, saved in self._saved.items():
             data = b"".join(saved.pieces)

@@ -114,7 +114,7 @@ class SavedReferences:
         if kind == "lost" and self._class_name is not None:
             warn_once(
                 "%s has lost an ObjectRef in a restart, because %s: ray.wait counts such a reference as ready, and "
-                "ray.get raises kv.DurableActorError; submit the task again when it does",
+                "ray.get raises kv.errors.DurableActorError; submit the task again when it does",
                 self._class_name,
                 content,
             )

@@ -2,7 +2,7 @@
 
 The pickles of an object's attributes share one memo, so none can be skipped. Each class that is not imported is
 replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute that holds one is returned as a
-`kv.Encoded`, and all others are returned as they are.
+`kv.types.Encoded`, and all others are returned as they are.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 
 
 def readable_attributes(snapshots: ObjectSnapshots, *, allow_pickle: bool) -> dict[str, Any]:
-    """Returns all attributes, with a `kv.Encoded` for each that cannot be read here. Raises `ValueUnreadable`."""
+    """Returns all attributes, with a `kv.types.Encoded` for each that cannot be read here. Raises `ValueUnreadable`."""
     for find in (_import_if_present, _import_nothing) if allow_pickle else (_import_nothing,):
         attributes: dict[str, Any] = {}
         try:

@@ -10,7 +10,7 @@ import ray
 from ray.util.placement_group import PlacementGroup
 
 from raft_actors.errors import ConfigError, RaftActorsError, Timeout
-from raft_actors.kv.admin import shutdown
+from raft_actors.kv.lifecycle import shutdown
 from raft_actors.kv.stand_ins import CRASH_TEST_PREFIX
 from raft_actors.kv.testing.survival.probe import monitor_name
 from raft_actors.network import ray_internals

@@ -147,7 +147,7 @@ class Side:
             return False
         return True
 
-    def _whole(self) -> kv.Status:
+    def _whole(self) -> kv.types.Status:
         """The status, once all members run and have applied the same entries."""
         until_s = time.monotonic() + START_TIMEOUT_S
         while time.monotonic() < until_s:
@@ -230,7 +230,7 @@ class Side:
         return kinds | member_kinds(kv.status(str(self._name)))
 
 
-def member_kinds(status: kv.Status) -> dict[int, str]:
+def member_kinds(status: kv.types.Status) -> dict[int, str]:
     """The kind of each member's two processes, by pid."""
     return {
         pid: f"leader's {what}" if member.id == status.leader else f"other {what}s"

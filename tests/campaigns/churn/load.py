@@ -117,7 +117,7 @@ class Load:
             while not self._stopping.wait(every_s * self._slowdown):
                 try:
                     step(store)
-                except (kv.ServiceUnavailable, kv.Timeout, kv.LeaseEnded, kv.NotHeld) as error:
+                except (kv.errors.ServiceUnavailable, kv.Timeout, kv.LeaseEnded, kv.NotHeld) as error:
                     if isinstance(error, ray.exceptions.RayError):  # the durable actor must outlast a lost node
                         raise
                     self.record.errors.append(type(error).__name__)
@@ -174,7 +174,7 @@ class Load:
     def _count(self, _: kv.Client) -> None:
         self.record.counts.append(ray.get(self._counter.add.remote(1)))
 
-    def _put(self, store: kv.Client, key: str, calls: list[Call], fence: kv.Permit | None = None) -> None:
+    def _put(self, store: kv.Client, key: str, calls: list[Call], fence: kv.types.Permit | None = None) -> None:
         value = next(self._numbers)
         self._record(calls, Op.PUT, key, value, lambda: Written(version=store.put(key, value, fence=fence)))
 

@@ -132,7 +132,7 @@ def problem(*, slots: tuple[str, ...] = ("voter",) * 3, lost: str = "old", **fir
         MemberRow(id=number, is_=kind, directory_id=None, leads=False, lag=0, silent_ms=0)
         for number, kind in enumerate(slots)
     ]
-    return why_not_whole(kv.Status(name="churn", members=tuple(members)), rows, 3, {lost})
+    return why_not_whole(kv.types.Status(name="churn", members=tuple(members)), rows, 3, {lost})
 
 
 def test_three_running_voters_on_three_machines_are_whole() -> None:

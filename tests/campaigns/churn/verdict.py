@@ -113,7 +113,9 @@ def longest_pause_s(record: Record, began: int, ended: int) -> float:
     return max(pauses, default=0) / 1e9
 
 
-def why_not_whole(status: kv.Status, slots: Sequence[MemberRow], machines: int, lost: Collection[str]) -> str | None:
+def why_not_whole(
+    status: kv.types.Status, slots: Sequence[MemberRow], machines: int, lost: Collection[str]
+) -> str | None:
     """Returns None if the only slots are three running voters, on `machines` machines that are not `lost`."""
     for member in status.members:
         if member.state != "running" or not member.voter:

@@ -55,7 +55,7 @@ class Site:
             futures = [self.store.submit_put(key, VALUE, timeout_s=TIMEOUT_S) for key in keys]
             self.keys += [key for key, future in zip(keys, futures, strict=True) if future.exception() is None]
             for failure in filter(None, (future.exception() for future in futures)):
-                assert isinstance(failure, kv.DiskFull), repr(failure)
+                assert isinstance(failure, kv.errors.DiskFull), repr(failure)
                 assert failure.outcome == "not_done", repr(failure)
                 raise failure
 
@@ -63,7 +63,7 @@ class Site:
         """Puts until a rejection, which must name a majority of the members with their nodes and disks."""
         try:
             self.put(2_000)
-        except kv.DiskFull as rejection:
+        except kv.errors.DiskFull as rejection:
             text = str(rejection)
         else:
             raise AssertionError("no put was rejected")
@@ -73,7 +73,7 @@ class Site:
         assert len(named) >= 2, text
         return f"  rejected at {len(self.keys) * len(VALUE) / 1e6:.0f} MB of values: {text}"
 
-    def require_way_out(self, jobs: kv.Queue) -> None:
+    def require_way_out(self, jobs: kv.types.Queue) -> None:
         """Asserts that operations that do not grow the store still work. `jobs` holds three items."""
         store = self.store
         assert store.get(self.keys[0]) == VALUE
@@ -88,8 +88,8 @@ class Site:
         assert ray.get(_delete_as_new_client.remote(store.group, self.keys.pop()))
         kv.start(store.group).close()
         path = self.elsewhere / "backup"
-        kv.save_snapshot(store.group, str(path), force=True)
-        with kv.restore_snapshot(str(path), "copy", members=1, data_dir=str(self.elsewhere / "copy")) as copy:
+        kv.admin.save_snapshot(store.group, str(path), force=True)
+        with kv.admin.restore_snapshot(str(path), "copy", members=1, data_dir=str(self.elsewhere / "copy")) as copy:
             assert copy.count("big/") == len(self.keys)
             assert copy.get(self.keys[-1]) == VALUE
         kv.shutdown("copy", delete_data=True)
@@ -105,7 +105,7 @@ class Site:
         assert [member.pid for member in self.members] == self.pids, "a peer has ended"
         print(f"  healed {time.monotonic() - began_s:.1f} s after the deletes, without a restart")
 
-    def jobs(self) -> kv.Queue:
+    def jobs(self) -> kv.types.Queue:
         jobs = self.store.queue("jobs")
         jobs.put_nowait_batch(range(3))
         return jobs

@@ -62,7 +62,7 @@ def test_a_bucket_that_fails_fails_only_the_flush(group_name: str, data_dir: str
 
                 def names_the_cause(cause: str = cause) -> bool:
                     failure = store.submit_flush(timeout_s=0.6).exception()
-                    return isinstance(failure, kv.FlushFailed) and cause in str(failure)
+                    return isinstance(failure, kv.errors.FlushFailed) and cause in str(failure)
 
                 eventually(names_the_cause)
                 store.put(fault, 2)
@@ -87,7 +87,7 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
     with kv.connect(name, timeout_s=PATIENCE_S) as store, ThreadPoolExecutor(1) as thread:
         store.put("a", 1)
         kv.start(name, retain_s=9e5).close()
-        assert kv.inspect_archive(name, tmp_path / "archive").retain_s == 9e5
+        assert kv.admin.inspect_archive(name, tmp_path / "archive").retain_s == 9e5
         index = commit_index(name)
         kill_process(row_of(name, leader_of(name)).pid)
 
@@ -116,11 +116,11 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
                 open_bucket(uri), Owner(generation=Generation(2, "0123456789abcdef"), about={"job": "next"})
             )
         )
-        with suppress(kv.Superseded):  # the leader's regular check may come first
+        with suppress(kv.errors.Superseded):  # the leader's regular check may come first
             store.put("b", 1)
-        with pytest.raises(kv.Superseded, match=r"owner 2 \(job next\)"):
+        with pytest.raises(kv.errors.Superseded, match=r"owner 2 \(job next\)"):
             store.flush()
-        assert isinstance(waiting.exception(PATIENCE_S), kv.Superseded)
+        assert isinstance(waiting.exception(PATIENCE_S), kv.errors.Superseded)
 
         eventually(lambda: len(list(Path(data_dir).glob("*/*/DEPOSED"))) == 3)
         Path(uri).rename(tmp_path / "gone")
@@ -129,14 +129,14 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
         eventually(lambda: row_of(name, before.id).server_pid not in (None, before.server_pid))
         eventually(lambda: all(member.superseded and member.state_hash for member in kv.status(name).members))
         for server in store.servers:
-            with pytest.raises(kv.Superseded):
+            with pytest.raises(kv.errors.Superseded):
                 ray.get(server.get.remote("a", consistency="stale"))
         for call in (*(store.submit_get("a", consistency=each) for each in CONSISTENCIES), store.submit_put("c", 1)):
-            assert (type(call.exception()), call.exception().outcome) == (kv.Superseded, "not_done")
+            assert (type(call.exception()), call.exception().outcome) == (kv.errors.Superseded, "not_done")
     assert "owner 2" in problems(name)
     status = CliRunner().invoke(cli, [*address, "status"])
     assert (status.exit_code, "owner 2" in status.stderr) == (1, True)
-    kv.save_snapshot(name, str(tmp_path / "backup"))
+    kv.admin.save_snapshot(name, str(tmp_path / "backup"))
 
 
 def test_any_state_machine_flushes_and_a_drained_member_uploads(group_name: str, data_dir: str, tmp_path: Path) -> None:

@@ -92,11 +92,11 @@ class TestSaveAndRestore:
         with Load(lambda label: store.put(f"load/{label}", label)) as load:
             load.wait_for_more(20)
             before = tuple(load.acknowledged)
-            saved = kv.save_snapshot(NAME, str(file))
+            saved = kv.admin.save_snapshot(NAME, str(file))
         assert saved.member != kv.status(NAME).leader
         assert [path.name for path in tmp_path.iterdir()] == [file.name]
         data_dir = str(tmp_path / "other")
-        with kv.restore_snapshot(str(file), other, members=1, data_dir=data_dir, config=CONFIG) as restored:
+        with kv.admin.restore_snapshot(str(file), other, members=1, data_dir=data_dir, config=CONFIG) as restored:
             held, now = contents(restored), contents(store)
             assert set(held) >= {f"load/{label}" for label in before} | {f"big{number:03}" for number in range(100)}
             assert {key: now[key] for key in held} == held
@@ -105,13 +105,13 @@ class TestSaveAndRestore:
         assert store.get("new") is None
         kv.shutdown(other)
         with pytest.raises(AlreadyExists, match=r"has data on node .*restore under another name"):
-            kv.restore_snapshot(str(file), other, members=1, data_dir=data_dir)
+            kv.admin.restore_snapshot(str(file), other, members=1, data_dir=data_dir)
         with kv.start(other, members=1, data_dir=data_dir, config=CONFIG) as again:
             assert contents(again) == held
             old = again.put("new", 2, if_version=held["new"][1])
             assert old == held["new"][1] + 1, "an ordinary start skips no number"
         kv.shutdown(other, delete_data=True)
-        saved = kv.save_snapshot(NAME, f"{s3.uri}/backup", storage_options=s3.options)
+        saved = kv.admin.save_snapshot(NAME, f"{s3.uri}/backup", storage_options=s3.options)
         in_bucket = (saved.path, f"--storage-option=endpoint={s3.options['endpoint']}")
         assert f"{s3.uri}/backup exists" in run(NAME, "snapshot", "save", *in_bucket).stderr
         result = run(other, "snapshot", "restore", *in_bucket, "--members", "2", "--data-dir", data_dir)
@@ -140,7 +140,7 @@ class TestSaveAndRestore:
         assert (result.exit_code, result.stdout) == (1, "")
         assert f"a store '{NAME}' runs on this Ray cluster" in result.stderr
         with pytest.raises(AlreadyExists, match="runs on this Ray cluster"):
-            kv.restore_snapshot(str(file), NAME, data_dir=module_data_dir)
+            kv.admin.restore_snapshot(str(file), NAME, data_dir=module_data_dir)
         assert not (tmp_path / "data").exists()
 
     def test_a_group_cannot_start_while_it_is_being_restored(
@@ -160,7 +160,7 @@ class TestSaveAndRestore:
 
     def test_a_damaged_or_foreign_backup_starts_nothing(self, store: kv.Client, tmp_path: Path) -> None:
         file = tmp_path / "saved.backup"
-        kv.save_snapshot(NAME, str(file))
+        kv.admin.save_snapshot(NAME, str(file))
         whole = file.read_bytes()
         for damaged, error in {
             whole[:-1]: error_cases.BACKUP_DAMAGED,
@@ -169,13 +169,13 @@ class TestSaveAndRestore:
         }.items():
             file.write_bytes(damaged)
             with error_cases.raises(error):
-                kv.restore_snapshot(str(file), "nothing", data_dir=str(tmp_path / "data"))
+                kv.admin.restore_snapshot(str(file), "nothing", data_dir=str(tmp_path / "data"))
         assert not (tmp_path / "data").exists()
         assert not actors_of("nothing")
 
     def test_saving_an_unknown_group_fails_and_writes_no_file(self, ray_cluster: None, tmp_path: Path) -> None:
         with pytest.raises(UnknownGroup, match="no store 'nobody' runs"):
-            kv.save_snapshot("nobody", str(tmp_path / "file"))
+            kv.admin.save_snapshot("nobody", str(tmp_path / "file"))
         assert not list(tmp_path.iterdir())
 
 
@@ -234,7 +234,7 @@ class TestRecover:
                 written = {f"key{number}": number for number in range(50)} | {"alive": 0}
                 versions = client.put_many({key: value for key, value in written.items() if key != "alive"})
                 with pytest.raises(RecoveryRejected, match=r"has a quorum, led by member \d.*member replace"):
-                    kv.plan_recovery(name, 0)
+                    kv.admin.plan_recovery(name, 0)
                 index = max(member.commit_index or 0 for member in kv.status(name).members)
                 eventually(lambda: (kv.status(name).members[0].last_applied or 0) >= index)
             for member in (1, 2):
@@ -243,21 +243,21 @@ class TestRecover:
                 RecoveryRejected, match=r"member 1 .* has no data directory .* directories of members \[0\]"
             ):
                 plan_recovery(name, MemberId(1), data_dir, quorum_timeout_s=0.0)
-            plan = kv.plan_recovery(name, 0)
+            plan = kv.admin.plan_recovery(name, 0)
             assert plan.chosen is not None
             assert (plan.chosen.last_index or 0) >= index
             assert any("lost permanently" in risk for risk in plan.risks())
             with pytest.raises(ConfigError, match="--force-new-cluster"):
-                kv.recover(plan, force_new_cluster=False)
+                kv.admin.recover(plan, force_new_cluster=False)
             back = tmp_path / "elsewhere" / name / "2"
             shutil.copytree(back, Path(data_dir) / name / "2")  # its node comes back after all
             eventually(lambda: kv.status(name).has_quorum)
             with error_cases.HAS_QUORUM.raises():
-                kv.recover(plan, force_new_cluster=True)
+                kv.admin.recover(plan, force_new_cluster=True)
             lose(name, 2, Path(data_dir), tmp_path / "again" / name)
             write_stopped(str(back), "its disk is damaged")
             shutil.copytree(back, Path(data_dir) / name / "2")  # and once more, with a member that must not run
-            with kv.recover(plan, force_new_cluster=True) as client:
+            with kv.admin.recover(plan, force_new_cluster=True) as client:
                 assert dict(client.scan_iter()) == written
                 assert alive.get("alive") == 0
                 assert alive.append("log", "1") == alive.put("alive", 1) - 1
@@ -293,7 +293,7 @@ class TestRecover:
         with shutting_down("alone") as name:
             with kv.start(name, members=1, data_dir=data_dir, config=CONFIG) as client:
                 version = client.put("key", "value")
-            assert kv.save_snapshot(name, str(tmp_path / "file")).member == 0
+            assert kv.admin.save_snapshot(name, str(tmp_path / "file")).member == 0
             kv.shutdown(name)
             words = ["recover", "--from", "0", "--force-new-cluster", "--data-dir", data_dir]
             result = run(name, *words, stdin="n\n")

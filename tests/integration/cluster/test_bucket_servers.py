@@ -33,11 +33,11 @@ def test_start_flush_restore_verify_backup_and_delete(group_name: str, data_dir:
 
     store = kv.start(group_name, storage_path=remote.uri, **in_bucket, **local)
     assert (store.began, dict(store.scan_iter(timeout_s=PATIENCE_S)) == values) == ("restored", True)
-    saved = kv.save_snapshot(group_name, f"{remote.uri}/backup", **in_bucket)
+    saved = kv.admin.save_snapshot(group_name, f"{remote.uri}/backup", **in_bucket)
     kv.shutdown(group_name, delete_data=True)
-    assert not kv.verify_archive(group_name, remote.uri, **in_bucket).flaws
-    assert kv.delete_archive(group_name, remote.uri, **in_bucket) > 0
+    assert not kv.admin.verify_archive(group_name, remote.uri, **in_bucket).flaws
+    assert kv.admin.delete_archive(group_name, remote.uri, **in_bucket) > 0
     assert [each.name for each in complete(open_bucket(*remote).list())] == ["backup"]
 
-    store = kv.restore_snapshot(saved.path, group_name, **in_bucket, **local)
+    store = kv.admin.restore_snapshot(saved.path, group_name, **in_bucket, **local)
     assert dict(store.scan_iter(timeout_s=PATIENCE_S)) == values

@@ -58,7 +58,7 @@ class Holder:
 
     def write(self, key: str) -> str:
         """Tries a fenced write with the lock, and with a bare token that skips the local check. Returns the errors."""
-        token: Any = kv.LeaseToken(NAME, self.held.id)
+        token: Any = kv.types.LeaseToken(NAME, self.held.id)
         errors = []
         for fence in (self.held, token):
             try:
@@ -68,7 +68,7 @@ class Holder:
         return " ".join(errors)
 
 
-def take_over(store: kv.Client, name: str) -> tuple[kv.Permit, kv.Permit, kv.Claim]:
+def take_over(store: kv.Client, name: str) -> tuple[kv.types.Permit, kv.types.Permit, kv.types.Claim]:
     """Waits for the lock, the election and the item that a `Holder` has, and returns them."""
     with ThreadPoolExecutor(3) as threads:
         held = threads.submit(store.lock(name, ttl_s=TTL_S).acquire, timeout_s=SLOW_S)

@@ -94,7 +94,7 @@ def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client
     with pytest.raises(kv.InvalidArgument, match="other arguments"):
         get(counter.keep.remote("a", 2))
     assert get(list(counter.both.remote())) == [5, {"a": 1}]
-    assert kv.list_durable(store, "app/") == [kv.DurableState("app/counter", "Counter", 1, ("count", "things"))]
+    assert kv.list_durable(store, "app/") == [kv.types.DurableState("app/counter", "Counter", 1, ("count", "things"))]
     assert kv.read_durable(store, "app/counter") == {"count": 5, "things": {"a": 1}}
 
     successor = ray.remote(**RESTARTING)(counter_class(key="app/counter")).remote()
@@ -102,7 +102,7 @@ def test_a_call_that_is_retried_after_a_crash_takes_effect_once(store: kv.Client
     assert kv.read_durable(store, "app/counter")["things"] == {}
     assert get(successor.add.remote()) == 6
     get(counter.__ray_call__.remote(lambda _: setattr(ray_host, "END_AFTER_S", 10 * PATIENCE_S)))
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         get(counter.add.remote())
 
     def let_the_time_pass(_: object) -> None:

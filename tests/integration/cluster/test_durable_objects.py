@@ -140,7 +140,7 @@ def test_the_objects_of_init_work_before_and_after_a_crash(store: kv.Client, has
     do(parent, lambda self: self.go.set())
     eventually(lambda: do(parent, lambda self: self.done) == ["a", "b"])
     assert "share a" not in warnings_of(parent)
-    with pytest.raises(kv.TypeMismatch, match=r"Parent\.chosen .*child actor.*index"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Parent\.chosen .*child actor.*index"):
         do(parent, lambda self: setattr(self, "chosen", self.children[0]))
     ray.kill(parent)
 
@@ -183,7 +183,7 @@ def outcome(reference: Any) -> Any:
         return get(reference)
     except KeyError:
         return "failed"
-    except kv.DurableActorError as failure:
+    except kv.errors.DurableActorError as failure:
         return str(failure).partition("because ")[2][:9]
 
 
@@ -275,7 +275,7 @@ def test_an_unnamed_handle_loads_when_its_actor_is_gone_and_raises_on_another_cl
     local().do(lambda self: vars(self).update(peers={peer: 1}))
     with monkeypatch.context() as patch:
         patch.setattr(ray_objects, "cluster_name", lambda: "another")
-        with pytest.raises(kv.DurableActorError, match="another Ray cluster"):
+        with pytest.raises(kv.errors.DurableActorError, match="another Ray cluster"):
             local().do(lambda self: [each.open.remote("soon") for each in self.peers])
     assert local().peers == {peer: 1}
     ray.kill(peer)

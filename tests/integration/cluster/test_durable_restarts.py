@@ -116,7 +116,7 @@ def test_an_actor_without_options_and_with_large_arguments_survives_a_deadly_cal
     assert get(counter.add.remote()) == 1
     time.sleep(kept_arguments.POLL_S)  # Ray frees an object only after a while, and no call shows when
     deadly, behind = counter.die.remote(tmp_path / "runs"), [counter.add.remote() for _ in range(3)]
-    with pytest.raises(kv.DurableActorError, match=r"died 3 times.*remove the cause.*make a new call"):
+    with pytest.raises(kv.errors.DurableActorError, match=r"died 3 times.*remove the cause.*make a new call"):
         get(deadly)
     assert (sorted(get(behind)), (tmp_path / "runs").read_text()) == ([2, 3, 4], "xxx")
     (tmp_path / "fixed").touch()
@@ -184,7 +184,7 @@ def test_an_actor_that_has_used_up_its_restarts_says_why_it_has_ended(store: kv.
     get(actor.add.remote("a"))
     with full(store), pytest.raises(kv.StoreFull):
         get(actor.add.remote("b"))
-    with pytest.raises(kv.DurableActorError, match="create it again without max_restarts"):
+    with pytest.raises(kv.errors.DurableActorError, match="create it again without max_restarts"):
         get(actor.add.remote("b"))
     ray.kill(actor)
     assert get(actor_class.remote().add.remote("b")) == (["a", "b"], 1)

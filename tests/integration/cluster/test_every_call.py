@@ -144,7 +144,9 @@ async def leases(store: Spy) -> None:
             assert await store.contenders() == []
         assert not await lock.locked()
         permit = await lock.try_acquire()
-        assert await lock.locked() is isinstance(lock.real, kv.Lock | kv.AsyncLock)  # the semaphore has another permit
+        assert await lock.locked() is isinstance(
+            lock.real, kv.types.Lock | kv.types.AsyncLock
+        )  # the semaphore has another permit
         await permit.release()
         await lock.cancel()
     barrier = await store.barrier("barrier", parties=1)
@@ -233,20 +235,20 @@ def test_every_client_call_works(running: str, prefix: str) -> None:
         asyncio.run(Spy(client.queue("jobs"), called).put_async("a"))
         assert asyncio.run(Spy(client.queue("jobs"), called).get_async()) == "a"
     run_blocking(Spy(client, called).close())
-    assert set().union(*(calls_of(getattr(kv, prefix + name)) for name in CLASSES)) - called == set()
+    classes = [getattr(kv if name == "Client" else kv.types, prefix + name) for name in CLASSES]
+    assert set().union(*map(calls_of, classes)) - called == set()
 
 
 def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: Path) -> None:
-    without_ray = ("value_of", "version_of", "inspect_archive", "verify_archive", "delete_archive")
-    called = {f"{kv.__name__}.{name}" for name in without_ray}
-    called |= {f"{kv.__name__}.{name}" for name in DURABLE_ACTORS}
-    admin, backup = Spy(kv, called), str(tmp_path / "backup")
+    called = {f"{kv.__name__}.{name}" for name in ("value_of", "version_of", *DURABLE_ACTORS)}
+    called |= {f"{kv.admin.__name__}.{verb}_archive" for verb in ("inspect", "verify", "delete")}  # these need no Ray
+    package, admin, backup = Spy(kv, called), Spy(kv.admin, called), str(tmp_path / "backup")
 
     async def tour() -> None:
-        store = await admin.start(group_name, members=2, data_dir=data_dir, config=kv.Config(raft=STEADY))
+        store = await package.start(group_name, members=2, data_dir=data_dir, config=kv.Config(raft=STEADY))
         await store.put("k", {1, 2})
-        assert await admin.decode(ray.get(store.real.servers[kv.status(group_name).leader].get.remote("k"))) == {1, 2}
-        members = await admin.membership(group_name)
+        assert await package.decode(ray.get(store.real.servers[kv.status(group_name).leader].get.remote("k"))) == {1, 2}
+        members = await package.membership(group_name)
         assert await members.add() == 2
         with error_cases.ALREADY_VOTER.raises():
             await members.promote(2)
@@ -256,7 +258,7 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         assert await members.rebalance() == 1, "this cluster has one machine"
         await members.remove(1)
         assert [member.id for member in await members.list()] == [0, 2]
-        assert (await admin.status(group_name)).has_quorum
+        assert (await package.status(group_name)).has_quorum
         await store.put("expiring", 1, ttl_s=3600)
         await store.set_quota(1)
         other_quota = kv.Config(raft=STEADY, limits=kv.Limits(state_bytes_max=10**6))
@@ -265,18 +267,23 @@ def test_every_management_call_works(group_name: str, data_dir: str, tmp_path: P
         await admin.save_snapshot(group_name, backup)
         with error_cases.NO_STORAGE_PATH.raises():  # test_restoring.py has a store with one
             await admin.recover_from_archive(group_name)
-        await admin.shutdown(group_name)
+        await package.shutdown(group_name)
         plan = await admin.plan_recovery(group_name, 2, data_dir=data_dir)
         await admin.recover(plan, force_new_cluster=True, data_dir=data_dir, config=kv.Config(raft=STEADY))
-        assert await (await admin.connect(group_name)).get("k", timeout_s=PATIENCE_S) == {1, 2}
-        await admin.shutdown(group_name, delete_data=True)
+        assert await (await package.connect(group_name)).get("k", timeout_s=PATIENCE_S) == {1, 2}
+        await package.shutdown(group_name, delete_data=True)
         restored = await admin.restore_snapshot(backup, group_name, members=1, data_dir=data_dir, config=CONFIG)
         assert await restored.get("k", timeout_s=PATIENCE_S) == {1, 2}
         assert await restored.contains("expiring")
         with pytest.raises(kv.StoreFull):
             await restored.put("more", 1)
-        await admin.register_types(kv.TypeRule("no_such_module.Secret", reject="keep it out of the store"))
+        await package.register_types(kv.TypeRule("no_such_module.Secret", reject="keep it out of the store"))
 
     run_blocking(tour())
-    functions = {f"{kv.__name__}.{name}" for name in kv.__all__ if inspect.isfunction(getattr(kv, name))}
+    functions = {
+        f"{module.__name__}.{name}"
+        for module in (kv, kv.admin)
+        for name in module.__all__
+        if inspect.isfunction(getattr(module, name))
+    }
     assert (functions | calls_of(raft_actors.Members)) - called == set()

@@ -30,7 +30,7 @@ DATACLASSES_MAX = 65
 NOT_FOR_CALLERS = tuple(
     f"raft_actors.{prefix}"
     for prefix in (
-        *("peer", "storage", "cluster", "faults", "kv.server", "kv.admin", "relay.actor", "relay.relayed_calls"),
+        *("peer", "storage", "cluster", "faults", "kv.server", "kv.lifecycle", "relay.actor", "relay.relayed_calls"),
         *("application.actor", "application.host", "core.entries", "kv.recipes.lock", "kv.recipes.queue"),
     )
 )

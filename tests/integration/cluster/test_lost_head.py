@@ -32,7 +32,12 @@ def test_the_scenario_covers_every_public_call(saw: dict[str, Any]) -> None:
     local = {"decode", "value_of", "version_of", "membership", "inspect_archive", "verify_archive", "delete_archive"}
     local |= {"durable", "once", "stale", "exclusive", "resumable", "enqueue"}  # these only declare a durable class
     local |= {"register_types"}
-    public = {f"kv.{name}" for name in set(kv.__all__) - local if inspect.isfunction(getattr(kv, name))}
+    public = {
+        f"{prefix}.{name}"
+        for prefix, package in (("kv", kv), ("kv.admin", kv.admin))
+        for name in set(package.__all__) - local
+        if inspect.isfunction(getattr(package, name))
+    }
     public |= {f"Members.{name}" for name in vars(Members) if not name.startswith("_")}
     assert public <= saw["newcomer"].keys()
 

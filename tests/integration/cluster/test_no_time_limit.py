@@ -30,7 +30,7 @@ def test_a_store_is_started_saved_stopped_and_restored_without_a_limit(
     members.move_leader(members.add(timeout_s=None), timeout_s=None)
     members.remove(0, timeout_s=None)
     assert len(members.list(timeout_s=None)) == 1
-    kv.save_snapshot(group_name, backup, timeout_s=None)
+    kv.admin.save_snapshot(group_name, backup, timeout_s=None)
     kv.shutdown(group_name, delete_data=True, flush_timeout_s=None)
-    with kv.restore_snapshot(backup, group_name, data_dir=data_dir, config=config, start_timeout_s=None) as store:
+    with kv.admin.restore_snapshot(backup, group_name, data_dir=data_dir, config=config, start_timeout_s=None) as store:
         assert store.get("a", timeout_s=None) == 1

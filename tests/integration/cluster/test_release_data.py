@@ -39,6 +39,6 @@ def test_an_archive_is_restored(release: str, tmp_path: Path, data_dir: str) -> 
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_backup_is_restored(release: str, tmp_path: Path, group_name: str, data_dir: str) -> None:
     backup = str(ReleaseData.unpack(release, tmp_path).backup)
-    with kv.restore_snapshot(backup, group_name, data_dir=data_dir) as store:
+    with kv.admin.restore_snapshot(backup, group_name, data_dir=data_dir) as store:
         check(store, "snapshot/")
         assert store.scan("log/") == {}

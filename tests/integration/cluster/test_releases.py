@@ -86,7 +86,7 @@ def versions():
 REJECTED = """
 try:
     start()
-except kv.IncompatibleVersion as error:
+except kv.errors.IncompatibleVersion as error:
     report(error=str(error))
 ray.kill(ray.get_actor("counter", namespace="app"))
 """

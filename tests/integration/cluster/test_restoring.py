@@ -80,7 +80,7 @@ def test_a_store_outlives_its_disks(
     assert {each.began for each in (store, *others)} == {"restored"}
     assert any("belongs to owner 2" in each for each in sentences), sentences
     assert [member.row()["is"] for member in kv.membership(group_name).list()] == ["voter", "voter"]
-    assert store.get_versioned("k") == kv.Versioned("only the shutdown uploads this", version)
+    assert store.get_versioned("k") == kv.types.Versioned("only the shutdown uploads this", version)
     assert store.put("k", "flushed") > version + 2**32
     assert (store.quota().state_bytes_max, store.get("leased"), store.queue("jobs").qsize()) == (QUOTA_BYTES, None, 1)
 
@@ -99,7 +99,7 @@ def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
     folder, away, backup = tmp_path / "archive", tmp_path / "away", str(tmp_path / "backup")
     options: dict[str, Any] = {"data_dir": data_dir, "config": CONFIG, "start_timeout_s": PATIENCE_S}
     kv.start(group_name, members=1, **options).put("k", "before the archive")
-    kv.save_snapshot(group_name, backup)
+    kv.admin.save_snapshot(group_name, backup)
     kv.shutdown(group_name)
     options["storage_path"] = folder
     store = kv.start(group_name, **options)
@@ -122,24 +122,24 @@ def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
     assert f"its archive at {folder / group_name} gets no more writes" in caplog.text
     kv.shutdown(group_name)
 
-    plan = kv.plan_recovery(group_name, 0, data_dir=data_dir)
-    assert kv.recover(plan, force_new_cluster=True, **options).get("k") == "not uploaded"
+    plan = kv.admin.plan_recovery(group_name, 0, data_dir=data_dir)
+    assert kv.admin.recover(plan, force_new_cluster=True, **options).get("k") == "not uploaded"
     assert owner_of(group_name) == 4, "the store that resumed without the path took 2; a recovery claims twice"
     kv.shutdown(group_name, delete_data=True)
-    assert kv.restore_snapshot(backup, group_name, **options).get("k") == "before the archive"
+    assert kv.admin.restore_snapshot(backup, group_name, **options).get("k") == "before the archive"
     store.put("unflushed", 1, timeout_s=PATIENCE_S)
     assert owner_of(group_name) == 6
 
     shell = Shell(group_name)
     with error_cases.HAS_QUORUM.raises():
-        kv.recover_from_archive(group_name)
+        kv.admin.recover_from_archive(group_name)
     end_archive(peers_of(group_name), PATIENCE_S)  # spares this test the wait for a dead owner
     shutil.rmtree(Path(data_dir, group_name))
     ray.kill(peers_of(group_name)[MemberId(0)])
     eventually(lambda: "recover --from-archive" in shell.run("status").stderr)
     assert [row["state"] for row in shell.rows("recover", "--from-archive", "--yes")] == ["running"]
     assert (shell.out("get", "k"), owner_of(group_name)) == ("before the archive", 7)
-    with pytest.raises(kv.GenerationChanged):  # this process has outlived the recovery
+    with pytest.raises(kv.errors.GenerationChanged):  # this process has outlived the recovery
         store.flush(timeout_s=PATIENCE_S)
     store.flush(timeout_s=PATIENCE_S)
 
@@ -152,7 +152,7 @@ def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_nam
         before = datetime.now(UTC)
         store.delete("k")
         kv.shutdown(group_name, delete_data=True)
-    assert kv.inspect_archive(group_name, s3.uri, storage_options=s3.options).retain_s == 600
+    assert kv.admin.inspect_archive(group_name, s3.uri, storage_options=s3.options).retain_s == 600
 
     with s3.read_only() as view:
         options |= {"restore_from": f"{view.uri}/{group_name}", "storage_options": view.options}
@@ -212,10 +212,12 @@ def test_monday_is_restored_after_tuesday_by_following_the_error(
     start(**days["Tuesday"]).close()
     for delete_data in (True, False):  # the origin is in the store's own archive, and then on the disks again
         kv.shutdown(group_name, delete_data=delete_data)
-        with pytest.raises(ConfigError, match=r"start it without restore_from.*delete_data=True.*kv.delete_archive"):
+        with pytest.raises(
+            ConfigError, match=r"start it without restore_from.*delete_data=True.*kv.admin.delete_archive"
+        ):
             start(**days["Monday"])
         start(storage_path=own).close()
     kv.shutdown(group_name, delete_data=True)
-    kv.delete_archive(group_name, own)
+    kv.admin.delete_archive(group_name, own)
     with start(**days["Monday"]) as store:
         assert store.get("day", timeout_s=PATIENCE_S) == "Monday"

@@ -120,5 +120,7 @@ def test_the_data_of_an_older_version_is_rejected_and_left_as_it_is(tmp_path: Pa
             kv.start("prod", data_dir=data_dir)
         assert not actors_of("prod")
         with pytest.raises(raft_actors.IncompatibleVersion, match=r"raft-actors 0\.9\.1"):
-            kv.recover(kv.plan_recovery("prod", member=0, data_dir=data_dir), force_new_cluster=True, data_dir=data_dir)
+            kv.admin.recover(
+                kv.admin.plan_recovery("prod", member=0, data_dir=data_dir), force_new_cluster=True, data_dir=data_dir
+            )
     assert files() == before

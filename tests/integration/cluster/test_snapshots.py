@@ -221,9 +221,9 @@ def test_a_member_that_cannot_write_a_snapshot_is_backed_up_from_memory(
         (member,) = kv.status(group_name).members
         for index in range(100):  # no snapshot's file can be created
             Path(data_dir, group_name, "0", f"snap-{index:020d}-00000001.snap.new").mkdir()
-        backup = kv.save_snapshot(group_name, str(tmp_path / "backup"))
+        backup = kv.admin.save_snapshot(group_name, str(tmp_path / "backup"))
         assert kv.status(group_name).members[0].snapshot_index == 0
         assert backup.index >= (member.commit_index or 0)
     kv.shutdown(group_name)
-    with kv.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/restored") as restored:
+    with kv.admin.restore_snapshot(backup.path, group_name, members=1, data_dir=f"{data_dir}/restored") as restored:
         assert restored.get_many(values) == values

@@ -121,7 +121,7 @@ class TestBasicCalls:
             for part in parts:
                 store.append(key, part)
             assert store.get(key) == whole
-        with pytest.raises(kv.TypeMismatch, match="cannot append str to list"):
+        with pytest.raises(kv.errors.TypeMismatch, match="cannot append str to list"):
             store.append("al", "x")
         assert store.get("al") == [1, 2]
 
@@ -177,7 +177,7 @@ class TestBasicCalls:
         async def blocking() -> None:
             store.get("x")
 
-        with pytest.raises(kv.UseAio):
+        with pytest.raises(kv.errors.UseAio):
             asyncio.run(blocking())
 
     def test_an_async_actor_uses_it_from_100_coroutines(self, store: kv.Client) -> None:
@@ -224,7 +224,7 @@ class TestServers:
     def test_an_opaque_value_comes_back_encoded(self, store: kv.Client) -> None:
         store.put("opaque", Opaque(7))
         encoded = ray.get(store.servers[leader().id].get.remote("opaque"), timeout=10)
-        assert isinstance(encoded, kv.Encoded)
+        assert isinstance(encoded, kv.types.Encoded)
         assert kv.decode(encoded).number == 7
         assert store.get("opaque").number == 7
 

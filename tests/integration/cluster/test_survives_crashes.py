@@ -61,7 +61,7 @@ def test_each_run_has_fresh_state_and_names_and_never_reaches_the_real_store() -
         assert ray.get(ray.remote(lambda: real.counter("runs").add(1)).remote()) == 1
         kv.shutdown(subjects.REAL_STORE, delete_data=True)
         with pytest.raises(kv.ConfigError, match="inside assert_survives_crashes"):
-            kv.recover_from_archive(subjects.REAL_STORE)
+            kv.admin.recover_from_archive(subjects.REAL_STORE)
         ray.get(ray.util.placement_group([{"CPU": 0.01}], name="kept", lifetime="detached").ready())
 
     lines: list[str] = []

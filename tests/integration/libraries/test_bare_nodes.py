@@ -76,13 +76,13 @@ FROM_A_SHELL = """
 from raft_actors import faults
 from raft_actors.kv.cli.doctor import examine
 report(problems=examine("x", 120).problems)
-kv.save_snapshot("x", "backup")
+kv.admin.save_snapshot("x", "backup")
 for name in ("x", "own"):
     kv.shutdown(name, delete_data=True)
-store = kv.restore_snapshot("backup", "y", members=1, placement=[{"rack": "late"}], record_dir="runs")
+store = kv.admin.restore_snapshot("backup", "y", members=1, placement=[{"rack": "late"}], record_dir="runs")
 report(restored=store.get("k", timeout_s=60))
 kv.shutdown("y")
-report(recovered=kv.recover(kv.plan_recovery("y", 0), force_new_cluster=True).get("k", timeout_s=60))
+report(recovered=kv.admin.recover(kv.admin.plan_recovery("y", 0), force_new_cluster=True).get("k", timeout_s=60))
 kv.shutdown("y")
 kv.start("y", faults=True)
 faults.connect("y").kill(0)

@@ -300,7 +300,7 @@ def test_a_stopped_replica_ends_its_tasks_and_leaves_the_others_to_the_next(name
 def test_a_replica_whose_consumer_has_died_is_replaced(name: str, store: kv.Client) -> None:
     class Breakable:
         def break_consumer(self) -> int:
-            kv.AsyncQueue.claim_many = None
+            kv.types.AsyncQueue.claim_many = None
             return os.getpid()
 
         @task_handler

@@ -139,7 +139,7 @@ def test_a_lost_autograd_graph_is_announced_and_then_raises(caplog: pytest.LogCa
     box().keep(loss)
     assert "would lose the autograd graph of Box.attribute" in caplog.text
     assert box().run(lambda self: self.attribute.item()) == 2
-    with pytest.raises(kv.ValueUnreadable, match="forward pass"):
+    with pytest.raises(kv.errors.ValueUnreadable, match="forward pass"):
         box().run(lambda self: (2 * self.attribute).backward())
 
 
@@ -147,13 +147,13 @@ def test_a_lost_autograd_graph_is_announced_and_then_raises(caplog: pytest.LogCa
 def test_an_environment_whose_simulation_cannot_be_pickled_is_rejected() -> None:
     environment = gymnasium.utils.EzPickle()
     environment.frames = (each for each in "ab")
-    with pytest.raises(kv.TypeMismatch, match="attribute"):
+    with pytest.raises(kv.errors.TypeMismatch, match="attribute"):
         box().keep(environment)
 
 
 @pytest.mark.usefixtures("store")
 def test_an_rtree_is_rejected_and_the_advice_works() -> None:
-    with pytest.raises(kv.TypeMismatch, match="keep the items in a list"):
+    with pytest.raises(kv.errors.TypeMismatch, match="keep the items in a list"):
         box().keep(rtree.Index())
     box().keep([(7, (0, 0, 1, 1), None)])
     assert box().run(lambda self: list(rtree.Index(iter(self.attribute)).intersection((0, 0, 2, 2)))) == [7]
@@ -211,7 +211,7 @@ def test_a_commit_writes_the_changed_tensors_and_they_can_still_be_resized(place
 @pytest.mark.usefixtures("store")
 def test_an_entry_must_not_share_its_storage_with_an_attribute() -> None:
     box().keep(torch.nn.Linear(1, 1))
-    with pytest.raises(kv.TypeMismatch, match=r"Box\.attribute shares .* copy\.deepcopy"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Box\.attribute shares .* copy\.deepcopy"):
         box().run(lambda self: self.keep(self.attribute.state_dict(), "entry"))
     box().run(lambda self: self.keep(copy.deepcopy(self.attribute.state_dict()), "entry"))
     assert box().kept("entry")["bias"] == box().kept().bias

@@ -432,7 +432,7 @@ class Cluster:
     ) -> bool:
         """Returns whether the store serves. If not, `rejection` says why, and the group has been shut down.
 
-        `recovers`: from one of the remaining directories, as `kv.recover` does.
+        `recovers`: from one of the remaining directories, as `kv.admin.recover` does.
         """
         world = self.world
         world.trace(f"{self.name}: starts, take_over={take_over} point={point} recovers={recovers}")

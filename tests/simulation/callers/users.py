@@ -55,7 +55,7 @@ async def use_a_permit(world: World, store: kv.AsyncClient) -> None:
     acquire = partial(handle.acquire, timeout_s=timeout_s) if timeout_s or rng.random() < 0.5 else handle.try_acquire
     call = await world.call(acquire, kv.Timeout, timeout_s=timeout_s)
     if (permit := call.result) is None:
-        is_shared = isinstance(handle, kv.AsyncLock) and not timeout_s and _has_met_another_try(world, call)
+        is_shared = isinstance(handle, kv.types.AsyncLock) and not timeout_s and _has_met_another_try(world, call)
         if (call.failure is None or _is_verdict(call)) and not is_shared:
             _check_giving_up(world, call, timeout_s, "try rejected", "withdrawn")
         return
@@ -139,7 +139,7 @@ def _new_item(world: World) -> int:
     return world.counts["items made"]
 
 
-async def _put(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
+async def _put(world: World, store: kv.AsyncClient, jobs: kv.types.AsyncQueue) -> None:
     rng, item, timeout_s = world.rng, _new_item(world), world.timeout_s()
     key, delay_s = rng.choice((None, None, None, "key")), rng.choice((0, 0, 0, 0.3))
     call = await world.call(
@@ -165,7 +165,7 @@ def _check_put(world: World, call: Call, item: int, *, is_added: bool) -> None:
         world.require(not unseen, "an item that no caller saw was not tried", item, world.events(value))
 
 
-async def _get(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
+async def _get(world: World, store: kv.AsyncClient, jobs: kv.types.AsyncQueue) -> None:
     is_batch = world.rng.random() < 0.2
     timeout_s = 0 if is_batch else world.timeout_s()
     get = partial(jobs.get_nowait_batch, 2) if is_batch else partial(jobs.get, timeout=timeout_s)
@@ -176,7 +176,7 @@ async def _get(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None
         world.received.update(("item", item) for item in (call.result if is_batch else [call.result]))
 
 
-async def _work(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
+async def _work(world: World, store: kv.AsyncClient, jobs: kv.types.AsyncQueue) -> None:
     rng, job = world.rng, None
     while True:
         timeout_s, claim = world.timeout_s(), rng.choice((jobs.claim, partial(jobs.claim_many, 3)))
@@ -201,7 +201,7 @@ async def _work(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> Non
         await _after_acknowledging(world, await world.call(job.ack), job)
 
 
-async def _finish_in_a_transaction(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue, job: Any) -> None:
+async def _finish_in_a_transaction(world: World, store: kv.AsyncClient, jobs: kv.types.AsyncQueue, job: Any) -> None:
     item = _new_item(world)
 
     async def finish(t: kv.AsyncTransaction) -> None:
@@ -227,7 +227,7 @@ async def _after_acknowledging(world: World, call: Call, job: Any) -> None:
     await world.call(job.end)
 
 
-async def _maintain(world: World, store: kv.AsyncClient, jobs: kv.AsyncQueue) -> None:
+async def _maintain(world: World, store: kv.AsyncClient, jobs: kv.types.AsyncQueue) -> None:
     if world.rng.random() < 0.5:
         await world.call(jobs.retry_dead)
         return

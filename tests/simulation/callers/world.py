@@ -35,7 +35,7 @@ PROMPT_MS: Final = 12_000
 OVERRUN_S: Final = 24.5
 """After its deadline a call may wait for two answers, 5 s each, and 2 s for a barrier's confirmations. It does that
 twice if its lease is lost meanwhile, for it then enters again with a try."""
-WAITED_OUT: Final = (kv.Timeout, kv.NoQuorum, kv.Overloaded, kv.Full, kv.Empty)
+WAITED_OUT: Final = (kv.Timeout, kv.NoQuorum, kv.errors.Overloaded, kv.Full, kv.Empty)
 """Errors that a call raises only at its deadline."""
 FAULTS: Final = ("outage", "cut", "mute", "lossy", "restart", "recover")
 

@@ -84,7 +84,7 @@ def main(root: Path) -> dict[str, Any]:
     saw["two lost"] = [advised(command, "has no majority") for command in ("status", "doctor")]
     try:
         kv.start(NAME, start_timeout_s=5)
-    except kv.StartTimeout as error:
+    except kv.errors.StartTimeout as error:
         saw["two lost"].append(commands_in(str(error)))
     follow(*saw["two lost"][0], "head", "head", "head")
     add("d1")

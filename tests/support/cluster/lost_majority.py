@@ -84,10 +84,10 @@ def main(root: Path) -> dict[str, Any]:
     eventually(lambda: kv.status(BY_ITSELF).keeper_phase == phases.SUPERVISING, within_s=PATIENT_S)
     saw["loss"] = ray.get(keeper_of(BY_ITSELF).progress.remote(), timeout=PATIENT_S)["loss"]
     saw |= {name: outcome(store, versions[name]) for name, store in stores.items()}
-    saw["upload intervals"] = [kv.inspect_archive(name, root / "archive").upload_every_s for name in stores]
+    saw["upload intervals"] = [kv.admin.inspect_archive(name, root / "archive").upload_every_s for name in stores]
     saw["a later start"] = kv.start(BY_A_START).began
     stores[BY_ITSELF].put("last", 1, timeout_s=PATIENT_S)
-    with contextlib.suppress(kv.GenerationChanged):  # reported once, for the write from before the recovery
+    with contextlib.suppress(kv.errors.GenerationChanged):  # reported once, for the write from before the recovery
         stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
     stores[BY_ITSELF].flush(timeout_s=PATIENT_S)
     saw["quarantined"] = len([*(root / "head").glob("*/*.aside-*")])

@@ -37,7 +37,7 @@ Endings: TypeAlias = dict[str, dict[str, Any]]
 WITHOUT_TIMEOUT: Final = (
     "kv.status",
     "kv.shutdown",
-    "kv.plan_recovery",
+    "kv.admin.plan_recovery",
     "Group.status",
     "Group.peers",
     "kv.list_durable",
@@ -56,11 +56,11 @@ def calls_of_a_newcomer(store: kv.Client, backup: str) -> Calls:
         "kv.connect": lambda: kv.connect(NAME, connect_timeout_s=TIMEOUT_S),
         "kv.status": lambda: kv.status(NAME),
         "kv.shutdown": lambda: kv.shutdown(NAME, delete_data=True),
-        "kv.save_snapshot": lambda: kv.save_snapshot(NAME, f"{backup}.2", **within),
-        "kv.restore_snapshot": lambda: kv.restore_snapshot(backup, "restored", start_timeout_s=TIMEOUT_S),
-        "kv.plan_recovery": lambda: kv.plan_recovery(NAME, 0),
-        "kv.recover": lambda: kv.recover(plan, force_new_cluster=True, start_timeout_s=TIMEOUT_S),
-        "kv.recover_from_archive": lambda: kv.recover_from_archive(NAME, start_timeout_s=TIMEOUT_S),
+        "kv.admin.save_snapshot": lambda: kv.admin.save_snapshot(NAME, f"{backup}.2", **within),
+        "kv.admin.restore_snapshot": lambda: kv.admin.restore_snapshot(backup, "restored", start_timeout_s=TIMEOUT_S),
+        "kv.admin.plan_recovery": lambda: kv.admin.plan_recovery(NAME, 0),
+        "kv.admin.recover": lambda: kv.admin.recover(plan, force_new_cluster=True, start_timeout_s=TIMEOUT_S),
+        "kv.admin.recover_from_archive": lambda: kv.admin.recover_from_archive(NAME, start_timeout_s=TIMEOUT_S),
         "kv.list_durable": lambda: kv.list_durable(store),
         "kv.read_durable": lambda: kv.read_durable(store, "tracker"),
         "kv.delete_durable": lambda: kv.delete_durable(store, "tracker"),
@@ -145,7 +145,7 @@ def prepare(store: kv.Client, directory: Path, **where: Any) -> tuple[Any, str]:
     """Connects the client, and returns a newcomer and the path of a backup."""
     newcomer, backup = Newcomer.options(**where).remote(), str(directory / "backup")  # type: ignore[attr-defined]
     store.put("before", 1, timeout_s=30.0)
-    kv.save_snapshot(NAME, backup, force=True)
+    kv.admin.save_snapshot(NAME, backup, force=True)
     ray.get(newcomer.ready.remote(), timeout=60.0)
     return newcomer, backup
 

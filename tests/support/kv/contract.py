@@ -33,7 +33,7 @@ class StoreContract:
         value = {"a": [1]}
         version = store.put("value", value)
         value["a"].append(2)
-        assert store.get_versioned("value") == kv.Versioned(value={"a": [1]}, version=version)
+        assert store.get_versioned("value") == kv.types.Versioned(value={"a": [1]}, version=version)
         assert store.put("value", range(3), if_version=version) > version > 10**15
         for consistency in ("linearizable", "lease"):
             assert store.get("value", consistency=consistency) == range(3)
@@ -81,7 +81,7 @@ class StoreContract:
             await store.aio.barrier("aio", parties=2).wait()
             await store.aio.queue("aio").put(7)
             assert await consuming == 7
-            with pytest.raises(kv.UseAio):
+            with pytest.raises(kv.errors.UseAio):
                 store.get("aio")
 
         asyncio.run(main())
@@ -121,7 +121,7 @@ class StoreContract:
             held.release()
             with pytest.raises(kv.ClaimLost):
                 claim.ack()
-            with pytest.raises(kv.ClientClosed):
+            with pytest.raises(kv.errors.ClientClosed):
                 dying.get("crashes")
             assert ("crashes" in store, len(store.contenders("crashes")), jobs.state().claimed) == (True, 2, 1)
             elapse(5.15)

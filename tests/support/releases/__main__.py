@@ -40,7 +40,7 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
         store.put("padding", bytes(600_000))
     store.delete("padding")
     store.flush()
-    kv.save_snapshot(NAME, str(kept.backup))
+    kv.admin.save_snapshot(NAME, str(kept.backup))
     workload.run("log/")
     members = kv.membership(NAME)
     members.remove(members.add())

@@ -150,7 +150,7 @@ class Workload:
         loop.run_until_complete(asyncio.wait([task], timeout=0.3))
 
 
-def _claim(queue: kv.Queue) -> kv.Claim:
+def _claim(queue: kv.types.Queue) -> kv.types.Claim:
     claim = queue.claim()
     assert claim is not None
     return claim

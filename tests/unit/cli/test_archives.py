@@ -20,7 +20,7 @@ from raft_actors.archive.real_bucket import open_bucket
 from raft_actors.archive.starting import decide
 from raft_actors.archive.survey import survey
 from raft_actors.archive.uploading.inputs import EndCheck
-from raft_actors.kv import archives
+from raft_actors.kv.admin import archives
 from raft_actors.kv.cli.main import cli
 from tests.support.archive import rig
 from tests.support.s3 import S3
@@ -54,7 +54,7 @@ def test_the_points_and_the_owners_are_listed(tmp_path: Path) -> None:
     found = write_archive(str(tmp_path)).survey()
     listed = run("list", tmp_path)
     assert [row["name"] for row in rows(listed)] == [point.name for point in found.points]
-    newer, older = kv.inspect_archive("jobs", tmp_path).spans
+    newer, older = kv.admin.inspect_archive("jobs", tmp_path).spans
     assert listed.stderr.splitlines() == [
         f"Restorable: any time from {newer.start.isoformat()} to now (owner 2).",
         f"Restorable: any time from {older.start.isoformat()} to {older.end.isoformat()} (owner 1).",
@@ -123,13 +123,13 @@ def test_the_commands_work_on_an_s3_bucket(s3: S3) -> None:
     assert "is intact" in run("verify", s3.uri, endpoint).stderr
     with s3.fault("forbidden"):
         assert "403 AccessDenied" in run("list", s3.uri, endpoint).stderr
-    assert kv.delete_archive("jobs", s3.uri, storage_options=s3.options) > 0
+    assert kv.admin.delete_archive("jobs", s3.uri, storage_options=s3.options) > 0
     assert complete(open_bucket(s3.uri, s3.options).list()) == []
 
 
 def test_the_calls_import_no_ray(tmp_path: Path) -> None:
     write_archive(str(tmp_path))
-    script = "import sys; from raft_actors import kv; assert kv.verify_archive('jobs', sys.argv[1]).newest"
+    script = "import sys; from raft_actors import kv; assert kv.admin.verify_archive('jobs', sys.argv[1]).newest"
     subprocess.run([sys.executable, "-c", f"{script}; assert 'ray' not in sys.modules", tmp_path], check=True)
 
 
@@ -150,4 +150,4 @@ def test_a_partly_deleted_archive_fails_verification(tmp_path: Path) -> None:
             open_bucket(f"{tmp_path}/jobs"), Owner(generation=Generation(3, "0" * 16), deleting=True)
         )
     )
-    assert (run("verify", tmp_path).exit_code, kv.inspect_archive("jobs", tmp_path).newest) == (1, None)
+    assert (run("verify", tmp_path).exit_code, kv.admin.inspect_archive("jobs", tmp_path).newest) == (1, None)

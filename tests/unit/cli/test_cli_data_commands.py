@@ -46,7 +46,7 @@ class Client(Store):
             yield from page.items()
             start_after = next(reversed(page))
 
-    changes: Sequence[kv.Change] = ()
+    changes: Sequence[kv.types.Change] = ()
 
     def watch(self, prefix: str, *, since: int | None = None) -> Any:
         return nullcontext(self.changes)
@@ -292,7 +292,7 @@ class TestLocks:
 
 class TestWatch:
     def test_watch_prints_each_change(self, store: Client) -> None:
-        store.changes = [kv.Change(key="a", kind="put", value=(1,), version=3, previous_version=0)]
+        store.changes = [kv.types.Change(key="a", kind="put", value=(1,), version=3, previous_version=0)]
         assert run_ok("watch", "a").stdout == '3  put  a  {"kv:tuple": [1]}\n'
         row = {"version": 3, "kind": "put", "key": "a", "value": {"kv:tuple": [1]}}
         assert json.loads(run_ok("watch", "--format", "json").stdout) == row

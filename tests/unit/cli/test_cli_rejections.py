@@ -64,7 +64,7 @@ def unused_address() -> str:
 def test_ctrl_c_ends_a_continuous_command_with_code_0(command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without Click's message "Aborted!"."""
 
-    def interrupted(*_: object) -> Iterator[kv.Change]:
+    def interrupted(*_: object) -> Iterator[kv.types.Change]:
         raise KeyboardInterrupt
         yield
 

@@ -7,9 +7,9 @@ from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.kv.cli.demo_setup import Killed
 
 
-def led_by(leader: int, *, term: int, role: str = "leader") -> kv.Status:
+def led_by(leader: int, *, term: int, role: str = "leader") -> kv.types.Status:
     member = MemberStatus(id=leader, state="running", role=role, term=term, leader=leader)  # type: ignore[arg-type]
-    return kv.Status(name="s", members=(member,))
+    return kv.types.Status(name="s", members=(member,))
 
 
 def test_a_leader_is_replaced_when_a_later_term_has_one() -> None:

@@ -9,7 +9,7 @@ import pytest
 from raft_actors import __version__, kv
 from raft_actors.client import discovery
 from raft_actors.errors import UnknownGroup
-from raft_actors.kv.admin import store_options
+from raft_actors.kv.lifecycle import store_options
 
 
 class Keeper:

@@ -14,7 +14,7 @@ from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.caller import archive_settings, lifecycle
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.config import ArchiveOptions, ArchiveSettings
-from raft_actors.kv.admin import store_options
+from raft_actors.kv.lifecycle import store_options
 
 START = ArchiveOptions(storage_path="/archive", retain_s=60)
 FIRST = ArchiveSettings().started_with(START)
@@ -65,7 +65,7 @@ def test_a_change_keeps_the_other_values_and_a_repeated_value_commits_nothing(le
 def test_a_call_waits_for_the_archive_and_replaces_an_unconfirmed_change(leader: Leader) -> None:
     leader.error = "AccessDenied"
     for retain_s in (0, 0, 60):
-        with pytest.raises(kv.StartTimeout, match=r"AccessDenied.*may still take effect"):
+        with pytest.raises(kv.errors.StartTimeout, match=r"AccessDenied.*may still take effect"):
             change(0, retain_s=retain_s)
     assert leader.logged.archive == replace(FIRST, revision=2)
 
@@ -74,10 +74,10 @@ def test_only_the_starts_own_values_need_no_bucket(leader: Leader) -> None:
     leader.in_force, leader.error = None, "AccessDenied"
     leader.logged = Annotations(archive=ArchiveSettings(given_by="an earlier start", revision=1))
     change(retain_s=60)
-    with pytest.raises(kv.StartTimeout):
+    with pytest.raises(kv.errors.StartTimeout):
         change(0, retain_s=600)
     leader.logged = Annotations(archive=FIRST.changed({"retain_s": 0}))
-    with pytest.raises(kv.StartTimeout):
+    with pytest.raises(kv.errors.StartTimeout):
         change(0, retain_s=60)
 
 

@@ -23,8 +23,8 @@ def call_a_durable_method(store: kv.Client, function: Callable[..., Any]) -> Any
 @pytest.mark.parametrize(
     ("call", "error"),
     [
-        (lambda store, function: store.transact(function), kv.UseAio),
-        (lambda store, function: store.election("x").run(function), kv.UseAio),
+        (lambda store, function: store.transact(function), kv.errors.UseAio),
+        (lambda store, function: store.election("x").run(function), kv.errors.UseAio),
         (lambda store, function: store.wait_for("missing", function), kv.InvalidArgument),
         (lambda store, function: asyncio.run(store.aio.wait_for("missing", function)), kv.InvalidArgument),
         (call_a_durable_method, kv.InvalidArgument),

@@ -1,4 +1,4 @@
-"""`kv.restore_snapshot` validates the backup file and the options before it uses Ray.
+"""`kv.admin.restore_snapshot` validates the backup file and the options before it uses Ray.
 
 Ray is not running here, so the error "Ray is not initialised" means that the validation has passed.
 """
@@ -16,7 +16,7 @@ from raft_actors import kv
 from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.errors import BackupError, ConfigError
-from raft_actors.kv import backup
+from raft_actors.kv.admin import backup
 from raft_actors.kv.config import Limits, encode_settings
 from raft_actors.protocol.codec import pack_fields
 from tests.support import error_cases
@@ -30,7 +30,7 @@ def nothing_else_is_written(tmp_path: Path) -> Iterator[None]:
 
 
 def restore(path: str, **options: object) -> None:
-    kv.restore_snapshot(path, "new", **options)  # type: ignore[arg-type]
+    kv.admin.restore_snapshot(path, "new", **options)  # type: ignore[arg-type]
 
 
 class TestValidation:
@@ -86,7 +86,7 @@ class TestValidation:
 
     def test_an_invalid_store_name_is_rejected(self, tmp_path: Path) -> None:
         with error_cases.INVALID_NAME.raises():
-            kv.restore_snapshot(saved(tmp_path, settings_of(encode_settings(LIMITS))), "a/b")
+            kv.admin.restore_snapshot(saved(tmp_path, settings_of(encode_settings(LIMITS))), "a/b")
 
 
 def test_a_recovery_names_the_arguments_that_the_running_options_override(
@@ -96,5 +96,5 @@ def test_a_recovery_names_the_arguments_that_the_running_options_override(
     monkeypatch.setattr(backup, "with_spread", lambda options: options)
     monkeypatch.setattr(backup, "carry_out", Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
-        kv.recover(Mock(group="jobs"), force_new_cluster=True, storage_path="/archive")
+        kv.admin.recover(Mock(group="jobs"), force_new_cluster=True, storage_path="/archive")
     assert "storage_path had no effect" in caplog.text

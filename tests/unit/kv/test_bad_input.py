@@ -30,7 +30,10 @@ CALLS: dict[str, tuple[tuple[Any, ...], Callable[[Any, Any], Any]]] = {
     "commit": ((5, "x", []), lambda store, bad: store.commit(then=bad)),
     "delete at a version": (NO_NUMBER, lambda store, bad: store.delete("a", if_version=bad)),
     "put with a fence": (NO_NUMBER, lambda store, bad: store.put("a", 1, fence=bad)),
-    "put with the fence of an id": (NO_NUMBER, lambda store, bad: store.put("a", 1, fence=kv.LeaseToken("test", bad))),
+    "put with the fence of an id": (
+        NO_NUMBER,
+        lambda store, bad: store.put("a", 1, fence=kv.types.LeaseToken("test", bad)),
+    ),
     "scan": (NO_TEXT, lambda store, bad: store.scan(bad)),
     "watch": (NO_TEXT, lambda store, bad: store.watch(bad)),
     "watch since": (NO_NUMBER, lambda store, bad: store.watch(since=bad)),

@@ -98,7 +98,7 @@ class TestAResultIsCompleteOrRaises:
         assert store.transact(lambda t: t.scan("k")) == keys(CALL_KEYS_MAX)
         store.put("kz", 0)
         for scan in SCANS.values():
-            with pytest.raises(kv.SizeLimitExceeded, match="read all with scan_iter"):
+            with pytest.raises(kv.errors.SizeLimitExceeded, match="read all with scan_iter"):
                 scan(store)
             assert scan(store, limit=3) == keys(3)
         with error_cases.TOO_MANY_KEYS.raises():
@@ -111,7 +111,7 @@ class TestAResultIsCompleteOrRaises:
         for key in names:
             store.put(key, bytes(1_000_000))
         for scan, limit in itertools.product(SCANS.values(), (None, 9)):
-            with pytest.raises(kv.SizeLimitExceeded, match="only 8 keys"):
+            with pytest.raises(kv.errors.SizeLimitExceeded, match="only 8 keys"):
                 scan(store, limit=limit)
         assert list(store.scan("k", limit=8)) == names[:8]
         assert list(store.transact(lambda t: t.scan("k"))) == names

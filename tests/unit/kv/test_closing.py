@@ -95,7 +95,7 @@ class TestWhileAGrantIsInFlight:
             waiting = threads.submit(CALLS[call], store)
             assert servers.was_asked.wait(LONG_S)
             store.close()
-            with pytest.raises(kv.ClientClosed):
+            with pytest.raises(kv.errors.ClientClosed):
                 waiting.result(LONG_S)
         self.assert_nothing_is_left(servers)
 
@@ -112,7 +112,7 @@ class TestWhileAGrantIsInFlight:
                 waiting.cancel()
                 await asyncio.wait([waiting])
             store.close()
-            with pytest.raises(asyncio.CancelledError if is_cancelled else kv.ClientClosed):
+            with pytest.raises(asyncio.CancelledError if is_cancelled else kv.errors.ClientClosed):
                 await waiting
 
         asyncio.run(main())
@@ -168,7 +168,7 @@ def test_an_unanswered_request_does_not_block_close(
         waiting = threads.submit(store.lock("x").acquire)
         until(lambda: not servers._held.empty())
         store.close()
-        with pytest.raises(kv.ClientClosed):
+        with pytest.raises(kv.errors.ClientClosed):
             waiting.result(LONG_S)
 
 

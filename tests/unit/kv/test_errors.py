@@ -24,7 +24,7 @@ from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.results import REJECTION_CODES, decode_version, encode_number, encode_rejection
 from raft_actors.serve.records import TaskRecord
 
-EXPORTED = [*(getattr(each, name) for each in (raft_actors, kv) for name in each.__all__), *vars(serve).values()]
+EXPORTED = [*(getattr(each, name) for each in (raft_actors, kv.errors) for name in each.__all__), *vars(serve).values()]
 ALL = list(dict.fromkeys(each for each in EXPORTED if inspect.isclass(each) and issubclass(each, Exception)))
 REJECTIONS = [each for each in vars(errors).values() if isinstance(each, errors.Rejection)]
 UNKNOWN = {
@@ -55,15 +55,15 @@ def test_all_errors_derive_from_raft_actors_error() -> None:
 
 def test_only_a_call_that_ran_out_of_time_raises_an_os_error() -> None:
     """`TimeoutError` is an `OSError`."""
-    assert {each for each in ALL if issubclass(each, OSError)} == {kv.Timeout, kv.StartTimeout}
+    assert {each for each in ALL if issubclass(each, OSError)} == {kv.Timeout, kv.errors.StartTimeout}
 
 
 def test_a_stored_error_whose_class_is_gone_is_unreadable_and_a_task_keeps_its_text() -> None:
     stored = (
         kv.Client("test").encode(serve.ResultDropped("it was lost")).data.replace(b"ResultDropped", b"ResultMissing")
     )
-    with pytest.raises(kv.ValueUnreadable):
-        kv.decode(kv.Encoded(stored))
+    with pytest.raises(kv.errors.ValueUnreadable):
+        kv.decode(kv.types.Encoded(stored))
     record = TaskRecord(name="add", created_at=0.0, status="FAILURE", error="Gone: it was lost", result=stored)
     assert (type(found := record.decoded_result(True)), str(found)) == (serve.TaskFailed, "Gone: it was lost")
 
@@ -121,9 +121,11 @@ class TestRejectionsTravelInResults:
         assert len({each.code for each in REJECTIONS}) == len(REJECTIONS)
 
     @pytest.mark.parametrize("rejection", REJECTIONS, ids=lambda each: each.code)
-    def test_an_encoded_rejection_is_raised_unchanged(self, rejection: errors.Rejection[kv.OperationRejected]) -> None:
+    def test_an_encoded_rejection_is_raised_unchanged(
+        self, rejection: errors.Rejection[kv.errors.OperationRejected]
+    ) -> None:
         error = rejection.of(**{name: number for number, name in enumerate(rejection.detail_names, 1)})
-        assert isinstance(error, kv.OperationRejected)
+        assert isinstance(error, kv.errors.OperationRejected)
         assert attributes(pickle.loads(pickle.dumps(error))) == attributes(error)
         with pytest.raises(rejection.error) as caught:
             decode_version(encode_rejection(error))

@@ -66,7 +66,7 @@ def exit_with_a_lease() -> None:
 
     from raft_actors import kv
 
-    assert kv.Lease, "this loads the leases before the client"
+    assert kv.types.Lease, "this loads the leases before the client"
     from raft_actors.client.sender import GroupClient
     from raft_actors.core.types import MemberId
     from raft_actors.kv.server.machine import KVMachine

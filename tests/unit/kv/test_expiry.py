@@ -106,7 +106,7 @@ class TestAKeyExpires:
         with store.lock("lock") as held:
             store.put("k", 1, ttl_s=1, fence=held)
         with pytest.raises(kv.NotHeld):
-            store.put("k", 2, ttl_s=100, fence=kv.LeaseToken("test", held.id))
+            store.put("k", 2, ttl_s=100, fence=kv.types.LeaseToken("test", held.id))
         assert keys_after(store, clocks, 1) == []
 
     def test_a_watch_reports_the_expiry(self, store: kv.Client, clocks: Clocks) -> None:

@@ -72,7 +72,7 @@ def _full(store: kv.Client, servers: WatchedServers) -> None:
 @pytest.mark.parametrize("call", REJECTED)
 def test_a_call_that_adds_data_raises_disk_full(api: Api, servers: WatchedServers, call: str) -> None:
     write_count = servers.group.machines[0].write_count
-    with pytest.raises(kv.DiskFull, match="the disk of member 1 is full: delete data") as raised:
+    with pytest.raises(kv.errors.DiskFull, match="the disk of member 1 is full: delete data") as raised:
         api.run(REJECTED[call], api.store)
     assert raised.value.outcome == "not_done"
     assert servers.group.machines[0].write_count == write_count
@@ -84,7 +84,7 @@ def test_a_call_that_frees_space_or_coordinates_succeeds(api: Api, call: str) ->
 
 
 def test_a_transaction_passes_if_it_only_deletes(api: Api, store: kv.Client) -> None:
-    with pytest.raises(kv.DiskFull):
+    with pytest.raises(kv.errors.DiskFull):
         api.transact(_put_in)
     api.transact(_delete_in)
     assert "text" not in store
@@ -93,7 +93,7 @@ def test_a_transaction_passes_if_it_only_deletes(api: Api, store: kv.Client) -> 
 def test_a_transaction_passes_if_it_only_acknowledges(store: kv.Client) -> None:
     jobs = store.queue("jobs")
     with jobs.claim() as job:
-        with pytest.raises(kv.DiskFull):
+        with pytest.raises(kv.errors.DiskFull):
             store.transact(lambda t: (t.ack(job), t.enqueue(jobs, 3)))
         store.transact(lambda t: t.ack(job))
     assert jobs.qsize() == 1
@@ -102,11 +102,11 @@ def test_a_transaction_passes_if_it_only_acknowledges(store: kv.Client) -> None:
 def test_deletes_succeed_among_concurrent_rejected_puts(store: kv.Client) -> None:
     store.get("text")
     futures = [(store.submit_put(f"new{n}", n), store.submit_delete(f"old{n}")) for n in range(200)]
-    assert {(type(put.exception()), delete.exception()) for put, delete in futures} == {(kv.DiskFull, None)}
+    assert {(type(put.exception()), delete.exception()) for put, delete in futures} == {(kv.errors.DiskFull, None)}
 
 
 def test_disk_full_in_a_claims_block_costs_the_item_no_try(store: kv.Client) -> None:
     jobs = store.queue("jobs")
-    with pytest.raises(kv.DiskFull), jobs.claim() as job:
+    with pytest.raises(kv.errors.DiskFull), jobs.claim() as job:
         store.put("result", job.value)
     assert [item.tries for item in jobs.state().items] == [0, 0]

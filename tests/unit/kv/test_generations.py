@@ -70,7 +70,7 @@ class TestACallOfSeveralRequests:
         reset_store()
         if has_noticed:
             store.put("b", "new")
-        with pytest.raises(kv.GenerationChanged, match="read from the beginning") as caught:
+        with pytest.raises(kv.errors.GenerationChanged, match="read from the beginning") as caught:
             api.next(items)
         assert pickle.loads(pickle.dumps(caught.value)).outcome == "not_done"
 
@@ -89,7 +89,7 @@ class TestACallOfSeveralRequests:
         jobs.put_nowait_batch([1, 2])
         jobs.claim().release(count_try=True)
         before_second(monkeypatch, call, reset_store)
-        with pytest.raises(kv.GenerationChanged):
+        with pytest.raises(kv.errors.GenerationChanged):
             api.run(getattr(api.store if call == "names" else api.store.queue("jobs"), call))
 
     @pytest.mark.parametrize("call", ["delete_prefix", "purge"])
@@ -102,7 +102,7 @@ class TestACallOfSeveralRequests:
         store.queue("jobs").put_nowait_batch([1, 2])
         before_second(monkeypatch, call, partial(restore, servers, servers.group.save()))
         delete = partial(api.store.delete_prefix, "a/") if call == "delete_prefix" else api.store.queue("jobs").delete
-        with pytest.raises(kv.GenerationChanged, match="partly done") as caught:
+        with pytest.raises(kv.errors.GenerationChanged, match="partly done") as caught:
             api.run(delete)
         assert caught.value.outcome == "unknown"
 
@@ -132,7 +132,7 @@ class TestAFlush:
         reset_store()
         if writes_again:
             api.run(api.store.put, "b", "kept")
-        with pytest.raises(kv.GenerationChanged, match="may be lost"):
+        with pytest.raises(kv.errors.GenerationChanged, match="may be lost"):
             api.run(api.store.flush)
         api.run(api.store.flush)
 
@@ -147,7 +147,7 @@ class TestAFlush:
         reset_store()
         with kv.Client(store.group, make_client=lambda: GroupClient(store.group, servers)) as other_client:
             other_client.get("a")
-        with pytest.raises(kv.GenerationChanged) if is_recovery else nullcontext():
+        with pytest.raises(kv.errors.GenerationChanged) if is_recovery else nullcontext():
             store.flush()
         store.flush()
         end_clients(store.group)
@@ -165,7 +165,7 @@ class TestAFlush:
     ) -> None:
         store.flush()
         reset_store()
-        with pytest.raises(kv.GenerationChanged):
+        with pytest.raises(kv.errors.GenerationChanged):
             store.flush()
 
 

@@ -138,7 +138,7 @@ def test_reducing_the_permits_revokes_no_holder(store: kv.Client) -> None:
 def test_run_raises_when_its_leader_was_replaced(store: kv.Client, clocks: Clocks) -> None:
     terms = []
 
-    def stall(term: kv.Permit) -> None:
+    def stall(term: kv.types.Permit) -> None:
         terms.append(term)
         renewal._renewer.drop(term._held)
         clocks.pass_time(15.5, awake=False)

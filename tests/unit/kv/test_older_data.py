@@ -16,7 +16,7 @@ from raft_actors.application.settings import decode_settings as decode_applicati
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.core.types import MemberId
 from raft_actors.errors import MIGRATION, IncompatibleVersion
-from raft_actors.kv.backup import SavedStore
+from raft_actors.kv.admin.backup import SavedStore
 from raft_actors.kv.config import MACHINE_VERSION, decode_settings
 from raft_actors.kv.server.actor import KVServer
 from raft_actors.storage.backups import BackupReader

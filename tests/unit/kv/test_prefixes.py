@@ -83,7 +83,7 @@ class TestDeletePrefix:
     def test_each_step_is_fenced(
         self, store: kv.Client, delete_prefix: Delete, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        fence = kv.LeaseToken("test", store.lock("lock").acquire().id)
+        fence = kv.types.LeaseToken("test", store.lock("lock").acquire().id)
         before_the_second_step(monkeypatch, lambda: store._calls.submit(store._requests.end_lease(fence.id)).result())
         for expected in ((10, "unknown"), (0, "not_done")):
             with pytest.raises(kv.NotHeld) as raised:

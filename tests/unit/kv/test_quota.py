@@ -30,13 +30,13 @@ from tests.support.kv.watched import WatchedServers
 Call = Callable[[kv.Client], Any]
 
 
-def claimed(store: kv.Client, **settings: Any) -> kv.Claim:
+def claimed(store: kv.Client, **settings: Any) -> kv.types.Claim:
     job = store.queue("jobs", **settings).claim()
     assert job is not None
     return job
 
 
-def finish(store: kv.Client, job: kv.Claim) -> None:
+def finish(store: kv.Client, job: kv.types.Claim) -> None:
     with store.transaction() as t:
         t.put("result", job.value)
         t.ack(job)

@@ -80,7 +80,7 @@ def test_a_waiting_call_raises_superseded_and_names_the_new_owner(
         try:
             until(lambda: waiting.done() or any(map(len, servers.watchers.values())))
             servers.supersede()
-            with pytest.raises(kv.Superseded, match="owner 8"):
+            with pytest.raises(kv.errors.Superseded, match="owner 8"):
                 waiting.result(LONG_S)
         finally:
             store.close()

@@ -102,7 +102,7 @@ WRITES: dict[str, Callable[[kv.Client, Any], object]] = {
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 def test_a_value_that_could_never_be_read_is_rejected(store: kv.Client, write: Any) -> None:
     store.encode(Node(is_own_friend=False))  # so the class alone does not decide
-    with pytest.raises(kv.TypeMismatch, match=r"never read again \(AttributeError") as rejection:
+    with pytest.raises(kv.errors.TypeMismatch, match=r"never read again \(AttributeError") as rejection:
         write(store, Node(is_own_friend=True))
     assert (rejection.value.outcome, store.scan(), store.queue("q").qsize()) == ("not_done", {}, 0)
 
@@ -122,7 +122,7 @@ LISTINGS: dict[str, Callable[[kv.Client], dict[Any, Any]]] = {
 }
 
 
-@pytest.mark.parametrize("value", [OnlyItsWriterReads(), kv.Encoded(b"\x01\xff")], ids=["pickle", "damaged"])
+@pytest.mark.parametrize("value", [OnlyItsWriterReads(), kv.types.Encoded(b"\x01\xff")], ids=["pickle", "damaged"])
 class TestAValueThatThisReaderCannotOpen:
     @pytest.fixture(autouse=True)
     def _write(self, store: kv.Client, value: Any) -> None:
@@ -133,19 +133,19 @@ class TestAValueThatThisReaderCannotOpen:
     def test_a_listing_returns_the_value_encoded(self, store: kv.Client, listing: Any) -> None:
         first, unreadable, last = listing(store).values()
         assert (first, last) == (1, 3)
-        with pytest.raises(kv.ValueUnreadable):
+        with pytest.raises(kv.errors.ValueUnreadable):
             kv.decode(unreadable)
 
     def test_the_failure_is_logged_once(self, store: kv.Client, caplog: pytest.LogCaptureFixture) -> None:
         _log_unreadable.cache_clear()
         with caplog.at_level(logging.WARNING, "raft_actors.kv"):
             assert store.scan() == store.scan()
-        assert ["returns a kv.Encoded" in message for message in caplog.messages] == [True]
+        assert ["returns a kv.types.Encoded" in message for message in caplog.messages] == [True]
 
     def test_reading_only_that_key_raises(self, store: kv.Client) -> None:
-        with pytest.raises(kv.ValueUnreadable):
+        with pytest.raises(kv.errors.ValueUnreadable):
             store.get("b")
-        with pytest.raises(kv.ValueUnreadable):
+        with pytest.raises(kv.errors.ValueUnreadable):
             store.wait_for("b", timeout_s=30)
 
     @pytest.mark.parametrize(

@@ -49,8 +49,10 @@ def test_a_reader_asks_only_for_its_last_record_and_what_is_new(
 ) -> None:
     backend.append_logs(records(0, 1, 2))
     assert next(iter(backend.read_logs(1))) == {"n": 1}  # Optuna also stops early if a record raises
-    peek, pages = kv.Queue.peek, []
-    monkeypatch.setattr(kv.Queue, "peek", lambda *given, **options: pages.append(peek(*given, **options)) or pages[-1])
+    peek, pages = kv.types.Queue.peek, []
+    monkeypatch.setattr(
+        kv.types.Queue, "peek", lambda *given, **options: pages.append(peek(*given, **options)) or pages[-1]
+    )
     assert (list(backend.read_logs(2)), [len(page) for page in pages]) == (records(2), [2])
 
 
@@ -101,7 +103,7 @@ def fail_puts(monkeypatch: pytest.MonkeyPatch, outcome: Callable[[], tuple[bool,
     monkeypatch.setattr(JournalBackend, "_write", failing)
 
 
-UNKNOWN = kv.ServiceUnavailable("the session expired", outcome="unknown")
+UNKNOWN = kv.errors.ServiceUnavailable("the session expired", outcome="unknown")
 
 
 @pytest.mark.parametrize("is_made", [True, False])

@@ -49,8 +49,8 @@ def test_the_policy_keeps_the_replicas_while_the_store_is_silent(
     monkeypatch.setattr(autoscaling, "STALE_S", 0.05)
     until(lambda: policy(context())[0] == 0)
     with monkeypatch.context() as patch:
-        gate, state = Gate(), kv.Queue.state
-        patch.setattr(kv.Queue, "state", lambda queue, limit: state(gate(queue), limit=limit))
+        gate, state = Gate(), kv.types.Queue.state
+        patch.setattr(kv.types.Queue, "state", lambda queue, limit: state(gate(queue), limit=limit))
         until(lambda: policy(context()) == (3, {"queue_length": None}) and bool(gate.entered))
         assert (policy(context(requests=10))[0], len(gate.entered)) == (5, 1)
         gate.open()

@@ -64,7 +64,7 @@ def test_a_stop_lets_running_tasks_end_and_begins_no_other(app: App) -> None:
     ("owner", "call", "failure"),
     [
         (kv, "connect", UnknownGroup.of("default")),
-        (kv.AsyncQueue, "claim_many", kv.NoQuorum("down", outcome="not_done")),
+        (kv.types.AsyncQueue, "claim_many", kv.NoQuorum("down", outcome="not_done")),
         (kv.AsyncClient, "get_versioned", kv.Timeout("down", outcome="not_done")),
         (kv.AsyncClient, "transaction", kv.NoQuorum("down", outcome="not_done")),
     ],

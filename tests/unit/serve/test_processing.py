@@ -120,7 +120,7 @@ class TestResults:
 
     def test_a_result_that_cannot_be_unpickled_raises_in_its_reader(self, app: App) -> None:
         app.start(make=OnlyItsWriterReads)
-        with pytest.raises(kv.ValueUnreadable):
+        with pytest.raises(kv.errors.ValueUnreadable):
             app.ended(app.enqueue("make"))
 
     def test_an_exception_with_arguments_of_its_own_comes_back(self, apps: Apps) -> None:

@@ -89,7 +89,7 @@ def test_a_full_store_takes_neither_item_nor_record(app: App, kv_store: kv.Clien
         (lambda tasks: tasks.enqueue_many("add", [[1], [2]], task_ids=["a", "a"]), kv.InvalidArgument),
         (lambda tasks: tasks.enqueue_many("add", [[1], [2]], task_ids="ab"), kv.InvalidArgument),
         (lambda tasks: tasks.enqueue_many("add", [[1], [bytes(2**20)]]), error_cases.VALUE_TOO_LARGE),
-        (lambda tasks: tasks.enqueue_many("add", [[bytes(2**19)]] * 20), kv.SizeLimitExceeded),
+        (lambda tasks: tasks.enqueue_many("add", [[bytes(2**19)]] * 20), kv.errors.SizeLimitExceeded),
         (lambda tasks: tasks.status("other"), error_cases.UNKNOWN_TASK),
         (lambda tasks: tasks.cancel(None), kv.InvalidArgument),
     ],

@@ -310,7 +310,7 @@ def holds(storage: FileStorage) -> list[Any]:
 
 
 def recover(target: RestoreTarget) -> Genesis:
-    """Takes the steps of `kv.recover`, in this process."""
+    """Takes the steps of `kv.admin.recover`, in this process."""
     root = str(Path(target.path).parents[1])
     restorer = Restorer(replace(options_of(1, data_dir=root, allow_unsafe_data_dir=True), group=GROUP))
     try:

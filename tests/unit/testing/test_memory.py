@@ -90,7 +90,7 @@ def test_closing_the_store_ends_all_waits_and_threads() -> None:
             calls = [other.lock("x").acquire, other.queue("jobs").get, other.watch().__next__]
             waits = [threads.submit(call) for call in calls]
             until(lambda: contender_count(store) == 3)
-        assert [type(each.exception(LONG_S)) in (kv.ClientClosed, UnknownGroup) for each in waits] == [True] * 3
+        assert [type(each.exception(LONG_S)) in (kv.errors.ClientClosed, UnknownGroup) for each in waits] == [True] * 3
     until(lambda: set(threading.enumerate()) <= before)
 
 

@@ -168,7 +168,7 @@ class TestAttributeHoldsAWholeEntry:
         Board().begin()
         Board().run(lambda self: self.jobs.update(b=1))
         jobs = kv.read_durable(kv.connect(allow_pickle=False), "it")["jobs"]
-        assert (type(jobs["a"]), jobs["b"]) == (kv.Encoded, 1)
+        assert (type(jobs["a"]), jobs["b"]) == (kv.types.Encoded, 1)
 
     def test_a_part_that_two_entries_share_is_no_error(self) -> None:
         board = Board()
@@ -197,14 +197,16 @@ class TestAttributeHoldsAPartOfAnEntry:
     def test_the_call_fails_and_changes_nothing(self, part: Any, hold: Callable[[Job], Any]) -> None:
         board = Board()
         board.put(Job(part=part))
-        with pytest.raises(kv.TypeMismatch, match=r"Board\.current shares a \w+ with the entry 'a' of .* Board\.jobs"):
+        with pytest.raises(
+            kv.errors.TypeMismatch, match=r"Board\.current shares a \w+ with the entry 'a' of .* Board\.jobs"
+        ):
             board.run(lambda self: setattr(self, "current", hold(self.jobs["a"])))
         assert board.run(lambda self: (self.current, list(self.jobs))) == (None, ["a"])
 
     def test_the_call_fails_if_the_attribute_had_the_part_first(self) -> None:
         board = Board()
         board.put(1, current=[])
-        with pytest.raises(kv.TypeMismatch, match="shares a list"):
+        with pytest.raises(kv.errors.TypeMismatch, match="shares a list"):
             board.run(lambda self: self.jobs.update(a=Job(part=self.current)))
 
     @pytest.mark.parametrize("part", [[{}], np.zeros(2), pd.DataFrame({"a": ["x"]}), np.random.default_rng(1)])
@@ -219,7 +221,7 @@ class TestAttributeHoldsAPartOfAnEntry:
             def __getstate__(self) -> dict[str, Any]:
                 return copy.deepcopy(vars(self))
 
-        with pytest.raises(kv.TypeMismatch, match="shares a list"):
+        with pytest.raises(kv.errors.TypeMismatch, match="shares a list"):
             Board().put(job := CopyingJob(part=[]), current=job.part)
 
     def test_a_part_that_a_restart_shares_is_saved_instead_of_failing_every_start(self) -> None:

@@ -203,7 +203,7 @@ def test_pieces_compare_like_their_concatenation(first: list[bytes], second: lis
 
 @pytest.mark.usefixtures("rig")
 def test_a_mapped_array_is_rejected_after_other_arrays_too() -> None:
-    with pytest.raises(kv.TypeMismatch, match="mapped file"):
+    with pytest.raises(kv.errors.TypeMismatch, match="mapped file"):
         box().keep([np.zeros(1), np.frombuffer(mmap.mmap(-1, 16))[1:]])
 
 
@@ -212,7 +212,7 @@ def test_a_damaged_part_is_an_error(part: str) -> None:
     put(chunks.ChunkedValues(), [noise(seed, 5000) for seed in range(30)], stored := dict[str, Any]())
     key = "c/" + stored["a/x"][part][0]
     for damage in ({key: stored[key][:-1]}, {key: 5}, {"a/x": stored["a/x"] | {part: []}}):
-        with pytest.raises(kv.ValueUnreadable):
+        with pytest.raises(kv.errors.ValueUnreadable):
             chunks.ChunkedValues().read(stored | damage)
 
 
@@ -242,5 +242,5 @@ def test_a_container_that_a_thread_resizes_gets_the_advice_of_kv_atomic(
     make: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (actor := box()).keep(make(noise(seed, 100) for seed in range(3000)), "attribute")
-    with pytest.raises(kv.TypeMismatch, match=r"only inside `with kv.atomic\(self\):`$"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"only inside `with kv.atomic\(self\):`$"):
         actor.run(lambda self: changing_after_the_first_write(monkeypatch, self.kept("attribute").clear))

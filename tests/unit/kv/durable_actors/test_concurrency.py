@@ -492,7 +492,7 @@ async def test_the_call_that_has_made_a_rejected_change_gets_the_error(store: kv
 
     await store.aio.queue("full", maxsize=1).put("there")
     counter = Counter()
-    for body, error in ((enqueue, kv.Full), (open_a_future, kv.TypeMismatch)):
+    for body, error in ((enqueue, kv.Full), (open_a_future, kv.errors.TypeMismatch)):
         guilty = begin("a", counter.do, body)
         await settle()
         assert await counter.get() == 0
@@ -548,7 +548,7 @@ async def test_a_body_that_keeps_others_waiting_is_logged_by_name_once(
     counter, pause = Counter(), asyncio.Event()
     calls = [begin("a", counter.do_alone, lambda _: pause.wait()), begin("b", counter.get), begin("c", counter.get)]
     await eventually(lambda: bool(caplog.records))
-    with pytest.raises(kv.UseAio):
+    with pytest.raises(kv.errors.UseAio):
         counter.plain_get()
     pause.set()
     assert await asyncio.gather(*calls) == [True, 0, 0]
@@ -642,7 +642,7 @@ async def test_a_block_runs_alone_and_commits_at_its_end(store: kv.Client) -> No
 
     calls = [begin("a", counter.do, body), begin("b", counter.get)]
     await settle()
-    with pytest.raises(kv.UseAio), kv.atomic(counter):
+    with pytest.raises(kv.errors.UseAio), kv.atomic(counter):
         pass
     outside.set()
     stored, count = await asyncio.gather(*calls)
@@ -785,7 +785,7 @@ async def test_each_call_takes_effect_once_under_random_faults_and_restarts(seed
         while True:
             try:
                 result = await begin(call_id, attempt, rng.choice(counters[-2:]))
-            except kv.ServiceUnavailable:
+            except kv.errors.ServiceUnavailable:
                 continue
             if result is not None and rng.random() < 0.8:
                 return result

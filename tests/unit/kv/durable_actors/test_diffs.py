@@ -281,7 +281,7 @@ def test_a_snapshot_that_fails_leaves_no_trace(saved: Counter[str]) -> None:
     state = SavedAttributes(items=list(range(100)), table=kv.Table())
     state.live.items.append("new")
     state.live.table["bad"] = (n for n in ())
-    with pytest.raises(kv.TypeMismatch):
+    with pytest.raises(kv.errors.TypeMismatch):
         state.save()
     del state.live.table["bad"]
     assert (state.reloaded().items, saved["diff"]) == ([*range(100), "new"], 1)
@@ -297,7 +297,7 @@ class UnloadableReading:
 def test_a_new_item_is_loaded_on_trial() -> None:
     state = SavedAttributes(items=list(range(100)))
     state.live.items.append(UnloadableReading())
-    with pytest.raises(kv.TypeMismatch, match=r"It\.items.*cannot be loaded again"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"It\.items.*cannot be loaded again"):
         state.save()
 
 
@@ -407,7 +407,7 @@ def test_built_in_data_needs_no_pickle_permission(rig: DurableRig, saved: Counte
     for n in (100, 101):
         actor = actor_with(lambda: list(range(100)), allow_pickle=False)
         actor.do(lambda self, n=n: self.items.append(n))
-    with pytest.raises(kv.TypeMismatch, match=r"Holding\.items.*allow_pickle=False"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Holding\.items.*allow_pickle=False"):
         actor.do(lambda self: self.items.append(Reading(1)))
     assert (kv.read_durable(kv.connect(allow_pickle=False), "it"), saved["diff"]) == ({"items": list(range(102))}, 2)
 
@@ -420,8 +420,8 @@ def test_a_missing_class_hides_only_its_attribute(store: kv.Client, monkeypatch:
     assert any(key.endswith("/d/1") for key in store.scan())
     monkeypatch.delitem(globals(), "Reading")
     found = kv.read_durable(store, "it")
-    assert (found["items"], type(found["gone"])) == (list(range(99)), kv.Encoded)
-    with pytest.raises(kv.DurableActorError, match="cannot be loaded"):
+    assert (found["items"], type(found["gone"])) == (list(range(99)), kv.types.Encoded)
+    with pytest.raises(kv.errors.DurableActorError, match="cannot be loaded"):
         actor_with(list).do(id)
 
     def migrate(old: dict[str, Any], _: int) -> dict[str, Any]:
@@ -453,5 +453,5 @@ def test_the_advice_to_use_a_table_names_the_container_and_works(
 def test_damage_is_reported(store: kv.Client, path: str, value: Any) -> None:
     actor_with(lambda: list(range(100)))
     store.commit(then={key: value for key in store.scan() if key.endswith(f"/{path}")})
-    with pytest.raises(kv.ValueUnreadable):
+    with pytest.raises(kv.errors.ValueUnreadable):
         kv.read_durable(store, "it")

@@ -101,7 +101,7 @@ class TestTheListing:
 
     def test_the_head_keeps_the_size_that_it_had_in_release_1_0_0(self, store: kv.Client) -> None:
         stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
-        store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+        store.put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
         [state], old_head = kv.list_durable(store), store.get(KEYS.head)
         assert (state.class_name, state.last_commit, state.size_bytes > 2000) == ("Released", None, True)
         assert read_with_sizes(kv.connect(allow_pickle=False), "it")[1].keys() == set(state.fields)

@@ -247,13 +247,13 @@ def test_a_call_that_has_sent_nothing_fails_in_an_outage_and_is_undone(rig: Dura
 
 def test_a_store_that_another_cluster_has_taken_over_ends_each_wait_by_name(rig: DurableRig) -> None:
     def superseded(_: object) -> None:
-        raise kv.Superseded("another cluster has the path")
+        raise kv.errors.Superseded("another cluster has the path")
 
     counter = Counter()
     for writes, outcome in (([superseded], "not_done"), ([request_lost, superseded], "unknown")):
         rig.writes.extend(writes)
         rig.reads.extend(writes[1:])
-        with pytest.raises(kv.Superseded) as raised:
+        with pytest.raises(kv.errors.Superseded) as raised:
             call("a", counter.add)
         assert (raised.value.outcome, counter.get()) == (outcome, 0)
     assert call("a", counter.add) == 1
@@ -317,10 +317,10 @@ def test_a_constructor_that_the_library_rejects_at_a_restart_leaves_the_actor_al
         def __init__(self) -> None:
             self.lines = (line for line in ())
 
-    with pytest.raises(kv.TypeMismatch, match=r"Opening\.lines"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Opening\.lines"):
         Opening()
     restarted = Opening()
-    with pytest.raises(kv.TypeMismatch, match=r"Opening\.lines"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Opening\.lines"):
         restarted.get()
 
 
@@ -345,7 +345,7 @@ def test_an_instance_replaced_by_another_actor_neither_writes_nor_answers_and_en
     new = Counter()
     assert old.peek() == 1
     for each in (use, Counter.peek):
-        with pytest.raises(kv.ActorReplaced) as raised:
+        with pytest.raises(kv.errors.ActorReplaced) as raised:
             each(old)
         assert raised.value.outcome == "not_done"
     assert ([host.has_ended for host in rig.hosts], new.add(), count_in(store)) == ([True, False], 2, 2)
@@ -365,7 +365,7 @@ def test_resolving_an_unknown_commit_does_not_supersede_a_successor(rig: Durable
     old, started = Counter(), list[Counter]()
     rig.actor = 2
     rig.writes.extend([answer_lost, after(lambda: started.append(Counter()))])
-    with pytest.raises(kv.ActorReplaced) as raised:
+    with pytest.raises(kv.errors.ActorReplaced) as raised:
         call("a", old.add)
     assert (raised.value.outcome, call("a", started[0].add), call("b", started[0].add)) == ("unknown", 1, 2)
 
@@ -410,7 +410,7 @@ def test_a_start_that_has_lost_its_answer_does_not_supersede_a_later_actor(
         Counter()
     rig.actor = 2
     rig.writes.append(lose_the_answer)
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         Counter().add()
     assert later[0].add() == 1
 
@@ -428,7 +428,7 @@ def test_a_restart_of_a_replaced_actor_does_not_take_the_state_back(successors: 
     for rig.actor in range(2, 2 + successors):
         new = Counter()
     rig.actor = 1
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         Counter().add()
     assert (rig.hosts[-1].has_ended, new.add()) == (True, 2)
 
@@ -446,7 +446,7 @@ def test_a_living_owner_in_another_namespace_keeps_its_state(rig: DurableRig, mo
     tenant = Counter()
     rig.actor = 2
     monkeypatch.setattr(PlayedHost, "is_other_tenant", lambda *_: True)
-    with pytest.raises(kv.DurableActorError, match="key="):
+    with pytest.raises(kv.errors.DurableActorError, match="key="):
         Counter().add()
     assert tenant.add() == 1
 
@@ -547,7 +547,7 @@ def test_a_remembered_call_compares_the_head_too_unless_the_store_is_down(rig: D
     assert (counter.finish(3), count_in(store)) == (3, 3)
     rig.actor = 2
     Counter()
-    with pytest.raises(kv.ActorReplaced) as raised:
+    with pytest.raises(kv.errors.ActorReplaced) as raised:
         counter.finish(3)
     assert raised.value.outcome == "unknown"
 

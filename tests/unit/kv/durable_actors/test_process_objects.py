@@ -84,7 +84,7 @@ def test_the_copy_for_a_holder_keeps_aliases_and_temporary_folders() -> None:
         (free := queue.Queue[Any]()).put(model.head)
         return {"model": model, "head": model.head, "free": free, "optimizer": [model.body]}
 
-    with pytest.raises(kv.DurableActorError, match="optimizer share a list"):
+    with pytest.raises(kv.errors.DurableActorError, match="optimizer share a list"):
         start(lambda _: {"model": (model := [0]), "optimizer": [model]}, id, transient=("optimizer",))
     actor = start(create, lambda self: self.set(optimizer=[self.model.body]), transient=("optimizer",))
     gc.collect()
@@ -127,14 +127,14 @@ REGISTRY: list[Any] = []
 
 
 def test_an_attributes_own_callback_is_no_holder_unless_it_is_registered_outside() -> None:
-    with pytest.raises(kv.DurableActorError, match="a callback share"):
+    with pytest.raises(kv.errors.DurableActorError, match="a callback share"):
         start(lambda _: {"cache": Expiring(registry=REGISTRY)})
     start(lambda _: {"cache": Expiring()}).do(lambda self: self.cache.update(a=1))
     assert start(lambda _: {"cache": Expiring()}).cache.callbacks[0]() == ["a"]
 
 
 def test_a_holder_is_found_behind_any_number_of_objects() -> None:
-    with pytest.raises(kv.DurableActorError, match="index share a list"):
+    with pytest.raises(kv.errors.DurableActorError, match="index share a list"):
         start(lambda _: {"words": (words := ["a"]), "index": [[words], *zip(range(110_000))]}, transient=("index",))
 
 
@@ -230,7 +230,7 @@ def test_such_an_attribute_is_saved_while_it_holds_something_else() -> None:
         assert restart().pool == data
     restart().set(pool=ThreadPoolExecutor(2))
     assert restart().pool._max_workers == 1
-    with pytest.raises(kv.TypeMismatch, match=r"Subject\.pool .*ThreadPoolExecutor"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Subject\.pool .*ThreadPoolExecutor"):
         restart().set(pool=[ThreadPoolExecutor(), 1])
 
 
@@ -319,7 +319,7 @@ def test_which_objects_need_a_new_process(block: Any) -> None:
 def test_one_short_error_names_all_attributes_and_its_advice_works() -> None:
     with open(__file__, "rb") as file, socket.socket() as listener, subprocess.Popen(["true"]) as process:
         made = {"file": file, "n": 0, "socket": listener, "process": process, "mixed": [threading.local(), 1]}
-        with pytest.raises(kv.TypeMismatch) as raised:
+        with pytest.raises(kv.errors.TypeMismatch) as raised:
             start(lambda _: made)
         raised.match(r"open file.*socket\.socket.*subprocess\.Popen.*threading\.local")
         raised.match(r'transient=\("file", "socket", "process", "mixed"\).*loses the contents.*such as a port')
@@ -330,7 +330,9 @@ def test_one_short_error_names_all_attributes_and_its_advice_works() -> None:
 
 def test_transient_is_not_advised_for_the_data_of_a_call() -> None:
     pool = ThreadPoolExecutor()
-    with pytest.raises(kv.TypeMismatch, match=r'attribute of its own.*transient=\("lazy",\).*let __setstate__ rebuild'):
+    with pytest.raises(
+        kv.errors.TypeMismatch, match=r'attribute of its own.*transient=\("lazy",\).*let __setstate__ rebuild'
+    ):
         start(lambda _: {}).set(job={"done": 3, "pool": pool}, lazy=pool)
     start(lambda _: {}, transient=("pool", "lazy")).set(job={"done": 3}, pool=pool, lazy=pool)
     assert start(lambda _: {}, transient=("pool", "lazy")).job == {"done": 3}
@@ -351,7 +353,7 @@ def test_the_advice_for_a_generator_keeps_its_position() -> None:
         self.letters = letters(self.position)
 
     for generator in letters(0), pages(), enumerate(letters(0)):
-        with pytest.raises(kv.TypeMismatch, match=r"holds a generator.*transient=.*position.*__setstate__"):
+        with pytest.raises(kv.errors.TypeMismatch, match=r"holds a generator.*transient=.*position.*__setstate__"):
             start(lambda _: {"position": 0}).do(lambda self, held=generator: self.set(letters=held))
     restarts = (start(lambda _: {"position": 0}, create_again, transient=("letters",)) for _ in range(3))
     assert [actor.do(take) for actor in restarts] == ["a", "b", "c"]
@@ -369,7 +371,7 @@ def test_a_state_that_is_no_dict_leaves_the_object_out_in_getstate() -> None:
         def __setstate__(self, state: Any) -> None:
             self.count = state[0]
 
-    with pytest.raises(kv.TypeMismatch, match=r"leave that object out in __getstate__$"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"leave that object out in __getstate__$"):
         Paired(5, length=2)
     assert Paired(5, length=1).count == Paired(0, length=1).count == 5
 
@@ -378,7 +380,7 @@ def test_a_state_that_is_too_deep_is_saved_once_it_is_linked_by_ids() -> None:
     chain: Any = None
     for _ in range(100_000):
         chain = [chain]
-    with pytest.raises(kv.TypeMismatch, match=r"flat dict, and link them by their ids$"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"flat dict, and link them by their ids$"):
         start(lambda _: {}).do(lambda self: setattr(self, "chain", chain))
     start(lambda _: {}).set(chain={number: number - 1 for number in range(100_000)})
     assert start(lambda _: {}).chain[99_999] == 99_998

@@ -42,7 +42,7 @@ def test_objects_of_classes_that_cannot_be_imported_hide_no_other_attribute() ->
     Meter()
     state = kv.read_durable(kv.connect(allow_pickle=False), "it")
     assert state.pop("totals") == {"ann": [7]}
-    assert [type(value) for value in state.values()] == [kv.Encoded] * 5
+    assert [type(value) for value in state.values()] == [kv.types.Encoded] * 5
 
 
 @pytest.mark.long

@@ -77,14 +77,16 @@ class TestCrashes:
                 call("in the body", Worker().add, "deadly")
         for _ in range(3):
             worker = Worker()
-            with pytest.raises(kv.DurableActorError, match=r"died 3 times during this call of Worker\.add") as raised:
+            with pytest.raises(
+                kv.errors.DurableActorError, match=r"died 3 times during this call of Worker\.add"
+            ) as raised:
                 call("in the body", worker.add, "deadly")
             assert (raised.value.outcome, call("innocent", worker.count)) == ("not_done", 0)
             rig.writes.append(die)
             with pytest.raises(Exited):
                 call("in the commit", worker.add)
         worker = Worker()
-        with pytest.raises(kv.DurableActorError, match="died 3 times"):
+        with pytest.raises(kv.errors.DurableActorError, match="died 3 times"):
             call("in the commit", worker.add)
         assert (call("innocent", worker.count), call("new", worker.add)) == (0, 1)
 
@@ -147,7 +149,7 @@ class TestCrashes:
                 worker.add()
         with (
             mock.patch.object(PlayedHost, "will_restart", return_value=False),
-            pytest.raises(kv.DurableActorError, match="max_restarts allows none"),
+            pytest.raises(kv.errors.DurableActorError, match="max_restarts allows none"),
         ):
             worker.add()
 
@@ -186,7 +188,7 @@ class TestCrashes:
         Worker()
         with (
             mock.patch.object(starting, "fit", side_effect=ImportError),
-            pytest.raises(kv.DurableActorError, match="cannot be loaded"),
+            pytest.raises(kv.errors.DurableActorError, match="cannot be loaded"),
         ):
             call("loop", Worker().fill, 2)
         assert "Worker.fill has ended, and does not resume" in caplog.text

@@ -170,7 +170,7 @@ def test_a_loop_resumes_after_the_failure_of_another_call(pool: ThreadPoolExecut
     trainer = Trainer()
     looping = pool.submit(call, "a", trainer.train, 10_000)
     until(lambda: len(trainer.steps) > 1)
-    with pytest.raises(kv.TypeMismatch):
+    with pytest.raises(kv.errors.TypeMismatch):
         trainer.run(lambda self: self.steps.append(x for x in ()))
     count = trainer.stop()
     first, steps = looping.result(LONG_S)

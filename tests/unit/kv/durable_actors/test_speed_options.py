@@ -43,7 +43,7 @@ def test_a_replaced_actor_answers_no_lease_read(rig: DurableRig) -> None:
     assert old.get() == 0
     rig.actor = 2
     counter(consistency="lease").add()
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         old.get()
 
 

@@ -244,10 +244,18 @@ def open_a_file(self: Any) -> None:
 
 
 BAD: dict[str, tuple[Callable[[Any], Any], error_cases.Expected, str]] = {
-    "generator": (lambda self: self.log.append(x for x in ()), kv.TypeMismatch, "Tracker.log .*attribute of its own"),
-    "file": (open_a_file, kv.TypeMismatch, "Tracker.log .*closed file"),
-    "does not load": (lambda self: self.set(other=Unloadable(1)), kv.TypeMismatch, "Tracker.other .*loaded again"),
-    "entry": (lambda self: self.tasks.update(a=Unloadable(1)), kv.TypeMismatch, "entry 'a' .* Tracker.tasks"),
+    "generator": (
+        lambda self: self.log.append(x for x in ()),
+        kv.errors.TypeMismatch,
+        "Tracker.log .*attribute of its own",
+    ),
+    "file": (open_a_file, kv.errors.TypeMismatch, "Tracker.log .*closed file"),
+    "does not load": (
+        lambda self: self.set(other=Unloadable(1)),
+        kv.errors.TypeMismatch,
+        "Tracker.other .*loaded again",
+    ),
+    "entry": (lambda self: self.tasks.update(a=Unloadable(1)), kv.errors.TypeMismatch, "entry 'a' .* Tracker.tasks"),
     "no queue": (lambda self: kv.enqueue(self, "", 1), kv.InvalidArgument, ""),
     "bad delay": (lambda self: kv.enqueue(self, "q", 1, delay_s=-1), kv.InvalidArgument, ""),
 }
@@ -278,10 +286,10 @@ class Node:
 def test_exceptions_and_objects_with_their_own_hash_are_loaded_on_trial_every_time() -> None:
     tracker = Tracker()
     tracker.set(node=Node("a"))
-    with pytest.raises(kv.TypeMismatch, match="loaded again"):
+    with pytest.raises(kv.errors.TypeMismatch, match="loaded again"):
         tracker.do(lambda self: self.node.links.add(self.node))
     tracker.set(error=PickyError("loads"))
-    with pytest.raises(kv.TypeMismatch, match="loaded again"):
+    with pytest.raises(kv.errors.TypeMismatch, match="loaded again"):
         tracker.set(error=PickyError("does not"))
 
 
@@ -316,7 +324,7 @@ class ResourceUser(Job):
 )
 def test_a_trial_load_leaves_out_only_the_objects_with_a_finalizer(attributes: Any) -> None:
     tracker = Tracker()
-    with pytest.raises(kv.TypeMismatch, match=r"Tracker\.other .*loaded again"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"Tracker\.other .*loaded again"):
         tracker.set(**attributes(Unloadable(1)))
     tracker.set(**attributes(Job(1)))
     assert not RELEASED_BY_COPIES
@@ -347,13 +355,13 @@ def test_without_pickles_only_built_in_data_is_saved_and_loaded(kv_store: kv.Cli
     strict = kv.durable(key="it", allow_pickle=False)(type("Tracker", (Tracker,), {}))
     strict().do(lambda self: (self.log.append({1: {2}}), self.tasks.update(a=[1])))
     assert strict().do(lambda self: (self.log, self.tasks["a"])) == ([{1: {2}}], [1])
-    with pytest.raises(kv.TypeMismatch, match="allow_pickle=False"):
+    with pytest.raises(kv.errors.TypeMismatch, match="allow_pickle=False"):
         strict().set(job=Job(1))
     Tracker().do(lambda self: self.tasks.update(b=Job(1)))
-    with pytest.raises(kv.ValueUnreadable, match="allow_pickle=True"):
+    with pytest.raises(kv.errors.ValueUnreadable, match="allow_pickle=True"):
         strict().do(lambda self: self.tasks["b"])
     Tracker().set(job=Job(1))
-    with pytest.raises(kv.DurableActorError, match="allow_pickle=True"):
+    with pytest.raises(kv.errors.DurableActorError, match="allow_pickle=True"):
         strict().finish("a")
 
 
@@ -404,7 +412,9 @@ def test_a_transient_that_shares_an_object_with_a_saved_attribute_fails_the_firs
             vars(self).update(state)
             self.optimizer = Job(self.model.tags)
 
-    with pytest.raises(kv.DurableActorError, match="attribute optimizer share a list with the saved attribute model"):
+    with pytest.raises(
+        kv.errors.DurableActorError, match="attribute optimizer share a list with the saved attribute model"
+    ):
         kv.durable(transient=("optimizer",))(type("Sharing", (Trainer,), {}))()
     durable = kv.durable(transient=("optimizer",))(Connecting)
     assert [durable().step(), durable().step()] == [1, 2]
@@ -419,7 +429,7 @@ def test_a_transient_that_shares_an_object_with_an_entry_fails_the_first_start(e
             self.optimizer = {"weights": [0]}
             self.table = kv.Table({"w": entry(self.optimizer["weights"])})
 
-    with pytest.raises(kv.DurableActorError, match="optimizer share a list with the saved attribute table"):
+    with pytest.raises(kv.errors.DurableActorError, match="optimizer share a list with the saved attribute table"):
         Sharing()
 
 
@@ -436,7 +446,7 @@ def test_a_callback_that_keeps_a_part_of_an_attribute_fails_the_first_start(kind
             self.deep = container({"a": Job(x := [0])})
             registry.append([x.append, x.__iadd__, enclose(x), functools.partial(len, x), lambda x=x: x][kind])
 
-    with pytest.raises(kv.DurableActorError, match="a callback share a list with the saved attribute deep"):
+    with pytest.raises(kv.errors.DurableActorError, match="a callback share a list with the saved attribute deep"):
         Registering([])
 
 
@@ -476,13 +486,13 @@ def test_a_transient_view_of_a_saved_array_fails_the_first_start() -> None:
             self.flat = np.zeros(4)
             self.weights = self.flat[:2]
 
-    with pytest.raises(kv.DurableActorError, match="attribute weights share a ndarray"):
+    with pytest.raises(kv.errors.DurableActorError, match="attribute weights share a ndarray"):
         Viewing()
 
 
 def test_a_new_attribute_that_shares_an_object_with_a_saved_one_fails_the_start() -> None:
     kv.durable(type("Trainer", (), {"__init__": lambda self: setattr(self, "model", Job([5]))}))()
-    with pytest.raises(kv.DurableActorError, match="attribute optimizer share"):
+    with pytest.raises(kv.errors.DurableActorError, match="attribute optimizer share"):
         kv.durable(type("Trainer", (Trainer,), {}))()
 
 
@@ -511,7 +521,7 @@ async def test_a_task_thread_or_callback_that_keeps_a_replaced_object_fails_the_
             hand_over(self)
 
     for words, hand_over in hand_overs.items():
-        with pytest.raises(kv.DurableActorError, match=words):
+        with pytest.raises(kv.errors.DurableActorError, match=words):
             Handing(hand_over)
     stop.set()
     threads[0].join()

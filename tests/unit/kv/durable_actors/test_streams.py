@@ -158,7 +158,7 @@ def test_the_item_of_a_failed_commit_does_not_leave(rig: DurableRig, stream: Ope
 def test_a_stream_does_not_start_over_in_the_same_process(stream: Opener) -> None:
     items = stream(feed := Feed(), reading)
     next(items)
-    with pytest.raises(kv.TypeMismatch):
+    with pytest.raises(kv.errors.TypeMismatch):
         feed.run(lambda self: self.log.append(x for x in ()))
     with pytest.raises(kv.Conflict):
         next(items)
@@ -172,7 +172,7 @@ def test_the_stream_of_a_replaced_actor_ends(rig: DurableRig, stream: Opener, mo
     Feed()
     with pytest.raises(kv.Conflict):
         next(items)
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         next(stream(feed, reading))
 
 
@@ -219,7 +219,7 @@ def test_a_yield_must_follow_its_block(stream: Opener) -> None:
 
     items = stream(Feed(), body)
     assert next(items) == "after"
-    with pytest.raises(kv.DurableActorError, match="move the `yield` after the block"):
+    with pytest.raises(kv.errors.DurableActorError, match="move the `yield` after the block"):
         next(items)
 
 

@@ -167,7 +167,7 @@ def test_a_writable_memory_map_is_rejected_and_both_cures_work(place: str, tmp_p
     mapped = np.memmap(path := tmp_path / "data", "u1", "w+", shape=2)
     mapped[:] = 7
     for view in (mapped, mapped[1:], np.asarray(mapped), np.frombuffer(mapped.data, "u1")):
-        with pytest.raises(kv.TypeMismatch, match=r'mode="r", or keep numpy\.array'):
+        with pytest.raises(kv.errors.TypeMismatch, match=r'mode="r", or keep numpy\.array'):
             box().keep(view, place)
     of_1_0_0 = pickle.loads(pickle.dumps(mapped))
     for allowed in (np.memmap(path, mode="r"), np.array(mapped), np.memmap(path, mode="c"), mapped.copy(), of_1_0_0):
@@ -200,7 +200,7 @@ class Plugin:
 def test_a_class_that_no_new_process_could_build_is_rejected_at_the_write(save: Save) -> None:
     for cls in (type("Made", (), {"part": Unloadable()}), type("Named", (Plugin,), {}, name="x")):
         for _ in range(2):
-            with pytest.raises(kv.TypeMismatch, match="again"):
+            with pytest.raises(kv.errors.TypeMismatch, match="again"):
                 save(cls())
 
 
@@ -227,7 +227,7 @@ def test_enum_members_keep_their_names(save: Save, release: Release) -> None:
 def test_a_renamed_member_needs_its_old_name_as_an_alias(store: kv.Client, release: Release) -> None:
     store.put("key", release("class State(Enum): DONE = 1").State.DONE)
     release("class State(Enum): FINISHED = 1")
-    with pytest.raises(kv.ValueUnreadable):
+    with pytest.raises(kv.errors.ValueUnreadable):
         store.get("key")
     assert release("class State(Enum): FINISHED = 1; DONE = FINISHED").State.FINISHED is store.get("key")
 
@@ -335,7 +335,7 @@ def test_missing_classes_hide_no_other_attribute(store: kv.Client, release: Rele
     box().keep(Votes("poll"), "other")
     release("")
     state: Any = kv.read_durable(store, "it")
-    assert (type(state["attribute"]), state["other"].name) == (kv.Encoded, "poll")
+    assert (type(state["attribute"]), state["other"].name) == (kv.types.Encoded, "poll")
 
 
 # -- the user's rules -------------------------------------------------------------------------------------------------
@@ -366,7 +366,7 @@ def test_a_subclass_needs_a_rule_of_its_own() -> None:
         pass
 
     kv.register_types(kv.TypeRule(Sketch, save=lambda sketch: sketch.counts, load=Sketch))
-    with pytest.raises(kv.TypeMismatch, match=r"add a kv\.TypeRule for Wide"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"add a kv\.TypeRule for Wide"):
         reloaded(Wide([1]))
     kv.register_types(kv.TypeRule(Wide, save=lambda sketch: sketch.counts, load=Wide))
     assert (type(loaded := reloaded(Wide([1]))), loaded.counts) == (Wide, [1])
@@ -374,7 +374,7 @@ def test_a_subclass_needs_a_rule_of_its_own() -> None:
 
 def test_a_rule_rejects_with_its_own_text(save: Save) -> None:
     kv.register_types(kv.TypeRule(Sketch, reject="keep its counts"))
-    with pytest.raises(kv.TypeMismatch, match=r"it holds a Sketch\): keep its counts"):
+    with pytest.raises(kv.errors.TypeMismatch, match=r"it holds a Sketch\): keep its counts"):
         save({"a": Sketch([1])})
 
 

@@ -64,7 +64,7 @@ def test_a_migration_keeps_the_records(store: kv.Client) -> None:
     migrated = second()
     assert (call("a", migrated.add, "z"), call("b", second().add, "z")) == (2, 3)
     assert kv.read_durable(store, "it") == {"names": {"x": 1, "y": 1, "z": 0}, "added": 7}
-    assert kv.list_durable(store) == [kv.DurableState("it", "Second", 2, ("added", "names"))]
+    assert kv.list_durable(store) == [kv.types.DurableState("it", "Second", 2, ("added", "names"))]
 
 
 @pytest.mark.parametrize("writes", range(1, 8))
@@ -86,7 +86,7 @@ def test_a_migration_that_dies_at_any_write_happens_once(
 def test_a_release_whose_constructor_fails_replaces_nothing(rig: DurableRig, store: kv.Client) -> None:
     old = First()
     rig.actor = 2
-    for init, error in ((lambda: 1 / 0, ZeroDivisionError), (lambda: (x for x in ()), kv.TypeMismatch)):
+    for init, error in ((lambda: 1 / 0, ZeroDivisionError), (lambda: (x for x in ()), kv.errors.TypeMismatch)):
         rig.actor += 1
         with pytest.raises(error):
             second(init=init)
@@ -99,7 +99,7 @@ def test_a_release_that_keeps_a_replaced_object_replaces_nothing(rig: DurableRig
 
     old = First()
     rig.actor = 2
-    with pytest.raises(kv.DurableActorError, match="view would keep the old object"):
+    with pytest.raises(kv.errors.DurableActorError, match="view would keep the old object"):
         kv.durable(version=2, transient=("view",))(type("First", (), {"__init__": init}))()
     assert (old.add("x"), kv.list_durable(store)[0].version) == (1, 1)
 
@@ -128,7 +128,7 @@ def test_a_migration_accounts_for_every_attribute_that_may_still_be_used(store: 
 def test_another_class_cannot_use_the_state_without_a_migration(rig: DurableRig) -> None:
     old = First()
     rig.actor = 2
-    with pytest.raises(kv.DurableActorError, match="belongs to the class First, not to Other"):
+    with pytest.raises(kv.errors.DurableActorError, match="belongs to the class First, not to Other"):
         type("Other", (First,), {})().add("x")
     assert old.add("y") == 1
 
@@ -144,9 +144,9 @@ def test_plain_attributes_stay_readable_when_a_class_is_gone(
     vars(old).update(large=[Doomed() for _ in range(2000)], share=Fraction(1, 2))
     old.add({1: {"x"}})
     monkeypatch.delitem(globals(), "Doomed")
-    for reader, share in ((store, Fraction), (kv.connect(allow_pickle=False), kv.Encoded)):
+    for reader, share in ((store, Fraction), (kv.connect(allow_pickle=False), kv.types.Encoded)):
         read = kv.read_durable(reader, "it")
-        assert (read["names"], type(read["large"]), type(read["share"])) == ([{1: {"x"}}], kv.Encoded, share)
+        assert (read["names"], type(read["large"]), type(read["share"])) == ([{1: {"x"}}], kv.types.Encoded, share)
     rig.actor = 2
     with pytest.raises(MigrationFailed, match=r"cannot be loaded into First .*Doomed"):
         First().add("y")
@@ -177,7 +177,7 @@ def test_a_state_of_release_1_0_0_loads_with_its_once_calls(store: kv.Client, mo
             )
 
     stored = json.loads(Path(__file__).with_name("state_of_1.0.0.json").read_text())
-    store.put_many({key: kv.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
+    store.put_many({key: kv.types.Encoded(bytes.fromhex(value)) for key, value in stored.items()})
     monkeypatch.setattr(ray_objects, "reference_to", lambda outcome: f"reference to {outcome[1]}")
     monkeypatch.setattr(ray_host, "find_actor", lambda name, _: f"handle of {name}")
     assert type(kv.read_durable(kv.connect(allow_pickle=False), "it")["table"]) is dict
@@ -202,7 +202,7 @@ def test_an_actor_whose_key_has_gained_its_namespace_does_not_start_empty_beside
     monkeypatch.setattr(PlayedHost, "former_key", "it")
     monkeypatch.setattr(PlayedHost, "default_key", lambda _: "tenant/it")
     tenant = First()
-    with pytest.raises(kv.IncompatibleVersion, match="pass key='it'"):
+    with pytest.raises(kv.errors.IncompatibleVersion, match="pass key='it'"):
         tenant.add("x")
     kv.delete_durable(store, "it")
     with monkeypatch.context() as neighbour:  # a state of the present format is another actor's
@@ -215,7 +215,7 @@ def test_a_state_from_before_the_first_release_is_rejected_until_it_is_deleted(s
     put_a_state_of_format_1(store)
     actor = First()
     for use in (lambda: actor.add("x"), lambda: kv.read_durable(store, "it")):
-        with pytest.raises(kv.IncompatibleVersion, match=r"from before raft-actors 1\.0\.0"):
+        with pytest.raises(kv.errors.IncompatibleVersion, match=r"from before raft-actors 1\.0\.0"):
             use()
     kv.delete_durable(store, "it")
     assert actor.add("x") == 1
@@ -235,7 +235,7 @@ def test_an_older_class_is_rejected_and_leaves_the_newer_instance_alone(rig: Dur
     newer = second()
     rig.actor = 2
     older = First()
-    with pytest.raises(kv.DurableActorError, match="version 2, and First has 1"):
+    with pytest.raises(kv.errors.DurableActorError, match="version 2, and First has 1"):
         older.add("x")
     assert newer.add("y") == 1
 
@@ -271,7 +271,7 @@ def test_a_state_that_does_not_fit_stays_with_its_actor(migrate: Any, version: i
         assert old.add("z") == count
     rig.actor = 3
     repaired = second()
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         unfit.add("y")
     assert repaired.add("y") == 3
 
@@ -305,7 +305,7 @@ def test_a_newer_format_is_rejected_and_unknown_fields_are_ignored(store: kv.Cli
     manifest = store.get(".durable/actors/it")
     store.put(".durable/actors/it", manifest | {"later": 1})
     assert First().add("y") == 2
-    for value, error in (({"format": 4}, IncompatibleVersion), (manifest | {"initial": 1}, kv.ValueUnreadable)):
+    for value, error in (({"format": 4}, IncompatibleVersion), (manifest | {"initial": 1}, kv.errors.ValueUnreadable)):
         store.put(".durable/actors/it", value)
         for use in (First().add, lambda: kv.read_durable(store, "it"), lambda: kv.list_durable(store)):
             with pytest.raises(error):
@@ -349,6 +349,6 @@ def test_a_class_whose_trial_has_failed_does_not_supersede_one_that_starts_besid
     rig.actor, repaired = 2, list[Any]()
     unfit = second(lambda *_: 1 / 0)
     rig.reads.extend([*[passes] * reads, after(start_the_repaired_one)])
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         unfit.add("y")
     assert repaired[0].add("z") == 2

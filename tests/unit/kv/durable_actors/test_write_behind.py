@@ -298,7 +298,7 @@ def test_a_retried_call_is_noted_before_it_begins(rig: DurableRig) -> None:
         jobs = restarted(rig, jobs)
         with pytest.raises(SystemExit):
             call("deadly", jobs.leave, 1)
-    with pytest.raises(kv.DurableActorError, match="died 3 times"):
+    with pytest.raises(kv.errors.DurableActorError, match="died 3 times"):
         call("deadly", restarted(rig, jobs).leave, 1)
 
 
@@ -403,7 +403,7 @@ def test_the_next_process_tells_of_a_value_that_could_not_be_saved(rig: DurableR
     jobs = type(jobs)()
     with pytest.raises(kv.ChangesLost, match=r"Jobs\.jobs"):
         call("a", jobs.add, "a")
-    with pytest.raises(kv.TypeMismatch):
+    with pytest.raises(kv.errors.TypeMismatch):
         jobs.spoil()
     assert type(jobs)().add("a") == 1
 
@@ -453,7 +453,7 @@ def test_a_replaced_actor_stops_even_if_it_only_reads(rig: DurableRig) -> None:
     type(old)()
     old.read()
     until(lambda: live(old).is_discarded)
-    with pytest.raises(kv.ActorReplaced):
+    with pytest.raises(kv.errors.ActorReplaced):
         old.read()
 
 
@@ -473,5 +473,5 @@ async def test_misuse_is_named(rig: DurableRig) -> None:
     for actor in (Jobs(), live(jobs).actor):
         with pytest.raises(kv.InvalidArgument, match="in the caller"):
             kv.committed(actor)
-    with pytest.raises(kv.UseAio):
+    with pytest.raises(kv.errors.UseAio):
         kv.committed(jobs).__enter__()

@@ -71,7 +71,7 @@ def test_a_waiting_call_raises(store: kv.Client, other: kv.Client, api: Api, wai
         waiting = in_background(lambda: WAITS[wait](api))
         until(lambda: any(inbox.is_awaited for inbox in list(hub._inboxes)))
         store.close()
-        assert isinstance(waiting.exception(LONG_S), kv.ClientClosed)
+        assert isinstance(waiting.exception(LONG_S), kv.errors.ClientClosed)
     assert not hub._inboxes
 
 
@@ -80,7 +80,7 @@ def test_a_waiting_watch_raises(store: kv.Client, other: kv.Client, api: Api) ->
     waiting = in_background(lambda: api.next(changes))
     until(lambda: changes._subscription.inbox.is_awaited)
     store.close()
-    assert isinstance(waiting.exception(LONG_S), kv.ClientClosed)
+    assert isinstance(waiting.exception(LONG_S), kv.errors.ClientClosed)
 
 
 def test_a_watch_delivers_neither_unread_nor_later_changes(store: kv.Client, other: kv.Client, api: Api) -> None:
@@ -90,7 +90,7 @@ def test_a_watch_delivers_neither_unread_nor_later_changes(store: kv.Client, oth
     other.put("b", 2)
     assert next(untouched).value == 2
     for _ in range(2):
-        with pytest.raises(kv.ClientClosed):
+        with pytest.raises(kv.errors.ClientClosed):
             api.next(closed)
 
 
@@ -102,7 +102,7 @@ def test_a_watch_that_has_not_begun_raises(store: kv.Client, other: kv.Client) -
 
         (unbegun,) = api.run(make)
         store.close()
-        with pytest.raises(kv.ClientClosed):
+        with pytest.raises(kv.errors.ClientClosed):
             api.next(unbegun)
 
 
@@ -122,6 +122,6 @@ def test_a_rate_limiter_call_queued_behind_another_client_ends_on_close(store: k
     second = in_background(store.rate_limiter("x").take)
     until(lambda: len(rate_limiter._takers["test", "x"]._takers) == 2)
     store.close()
-    assert isinstance(second.exception(LONG_S), kv.ClientClosed)
+    assert isinstance(second.exception(LONG_S), kv.errors.ClientClosed)
     other.close()
-    assert isinstance(first.exception(LONG_S), kv.ClientClosed)
+    assert isinstance(first.exception(LONG_S), kv.errors.ClientClosed)

@@ -31,7 +31,7 @@ class TestAnElection:
         election, terms = store.election("x"), list[int]()
         begun, may_end = threading.Event(), threading.Event()
 
-        def lead(term: kv.Permit) -> int:
+        def lead(term: kv.types.Permit) -> int:
             terms.append(term.fence)
             begun.set()
             assert may_end.wait(LONG_S)
@@ -58,7 +58,7 @@ class TestAnElection:
             until(lambda: contender_count(store) == 3)
             election.cancel()
             assert running.result(LONG_S) is None
-            with pytest.raises(kv.Cancelled):
+            with pytest.raises(kv.errors.Cancelled):
                 leading.result(LONG_S)
             until(lambda: contender_count(store) == 1)
         assert election.run(lambda _: "led") == "led"
@@ -91,7 +91,7 @@ class TestAnElection:
         monkeypatch.setattr("raft_actors.kv.recipes.wait_queue.PAUSE_S", 0.01)
         store.put("a", 1)
         servers.group.rejection = LogFull(is_disk=False, why="a long log")
-        with pytest.raises(kv.LogFull):  # a call with a timeout raises the cause
+        with pytest.raises(kv.errors.LogFull):  # a call with a timeout raises the cause
             store.lock("x").acquire(timeout_s=0.05)
         with ThreadPoolExecutor(2) as threads:
             running = threads.submit(store.election("x").run, lambda _: "led")
@@ -122,7 +122,7 @@ class TestAnElection:
         async def main() -> None:
             election = store.aio.election("x")
 
-            async def lead(term: kv.AsyncPermit) -> int:
+            async def lead(term: kv.types.AsyncPermit) -> int:
                 return term.fence
 
             first = await election.run(lead)
@@ -261,7 +261,7 @@ class TestABarrier:
             servers.silence(*servers.group.members)
             clocks.now_s += 16
             checks: list[object] = []
-            monkeypatch.setattr(kv.Barrier, "_report", lambda *_: checks.append(None))
+            monkeypatch.setattr(kv.types.Barrier, "_report", lambda *_: checks.append(None))
             until(lambda: len(checks) > 1 or waiting.done())  # it has consulted the clock in between
             passed = store._calls.wait(store._requests.confirm(other.lease_id))
             assert passed.holds

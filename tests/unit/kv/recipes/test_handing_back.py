@@ -16,7 +16,7 @@ from tests.support.kv.clocks import Clocks
 
 
 @pytest.fixture
-def jobs(store: kv.Client) -> kv.Queue:
+def jobs(store: kv.Client) -> kv.types.Queue:
     jobs = store.queue("jobs", tries=1, backoff_s=(50, 50))
     jobs.put("job", key="name")
     return jobs
@@ -37,7 +37,7 @@ def jobs(store: kv.Client) -> kv.Queue:
     ],
 )
 def test_a_try_counts_once_the_claim_was_read(
-    jobs: kv.Queue, api: Api, count: int | None, read: str, options: dict[str, Any], counts: bool
+    jobs: kv.types.Queue, api: Api, count: int | None, read: str, options: dict[str, Any], counts: bool
 ) -> None:
     queue = api.store.queue("jobs")
     claim = api.run(queue.claim) if count is None else api.run(queue.claim_many, count)

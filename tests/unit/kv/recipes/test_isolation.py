@@ -347,7 +347,7 @@ class TestAdd:
 
         versions = run(count).versions
         found = store.get_versioned("pages")
-        assert found == kv.Versioned(13, versions["a"] + 1)
+        assert found == kv.types.Versioned(13, versions["a"] + 1)
         assert versions["pages"] == found.version
 
     def test_add_is_discarded_after_an_abort_or_a_conflict(self, store: kv.Client, api: Api) -> None:

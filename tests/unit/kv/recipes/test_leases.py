@@ -176,7 +176,7 @@ class TestALease:
         store.put("a", 1, lease=lease)
         servers.answering = False
         waiting = [store.submit_put(f"load/{number}", number) for number in range(64)]
-        with pytest.raises(kv.Overloaded):
+        with pytest.raises(kv.errors.Overloaded):
             store.put("b", 1)
         clocks.now_s += TTL_S / renewal.RENEWED_PER_TTL
         renewal._renewer._poll()
@@ -251,7 +251,7 @@ class TestEnding:
         lease = store.lease()
 
         async def main() -> None:
-            with pytest.raises(kv.UseAio):
+            with pytest.raises(kv.errors.UseAio):
                 lease.end()
 
         asyncio.run(main())
@@ -327,7 +327,7 @@ class TestTokensAndArguments:
     def test_a_pickled_lease_writes_and_does_not_renew(self, store: kv.Client, clocks: Clocks) -> None:
         lease = store.lease(ttl_s=TTL_S)
         token = pickle.loads(pickle.dumps(lease))
-        assert type(token) is kv.LeaseToken
+        assert type(token) is kv.types.LeaseToken
         store.put("a", 1, lease=token)
         lease.end()
         assert store.get("a") is None
@@ -415,7 +415,7 @@ class TestInACoroutine:
 
     def test_a_blocking_lease_in_a_coroutine_is_rejected(self, store: kv.Client) -> None:
         async def main() -> None:
-            with pytest.raises(kv.UseAio):
+            with pytest.raises(kv.errors.UseAio):
                 store.lease()
 
         asyncio.run(main())
@@ -483,7 +483,7 @@ class TestInACoroutine:
         """A release that was rejected as overload would leave the lease and its keys until the TTL."""
 
         async def main() -> None:
-            held: list[kv.AsyncLease] = []
+            held: list[kv.types.AsyncLease] = []
             for _ in range(2):
                 held += await asyncio.gather(*(store.aio.lease() for _ in range(700)))
             await asyncio.gather(*(lease.end() for lease in held))

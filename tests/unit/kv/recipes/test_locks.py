@@ -108,7 +108,7 @@ class TestALock:
             async with store.lock("a"):
                 pass
 
-        with pytest.raises(kv.UseAio, match="`async with store"):
+        with pytest.raises(kv.errors.UseAio, match="`async with store"):
             asyncio.run(main())
 
     def test_a_timeout_of_zero_does_not_wait(self, store: kv.Client) -> None:
@@ -173,7 +173,7 @@ class TestALock:
     def test_every_write_takes_a_fence(self, store: kv.Client) -> None:
         held = store.lock("x").acquire()
         waiting = enter(store, "x")
-        late = kv.LeaseToken("test", waiting.lease_id)
+        late = kv.types.LeaseToken("test", waiting.lease_id)
         for fence, may in ((held, True), (late, False)):
             for write in (
                 lambda fence=fence: store.put("a", "1", fence=fence),
@@ -288,7 +288,7 @@ class TestALock:
             until(lambda: contender_count(store) == 3 and len(renewal._renewer.held()) == 2)
             store._leases.end_all()
             for each in waiting:
-                with pytest.raises(kv.ClientClosed):
+                with pytest.raises(kv.errors.ClientClosed):
                     each.result(LONG_S)
         assert contender_count(store) == 1
 
@@ -301,7 +301,7 @@ class TestALock:
             until(lambda: len(renewal._renewer.held()) == 9)
             store.close()
             for each in waiting:
-                with pytest.raises(kv.ClientClosed):
+                with pytest.raises(kv.errors.ClientClosed):
                     each.result(LONG_S)
         assert not caplog.records
 

@@ -157,7 +157,7 @@ class TestClaims:
             with ThreadPoolExecutor(1) as threads, jobs.claim():  # type: ignore[union-attr]
                 servers.holding = True
                 load = [busy.submit_put("a", number) for number in range(2)]
-                with pytest.raises(kv.Overloaded):
+                with pytest.raises(kv.errors.Overloaded):
                     busy.put("a", 2)
                 urgent = client._pools[OperationKind.URGENT]
                 before = urgent.begun_count
@@ -308,7 +308,7 @@ class TestMethodsOfRaysQueue:
         items = store.queue("x", tries=2, backoff_s=(0, 0))
         items.put_nowait_batch([1, Encoded(b"\x04no pickle")])
         for _ in range(2):
-            with pytest.raises(kv.ValueUnreadable):
+            with pytest.raises(kv.errors.ValueUnreadable):
                 items.get_nowait_batch(2)
             until(lambda: items.state().claimed == 0)
         assert (items.state()[:3], items.get()) == ((1, 0, 1), 1)
@@ -349,7 +349,7 @@ class TestMethodsOfRaysQueue:
 
     def test_a_queue_can_be_sent_to_a_task(self, store: kv.Client) -> None:
         there = pickle.loads(pickle.dumps(store.queue("x", 3, tries=2)))
-        assert type(there) is kv.Queue
+        assert type(there) is kv.types.Queue
         assert repr(there) == repr(store.queue("x", 3, tries=2))
         assert "maxsize=3, tries=2" in repr(there)
 
@@ -376,7 +376,7 @@ class TestMethodsOfRaysQueue:
             assert await waiting == "a"
             await store.queue("x").put_async("b")
             assert await store.queue("x").get_async() == "b"
-            with pytest.raises(kv.UseAio):
+            with pytest.raises(kv.errors.UseAio):
                 store.queue("x").get()
             await items.put_nowait_batch(["c", "d"])
             item = await items.claim()
@@ -393,16 +393,16 @@ class TestMethodsOfRaysQueue:
         assert item is not None
 
         async def main() -> None:
-            with pytest.raises(kv.UseAio):
+            with pytest.raises(kv.errors.UseAio):
                 item.ack()
 
         asyncio.run(main())
         item.ack()
 
     def test_every_method_exists_on_the_aio_queue(self, store: kv.Client) -> None:
-        for name, call in vars(kv.Queue).items():
+        for name, call in vars(kv.types.Queue).items():
             if not name.startswith("_") and name not in ("maxsize", "put_async", "get_async"):
-                twin = getattr(kv.AsyncQueue, name)
+                twin = getattr(kv.types.AsyncQueue, name)
                 assert inspect.iscoroutinefunction(twin)
                 assert list(inspect.signature(twin).parameters) == list(inspect.signature(call).parameters)
 

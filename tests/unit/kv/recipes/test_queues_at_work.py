@@ -27,7 +27,7 @@ from click.testing import CliRunner
 
 from raft_actors import kv
 from raft_actors.client.sender import GroupClient
-from raft_actors.kv.backup import SavedStore
+from raft_actors.kv.admin.backup import SavedStore
 from raft_actors.kv.cli.input_files import FileLayout, InputFile, dump_lines
 from raft_actors.kv.cli.load import put_all
 from raft_actors.kv.cli.main import cli
@@ -54,7 +54,9 @@ class OnLoop:
 
     def run(self, awaitable: Any) -> Any:
         result = asyncio.run_coroutine_threadsafe(awaitable, self._loop).result(LONG_S)
-        return OnLoop(result, self._loop) if isinstance(result, kv.AsyncClaim | kv.AsyncBatchClaim) else result
+        return (
+            OnLoop(result, self._loop) if isinstance(result, kv.types.AsyncClaim | kv.types.AsyncBatchClaim) else result
+        )
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self.real, name)
@@ -362,7 +364,7 @@ class TestBackoffAndDelays:
         until(lambda: store.queue("jobs").state()[:3] == (1 - dead, 0, dead))
 
     @pytest.mark.parametrize(
-        "full", [STORE_FULL.of(state_bytes=1, growth_bytes=1, state_bytes_max=1), kv.LogFull("no room")]
+        "full", [STORE_FULL.of(state_bytes=1, growth_bytes=1, state_bytes_max=1), kv.errors.LogFull("no room")]
     )
     def test_a_full_store_costs_the_pause_and_no_try(self, queues: Queues, full: Exception) -> None:
         jobs = queues(tries=1)

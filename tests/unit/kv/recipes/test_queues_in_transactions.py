@@ -33,7 +33,7 @@ def run(request: pytest.FixtureRequest, api: Api) -> Any:
     return getattr(api, request.param)
 
 
-def counts(jobs: kv.Queue) -> tuple[int, int]:
+def counts(jobs: kv.types.Queue) -> tuple[int, int]:
     state = jobs.state()
     return state.waiting, state.claimed
 

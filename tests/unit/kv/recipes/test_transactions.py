@@ -152,7 +152,7 @@ class TestTransact:
         async def add(t: kv.Transaction) -> None:
             t.put("a", 1)
 
-        with pytest.raises(kv.UseAio, match="plain function"):
+        with pytest.raises(kv.errors.UseAio, match="plain function"):
             store.transact(add)
 
     @pytest.mark.long
@@ -382,7 +382,7 @@ class TestCoroutines:
             committed = await store.aio.commit(compare=kv.version_of("sum") == 0, then={"sum": "anew"})
             assert committed.held
             assert await store.aio.get("sum") == "anew"
-            with pytest.raises(kv.UseAio):
+            with pytest.raises(kv.errors.UseAio):
                 store.transact(lambda t: t.get("a"))
 
         asyncio.run(main())

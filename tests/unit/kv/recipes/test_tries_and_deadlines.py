@@ -226,7 +226,7 @@ class TestAPartyThatLosesItsLease:
             store.barrier("x").wait()  # notifies those who wait
             assert waiting.result(LONG_S) == 0
 
-    @pytest.mark.parametrize("error", [kv.LeaseEnded, kv.Cancelled])
+    @pytest.mark.parametrize("error", [kv.LeaseEnded, kv.errors.Cancelled])
     def test_the_outcome_is_unknown_if_the_party_may_have_been_counted(
         self, store: kv.Client, api: Any, error: type[kv.OperationError]
     ) -> None:
@@ -235,7 +235,7 @@ class TestAPartyThatLosesItsLease:
         with ThreadPoolExecutor(1) as threads:
             waiting = threads.submit(lambda: done(barrier.wait()))
             until(lambda: len(renewal._renewer.held()) == 1)
-            barrier.cancel() if error is kv.Cancelled else renewal._renewer.held()[0].mark_ended()
+            barrier.cancel() if error is kv.errors.Cancelled else renewal._renewer.held()[0].mark_ended()
             with pytest.raises(error, match="may have opened") as failure:
                 waiting.result(LONG_S)
         assert failure.value.outcome == "unknown"

@@ -51,7 +51,7 @@ def store(servers: WatchedServers) -> Iterator[kv.Client]:
         yield given
 
 
-def next_changes(changes: Iterator[kv.Change], count: int) -> list[tuple[str, str, Any]]:
+def next_changes(changes: Iterator[kv.types.Change], count: int) -> list[tuple[str, str, Any]]:
     return [(change.key, change.kind, change.value) for change in islice(changes, count)]
 
 
@@ -84,7 +84,7 @@ class TestChanges:
 
     def test_a_key_of_an_expired_lease_is_reported_as_expired(self, store: kv.Client, servers: WatchedServers) -> None:
         request = store._requests.grant(15, b"")
-        store.put("a", 1, lease=kv.LeaseToken("test", store._calls.wait(request)))
+        store.put("a", 1, lease=kv.types.LeaseToken("test", store._calls.wait(request)))
         with store.watch() as changes:
             assert next_changes(changes, 1) == [("a", "put", 1)]
             servers.group.stamp_ms += 20_000
@@ -127,7 +127,7 @@ class TestChanges:
             next(open_)
             closed.close()
             assert [change.key for change in closed] == []
-        with pytest.raises(kv.ClientClosed):
+        with pytest.raises(kv.errors.ClientClosed):
             next(open_)
 
     def test_a_watch_continues_when_its_group_client_is_replaced(self, store: kv.Client) -> None:
@@ -158,7 +158,7 @@ class TestChanges:
         store.put_many({"a": 1, "b": OnlyItsWriterReads(), "c": 1})
         with store.watch() as changes:
             for _ in range(2):
-                assert [type(value) for _, _, value in next_changes(changes, 3)] == [int, kv.Encoded, int]
+                assert [type(value) for _, _, value in next_changes(changes, 3)] == [int, kv.types.Encoded, int]
                 store.put_many({"a": 2, "b": OnlyItsWriterReads(), "c": 2})
 
     def test_a_slow_reader_of_a_long_history_misses_nothing(
@@ -704,7 +704,7 @@ class TestInACoroutine:
         since = store.put("a", 1)
 
         async def main() -> None:
-            with pytest.raises(kv.UseAio), store.watch(since=since) as changes:
+            with pytest.raises(kv.errors.UseAio), store.watch(since=since) as changes:
                 next(changes)
 
         asyncio.run(main())
@@ -734,7 +734,7 @@ class TestInACoroutine:
         asyncio.run(main())
 
     def test_a_watch_of_a_closed_event_loop_is_unregistered(self, store: kv.Client) -> None:
-        async def main() -> kv.AsyncWatch:
+        async def main() -> kv.types.AsyncWatch:
             await store.aio.put("a", 1)
             changes = store.aio.watch()
             await anext(changes)

@@ -1,4 +1,4 @@
-"""Starting, finding, inspecting and stopping a store: `kv.start`, `connect`, `status`, `membership`, `shutdown`.
+"""Starting, inspecting and stopping a store: `kv.start`, `status`, `membership`, `shutdown`.
 
 A store is a Raft *group* whose state machine is the key-value store, so these functions wrap those of
 raft_actors/cluster. The *archive* is the optional copy of the store at `storage_path`.

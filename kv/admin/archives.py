@@ -186,7 +186,7 @@ def delete_archive(
     if "ray" in sys.modules:  # these calls work without Ray, and a crash test runs on Ray
         from raft_actors.kv import stand_ins  # noqa: PLC0415 - it imports Ray
 
-        stand_ins.reject_in_crash_test("kv.delete_archive")
+        stand_ins.reject_in_crash_test("kv.admin.delete_archive")
     bucket = _bucket(name, storage_path, storage_options, is_read_only=False)
     announced: set[int] = set()
 

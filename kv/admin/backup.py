@@ -42,10 +42,10 @@ from raft_actors.errors import (
     UnknownGroup,
 )
 from raft_actors.kv import stand_ins
-from raft_actors.kv.admin import A_STORE, LOG, store_options, warn_of_other_quota
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config, Limits, decode_genesis_settings, without_quota
 from raft_actors.kv.discovery import connect
+from raft_actors.kv.lifecycle import A_STORE, LOG, store_options, warn_of_other_quota
 from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, Versioned
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import ItemDetails, text_of
@@ -105,7 +105,7 @@ def save_snapshot(
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    stand_ins.reject_in_crash_test("kv.save_snapshot")
+    stand_ins.reject_in_crash_test("kv.admin.save_snapshot")
     timeout_s = limit_s(timeout_s)
     with uploaded(path, storage_options, replace=force, timeout_s=timeout_s) as file, head_timeout(timeout_s):
         saved = save_group(name, file, replace=force, timeout_s=timeout_s, begun=begun, on_bytes=progress)
@@ -177,7 +177,7 @@ def restore_snapshot(
         RecoveryRejected: No node can hold the first member, or the state could not be written there.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    stand_ins.reject_in_crash_test("kv.restore_snapshot")
+    stand_ins.reject_in_crash_test("kv.admin.restore_snapshot")
     check_group(name)
     archive_is_in_a_bucket = storage_path is not None and local_path(os.fspath(storage_path)) is None
     archive = archive_options(
@@ -259,7 +259,7 @@ def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> Rec
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
-    stand_ins.reject_in_crash_test("kv.plan_recovery")
+    stand_ins.reject_in_crash_test("kv.admin.plan_recovery")
     running = _running(name)
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
 
@@ -310,7 +310,7 @@ def recover(
             without `storage_path` recovers it without an archive.
         ArchiveRejected: Another cluster has acquired the store's archive in the meantime.
     """
-    stand_ins.reject_in_crash_test("kv.recover")
+    stand_ins.reject_in_crash_test("kv.admin.recover")
     if not force_new_cluster:
         raise ConfigError(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
@@ -361,7 +361,7 @@ def recover_from_archive(
         OperationError: The store has no archive.
         UnknownGroup: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
-    stand_ins.reject_in_crash_test("kv.recover_from_archive")
+    stand_ins.reject_in_crash_test("kv.admin.recover_from_archive")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
             raise UnknownGroup.of(name)
@@ -369,7 +369,7 @@ def recover_from_archive(
         if options.archive is None:
             raise OperationError(
                 f"store {name!r} has no storage_path, and so no archive to restore: recover it from a member's data "
-                "with kv.recover (`raft-kv recover`)"
+                "with kv.admin.recover (`raft-kv recover`)"
             )
         options = with_spread(options)
         on_progress("stopping the remaining members")
@@ -424,7 +424,7 @@ def settings_of(reader: BackupReader) -> tuple[Limits, SessionLimits]:
     except (ConfigError, Malformed) as rejection:
         raise BackupError(
             f"{reader.path} is a backup of another state machine than the key-value store ({rejection}): give a file "
-            "that kv.save_snapshot wrote from a store",
+            "that kv.admin.save_snapshot wrote from a store",
             path=reader.path,
         ) from rejection
     if state_format != STATE_FORMAT:
