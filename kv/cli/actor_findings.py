@@ -1,4 +1,9 @@
-"""What `raft-kv doctor` and `raft-kv actor` say about durable actors: crash loops, and their logged warnings."""
+"""Finds the problems of a store's durable actors, as sentences for `raft-kv doctor` and `raft-kv actor`.
+
+There are two sources, and neither needs the actors to answer. `start_findings` reads the restarts that the actors have
+reported to Ray's head, and finds crash loops and failed loads. `logged_warnings` reads the warnings that the actors
+have written to the store.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,10 @@
-"""`warn_once`, through which every warning about a durable class goes: what is wrong with the class, and the cure.
+"""Logs the warnings and errors of a durable actor, and remembers them so that `raft-kv doctor` can repeat them.
 
-`log_error` and `warn_of_event` are for something that has happened, such as lost work. `raft-kv doctor` repeats all
-three (monitoring/notes.py). What the doctor sees by itself, such as an outage, is logged directly.
+For example, a method keeps all other calls waiting for 10 s. `warn_once` logs what to change in the class, once per
+process however often the method runs. `log_error` and `warn_of_event` log something that has happened, such as lost
+work, each time. All three add the text to `LOGGED`, which a thread writes to the store (monitoring/notes.py).
+
+What the doctor sees by itself, such as an outage, is logged directly.
 """
 
 from __future__ import annotations

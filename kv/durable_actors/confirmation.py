@@ -1,7 +1,11 @@
-"""`committed`: the caller's side of write-behind.
+"""`kv.committed`: a block with which a caller waits until its calls to a write-behind actor are committed.
 
-A single `flush()` call could not work: after a crash Ray would retry it in the new process, where nothing is unsaved.
-So the block asks twice. Its entry learns the id of the actor's object, and its exit asks that same object to commit.
+An actor with `write_behind_s` answers a call before committing it. A single `flush()` call could not confirm the
+commit: after a crash Ray would retry the flush in the new process, where nothing is unsaved, and it would succeed.
+
+So the block calls the actor twice. Its entry learns the id of the actor's present object, and its exit asks that same
+object to commit. If the object was replaced in between, the exit raises `ChangesLost`. calls/answering_early.py is the
+actor's side.
 """
 
 from __future__ import annotations

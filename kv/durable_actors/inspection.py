@@ -1,4 +1,10 @@
-"""The state of durable actors from outside: read and delete. Neither needs the actor or its class."""
+"""`kv.read_durable` and `kv.delete_durable`: read or delete a durable actor's stored state from any process.
+
+Both work on the store's keys (layout.py), and need neither the actor nor its class. The *manifest* is the key that
+names the prefix, or *generation*, under which the attributes are stored. A read fetches all keys of that prefix at one
+moment, and starts over if the manifest has changed meanwhile. A deletion first removes the manifest and the *head*, the
+key without which no running actor can commit, and then the data.
+"""
 
 from __future__ import annotations
 

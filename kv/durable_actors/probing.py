@@ -1,4 +1,8 @@
-"""The hook through which `kv.testing.assert_survives_crashes` watches a durable actor's process."""
+"""The hook through which `kv.testing.assert_survives_crashes` kills a durable actor just before or after a commit.
+
+In the actor under test, the crash test sets `probe`, which commit/staging.py calls around each commit. In every other
+process `probe` is None.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The validated arguments of `kv.durable`, and a method's *marks*, such as `kv.once`."""
+"""What the decorators of a durable class have declared, as two frozen records that every call consults.
+
+`DurableSettings` holds and validates the arguments of `@kv.durable`. `Method` describes one method and its *marks*: the
+decorators `kv.once`, `kv.stale`, `kv.exclusive` and `kv.resumable`. decorator.py documents both for users.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Reads the classes that cloudpickle has written into a pickle, without changing a class of this process.
+"""Loads a pickle that contains whole class definitions, without changing or duplicating this process's classes.
 
-cloudpickle would build each such class again, or overwrite the reader's. The unpickler of pickles.py calls
-`BUILDER_STEPS` in place of cloudpickle's functions. They take the reader's class of that name, or build a *stand-in*.
+For example, a script stores a `Job`, and cloudpickle writes the class `Job` itself into the pickle. An ordinary load
+would build a second `Job`, for which `isinstance` fails, or overwrite the reader's. So the unpickler of pickles.py
+calls `BUILDER_STEPS` in place of cloudpickle's functions. They take the reader's class of that name. If the reader has
+none, they build a *stand-in* from the stored definition.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Base classes of locks, queues, counters and similar objects, each of which is a handle to something in a store."""
+"""The base classes of what `store.lock(...)`, `store.queue(...)`, `store.counter(...)` and similar calls return.
+
+Such an object is a *handle*: it holds a client and a name, while the lock or queue itself is in the store. A
+`NamedHandle` also has settings, as in `store.semaphore("gpu", permits=4)`. It sends them with each command, so that the
+store can reject a process that says `permits=8`.
+"""
 
 from __future__ import annotations
 

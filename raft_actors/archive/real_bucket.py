@@ -1,4 +1,8 @@
-"""The `Bucket` of a URI: a folder or a cloud's object store, with a deadline on every call."""
+"""Opens the storage behind a `storage_path` as a `Bucket` (bucket.py), with a deadline on every call.
+
+For example, `open_bucket("s3://b/prod")` uses cloud.py, and `open_bucket("/mnt/share/prod")` uses folder.py. Both offer
+blocking calls. `RealBucket` runs each in a thread that it can abandon (calls.py), so a dead mount hangs no caller.
+"""
 
 from __future__ import annotations
 

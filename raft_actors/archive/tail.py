@@ -1,4 +1,8 @@
-"""The uploader's view of the newest restore point, and checks that the bucket still holds its objects.
+"""`Tail`: the uploader's list of the objects that a restore from the archive would read right now.
+
+For example, the newest restore point is a snapshot at index 100 and the log segment 101-150. The uploader adds each
+new segment here, so it knows where to continue without listing the bucket. `find_changed` and `read_batch` check that
+the bucket still holds those objects, because an expiry rule or a person may have deleted one.
 
 A *generation* is what one start of the group uploads. Until a generation has its own snapshot, a restore uses objects
 that it has *inherited* from an earlier generation. The generation's *record* is the object that names those.

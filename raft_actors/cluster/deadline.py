@@ -1,4 +1,9 @@
-"""The time at which a start gives up, and the waits that do not count towards its timeout."""
+"""The deadline of a call to `start`: `start_timeout_s` from now, extended by the waits that do not count.
+
+For example, Ray takes two minutes to install a `runtime_env` on the nodes. With the default timeout of 60 s, the start
+does not fail, because `installing` moves the deadline by that time. The keeper reports similar waits of its own, which
+`excuse` adds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A table that matches answers to pending requests by number, for code that has many requests in flight."""
+"""Matches answers to their requests by number, on a connection that has many requests in flight.
+
+The sender registers a callback with `Waits.begin`, and sends the returned number with its request. The thread that
+reads the answers calls `end` with that number. If the connection breaks, `end_all` calls every callback with None.
+"""
 
 from __future__ import annotations
 

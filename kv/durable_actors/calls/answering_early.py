@@ -1,7 +1,12 @@
-"""What write-behind adds to the path of a call (instance.py), and the actor's side of `kv.committed`.
+"""The path of a call (instance.py) in an actor with *write-behind*, whose calls answer before they are committed.
 
-Here calls wait if too much is unsaved, a loss is noted for the next caller, and the process commits before it exits.
-commit/write_behind.py decides which calls answer early, and commits them.
+With `@kv.durable(write_behind_s=0.05)`, `add()` answers at once, and its change is committed up to 50 ms later
+(commit/write_behind.py). `WriteBehindInstance` limits what can be lost in between, and reports a loss:
+
+- If the store falls behind, new calls wait until the oldest unsaved answer is recent enough (`ready`).
+- If a commit fails, the loss is recorded for the next caller, and for a while calls wait for their commit (`_adopt`).
+- At the end of a caller's `kv.committed` block, the answered calls are committed (`confirm`).
+- Before the process exits, they are committed too (`before_exit`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Presents a coroutine as a generator, sync or async, so that a stream can take the same path as any other call.
+"""Turns the coroutine that runs a durable actor's call into a generator, for methods that `yield`.
 
-Where the coroutine runs `reply = await emit(item)`, the generator yields `item`. The reply is what the consumer sends
-or throws in. The coroutine has context variables of its own, or the consumer's code would count as part of the call.
+Every call runs as one coroutine (instance.py). But if the user's method is a generator, Ray expects a generator. So the
+coroutine runs `reply = await emit(item)` for each item, and `SyncItems` or `AsyncItems` drives the coroutine and yields
+`item`. The reply is the value that the consumer sends, or the exception that it throws in, held in a `BodyEnding`.
+
+The coroutine has context variables of its own, or the consumer's code would count as part of the call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Tells the author of a sync actor when `max_concurrency` would make the actor faster."""
+"""Tells the author of a sync durable actor when `max_concurrency` would make the actor faster.
+
+An actor that takes one call at a time is idle during each call's commit, whereas overlapping calls could share a
+commit. `ConcurrencyHint` adds up these waits, and logs a warning once if they fill more than half of 10 s.
+"""
 
 from __future__ import annotations
 

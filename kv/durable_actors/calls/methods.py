@@ -1,7 +1,13 @@
-"""The wrapper of one method, in four forms: function, coroutine, generator and async generator.
+"""Builds the wrapper that `@kv.durable` puts in place of each method of the user's class.
 
-A wrapper that is invoked on the *facade*, the object that Ray holds (wrappers.py), begins a call (instance.py). One
-that is invoked on `self` is part of the running call (nested.py).
+Ray holds a *facade*, an object that shares its attributes with the inner object on which the methods run (wrappers.py).
+Each wrapper asks `target_of` on which object it was invoked:
+
+- On the facade, as by `counter.add.remote(1)`: a new call begins, which ends with a commit (instance.py).
+- On the inner object, as by `self.add(1)`: the method is part of the running call (nested.py).
+- On a copy or a discarded object: the method runs as in the plain class.
+
+A wrapper has one of four forms: function, coroutine, generator and async generator.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Code that runs inside a call or as background work: nested methods, `kv.atomic` blocks and `kv.enqueue`.
+"""Runs what a durable actor's own code invokes: its other methods, `kv.atomic` blocks and `kv.enqueue`.
 
-A nested method is part of whatever has invoked it, and has no commit of its own. Its *marks*, such as
-`kv.exclusive`, still apply. *Background work* is code that belongs to no open call, such as a task that outlives one.
+For example, `transfer` invokes `self.withdraw(5)`. That is no new call and has no commit of its own: the changes are
+committed with those of `transfer`. The decorators of `withdraw` still apply. With `@kv.exclusive` it keeps the actor's
+mutex until it returns (a *hold*), and with `@kv.once` a repeated id returns the recorded result.
+
+*Background work* is code that belongs to no open call, such as a task that outlives one. It commits with `kv.atomic`:
+`AtomicBlock` takes the mutex, and commits when the block ends.
 """
 
 from __future__ import annotations

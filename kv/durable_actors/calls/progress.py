@@ -1,6 +1,11 @@
-"""Commits in the middle of a body: at a block of a sync `kv.resumable` method, and at each item of a stream.
+"""Commits a durable actor's changes while a long method is still running, and lets other calls run meanwhile.
 
-The call waits for such a commit without the mutex, so that a `stop()` call can reach a loop.
+For example, a sync `@kv.resumable` method loops over 1,000 files, with a `kv.atomic` block for each. `commit_block`
+commits at the end of each block, so a crash loses only the current file's work. A generator method commits before each
+item in a similar way (streams.py).
+
+The method waits for such a commit without the actor's mutex (`letting_others_run`), so a `stop()` call can reach a
+loop.
 """
 
 from __future__ import annotations

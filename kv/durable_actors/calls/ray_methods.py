@@ -1,6 +1,10 @@
-"""The methods of a durable Ray actor that the user has not written: Ray's own, and the one behind `kv.committed`.
+"""Adds or wraps three methods of a durable Ray actor that the user has not written.
 
-They belong to the subclass that Ray makes of the user's class, and get the *facade* (wrappers.py) as `self`. Ray
+- `__kv_committed__` answers the entry and the exit of a caller's `kv.committed` block.
+- `__ray_call__`, with which Ray runs any function on the actor, commits what the function has changed.
+- `__ray_shutdown__` commits the calls that write-behind has already answered, and then runs the user's own hook.
+
+The methods belong to the subclass that Ray makes of the user's class, and get the *facade* (wrappers.py) as `self`. Ray
 pickles them by value, so they reach this process's instances only through functions that can be imported.
 """
 

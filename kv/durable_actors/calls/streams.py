@@ -1,7 +1,8 @@
-"""The body of a *stream*: a call of a generator method.
+"""Runs a generator method of a durable actor (a *stream*), and commits before each item leaves.
 
-A stream takes the path of every call (instance.py). Its body runs the generator up to the next `yield`, commits, and
-only then hands the item to the consumer, which is usually Ray (generators.py).
+For example, a method runs `self.position += 1` and then `yield row`. `StreamBody` runs the generator up to the `yield`,
+commits the new position, and only then hands `row` to the consumer, which is usually Ray (generators.py). Other calls
+may run between two items. Apart from this loop, a stream takes the path of every call (instance.py).
 """
 
 from __future__ import annotations

@@ -1,10 +1,14 @@
-"""The queue of checkpoints, and their commits, one at a time.
+"""Commits a durable actor's changes to the store, in order, and many calls at a time (group commit).
 
-A *checkpoint* holds the changes, call records and queue items that must be committed before a call may answer.
-A commit carries a prefix of the queue, so the store always holds a state that the object has really had.
+A call that ends adds a *checkpoint* to the `Committer`'s queue: the changes, call records and queue items that must be
+committed before the call may answer. Suppose that calls B and C end while A's commit is in flight. The next commit then
+carries both their checkpoints. If the store rejects that commit, the first half is tried again, and so on, until one
+checkpoint is left. That checkpoint's calls (its *authors*) get the error.
 
-The next call does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes
-leaves the queue without a commit, all later ones do too, and the committer is closed.
+A commit carries a prefix of the queue, so the store always holds a state that the object has really had. The next call
+does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes leaves the queue
+without a commit, all later ones do too, and the committer is closed. The actor then loads its state from the store
+again.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
-"""The calls that an instance remembers, and when it forgets them or their results.
+"""Remembers the results of a durable actor's recent calls, so that a repeated call does not run twice.
 
-An *instance* is one process of a durable actor. It stores a *record* of how a call has ended, so that a repeat of the
-call gets the same answer and does not run again.
+For example, the actor commits `add(1)` and crashes before it answers. Ray repeats the call, and `RememberedCalls.find`
+returns the call's *ending*: its result or exception. Endings are stored in *records*, in the same commit as the calls'
+changes. `prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has
+succeeded. If the store is full, only the hash of a call's id is kept, in a key of fixed size: the *reserve*.
 
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
-actor's *age*: for how long its instances have run, each up to its last record. So no wall clock is compared, and time
-in which the actor was down does not count.
+actor's *age*: for how long its processes (*instances*) have run, each up to its last record. So no wall clock is
+compared, and time in which the actor was down does not count.
 """
 
 from __future__ import annotations

@@ -1,10 +1,15 @@
-"""The default kind of live object (live.py): each call waits for its commit, and overlapping calls share a snapshot.
+"""Lets overlapping calls of a durable actor share one *snapshot*: the pickling of the state that finds their changes.
 
-A *snapshot* pickles the actor's state to find what has changed. A call that ends while a commit is in flight may leave
-its snapshot for later. scheduling/sharing.py decides where that pays.
+Suppose that ten calls end while a commit is in flight. They have to wait for the next commit anyway, so pickling the
+state after each would be wasted. Each leaves its result in a `SharedSnapshot` instead. When the commit in flight has
+ended, one snapshot finds the changes of all ten, and one checkpoint commits them. A call that may not share, such as a
+repeat of an earlier call, makes the pending snapshot happen before that call runs.
 
 Sharing is safe because each such call stays an *author*, a call whose changes a snapshot may hold, until the shared
 snapshot is taken. So the call's record enters the same checkpoint as its changes, and the call waits for that commit.
+
+`SharingObject` is the live object (live.py) of every class without write-behind. scheduling/sharing.py decides where
+sharing pays.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Changes that are too large for one commit, and still take effect at one moment.
+"""Writes a durable actor's changes atomically, even if they are too large for one commit.
+
+`write_atomically` first tries a single commit. A change that does not fit, such as a new model of 100 MB, is *staged*:
 
 1. The new values are written under a staging prefix, in steps. So are lists of the keys to remove.
 2. One commit writes a marker, with the queue items. From here on the change has taken effect.

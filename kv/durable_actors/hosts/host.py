@@ -1,4 +1,9 @@
-"""`Host`: what a durable object needs from its process. Also the implementation for an object outside Ray."""
+"""`Host`: the interface through which a durable object learns about its process, and restarts or ends that process.
+
+For example, each call asks `call_id` for an id by which a repeat can be recognised. In a Ray actor that is the task's
+id (ray_host.py). An object that a test creates outside Ray has a `LocalHost`, whose calls are never repeated, and whose
+process is never restarted.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""The `Host` (host.py) of a Ray actor.
+"""`RayHost`: answers a durable actor's questions about its own Ray actor, and restarts or ends the actor (see host.py).
 
-It provides the actor's identity and each call's id, and restarts or ends the actor.
+For example, the actor "counter" in the namespace "jobs" keeps its state under the key "jobs/counter", and a call's id
+is Ray's task id, which a retry has too. The answers come from Ray's runtime context and from Ray's head. If the head
+is silent, most methods give the cautious answer: for example, another actor does not count as dead.
 """
 
 from __future__ import annotations

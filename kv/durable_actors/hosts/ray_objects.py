@@ -1,4 +1,10 @@
-"""What saving and loading an `ObjectRef` or an actor handle needs from Ray."""
+"""The Ray calls with which a durable actor saves and loads the `ObjectRef`s and actor handles in its attributes.
+
+For example, after `self.total = add.remote(1, 2)`, the reference would die with the actor's process. So `outcome_of`
+fetches the task's value or error for the saved state, and after a restart `reference_to` puts that outcome into a new
+`ObjectRef`. For a handle, `identify` asks Ray's head for the actor's name and whether this actor owns it, and
+`decode_handle` rebuilds the handle. state/references.py and state/resources.py decide what is saved.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The mutex under which an actor's code runs. Threads and coroutines acquire it in order of arrival."""
+"""The mutex that lets one method of a durable actor run at a time, so that each change belongs to a known call.
+
+Threads and coroutines share one queue of tickets, and the first ticket holds the mutex. Neither `threading.Lock` nor
+`asyncio.Lock` can serve both. A waiting call also watches the holder: if a method keeps the others waiting for seconds,
+a warning names the method and says how to change it.
+"""
 
 from __future__ import annotations
 

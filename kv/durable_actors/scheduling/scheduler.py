@@ -1,8 +1,12 @@
-"""Runs an object's code under its mutex, one *step* at a time, and knows whose step it is.
+"""Interleaves a durable actor's calls and asyncio tasks, and knows at each moment whose code is running.
 
-A step is the code between two suspensions of a coroutine. An ordinary async method gives the mutex up at each
-suspension, so calls overlap as in the plain class. A *hold* keeps the mutex across suspensions, for one call and the
-tasks that it starts meanwhile.
+Suppose that call A changes an attribute and awaits, and call B runs meanwhile. A commit has to know which call made
+which change. So the `Scheduler` drives each coroutine itself, one *step* at a time: a step is the code between two
+suspensions. Each step takes the actor's mutex, and is announced to the `StepObserver` (commit/live.py). A task factory
+on the event loop gives the tasks that a method starts the same treatment.
+
+An ordinary async method gives the mutex up at each suspension, so calls overlap as in the plain class. A *hold* keeps
+the mutex across suspensions, for one call and the tasks that it starts meanwhile, as `@kv.exclusive` requires.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Finds the threads that were given the actor, such as one whose target is a closure over `self`.
+"""Finds the user's threads that could change a durable actor's attributes without taking the actor's mutex.
 
-A method that runs in a thread announces itself (live.py). Any other function can change the state without a sign.
+For example, a method starts `Thread(target=lambda: self.items.append(1))`. A method that runs in a thread announces
+itself through its wrapper (commit/live.py), but this lambda does not. So `ActorThreads` examines each new thread of the
+process, and reports those whose target, arguments or attributes lead to the actor.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
-"""Waiting in a thread or on an event loop, so that the path of a call is written once for both.
+"""Lets the path of a durable actor's call be written once, as a coroutine, for both sync and async methods.
 
-The store is called only by blocking calls. A coroutine has a background thread make them, so a cancellation never
+A call waits, for the mutex or for its commit, with `await waiter.wait(latch)`. In a sync method the waiter is
+`Blocking`, which blocks the thread, so the coroutine never suspends. In an async method it is `Suspending`, which
+awaits a future. A `Latch` is a one-time event that wakes both kinds.
+
+The store is called only by blocking calls. A coroutine has the `BackgroundThread` make them, so a cancellation never
 interrupts a commit.
 """
 

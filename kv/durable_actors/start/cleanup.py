@@ -1,4 +1,9 @@
-"""Deletes the states that nothing can load again: those without a name or key whose actor or object has ended."""
+"""Deletes the stored states of unnamed durable actors and objects that have ended, so that they do not fill the store.
+
+An actor without a name or `key=` is stored under its Ray actor id. Once the actor is dead, nothing can load that state
+again. So an unnamed actor that starts asks Ray about the others, and deletes the states of the dead ones
+(`delete_abandoned`). The state of an unnamed object outside Ray is deleted with the object (`delete_with`).
+"""
 
 from __future__ import annotations
 

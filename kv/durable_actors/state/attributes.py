@@ -1,4 +1,9 @@
-"""Which attributes of an object are its state, by the rules of Python's `__getstate__` and `__setstate__`."""
+"""Takes the attributes to be saved out of a durable object, and puts loaded attributes back in.
+
+Both follow pickle's rules: the state is `__dict__` and the slots, unless the class defines `__getstate__` and
+`__setstate__`. For example, with `transient=("model",)`, `saved_attributes` returns all attributes except `model`, by
+name. snapshots.py then pickles them.
+"""
 
 from __future__ import annotations
 

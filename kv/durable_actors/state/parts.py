@@ -1,4 +1,11 @@
-"""Finds the objects that a value consists of: those that its pickle would hold, or all that it refers to."""
+"""Lists the objects inside a value (its *parts*), so that a durable actor can tell whether two values share an object.
+
+For example, the parts of `{"tags": tags}` are the dict and the list `tags`. If an unsaved attribute also refers to
+`tags`, a restart would separate the two. There are two searches:
+
+- `saved_parts` finds what a pickle of the value would hold. It runs a pickler without output, and reads its memo.
+- `reachable` finds everything that the value refers to, whether or not that can be pickled.
+"""
 
 from __future__ import annotations
 

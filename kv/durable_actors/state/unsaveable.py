@@ -1,4 +1,8 @@
-"""Why a value cannot be saved, and the `TypeMismatch` that tells the user what to do about it."""
+"""Explains to the user why a value of a durable actor cannot be saved, and what to do about it.
+
+For example, a method assigns an open socket to `self.socket`. The pickler's exception becomes an `Unsaveable`, and
+`cannot_be_saved` builds a `TypeMismatch` that names the attribute and the cause, and advises `transient=("socket",)`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`assert_survives_crashes`: checks its arguments, and joins the runs (runs.py) with their verdict (verdict.py)."""
+"""`kv.testing.assert_survives_crashes`, with which a user's test checks that a durable actor survives being killed.
+
+This file checks the arguments, and pickles the class and the scenario for the runs' processes. verdict.py then chooses
+the runs and compares their results, and runs.py makes each run as a Ray job.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Removes what a run, or a crash test whose process was killed, has left on the Ray cluster."""
+"""Cleans the Ray cluster for `assert_survives_crashes`, so that no run is disturbed by an earlier one.
+
+Each run of the user's scenario is a Ray job. After a run, `clear_job` kills the job's detached actors, waits until all
+its actors are dead, and removes its placement groups. Before a test, `remove_abandoned_stores` deletes the stores of
+earlier tests whose process was killed.
+"""
 
 from __future__ import annotations
 

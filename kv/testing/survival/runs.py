@@ -1,4 +1,9 @@
-"""Makes the runs of a crash test. Each run is a Ray job with its own namespace, and begins with an empty store."""
+"""Runs the user's scenario for `assert_survives_crashes`, once per *run*, each time on a new actor and an empty store.
+
+`ScenarioRunner.run` empties the test's store, tells the monitor actor (monitor.py) where to crash, and starts a driver
+process (driver.py) as a new Ray job with its own namespace. It waits for the driver, cleans up after the job, and
+returns how the scenario ended.
+"""
 
 from __future__ import annotations
 

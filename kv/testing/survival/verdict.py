@@ -1,7 +1,11 @@
-"""Which runs a crash test makes, and what it concludes from them.
+"""The logic of `assert_survives_crashes`: which runs of the user's scenario are made, and whether the test passes.
 
-The *reference* is the run whose result all other runs must return: the plain class's, or else the durable class's
-without a crash.
+1. Run the plain class, without `@kv.durable`. Its result is the *reference*, which all other runs must return.
+2. Run the durable class without a crash. That lists the *crash points*, such as "after commit 3". If the plain class
+   could not run, this result is the reference.
+3. Run once for each crash point, or for a sample of them.
+
+Before a difference is blamed on the class, the reference runs again, in case the scenario is not deterministic.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What the upload loop is given: a `Context` once, and a `Demand` for each step."""
+"""The inputs of the loop with which the leader uploads its log to the archive (archive/uploader.py).
+
+`Context` is fixed: the bucket, the log to read, the clocks and the limits. `Demand` is passed to each step of the loop:
+how far the log is committed, and whether a client's flush or a shutdown is waiting for the upload.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""Notices that an object of the newest restore point is missing or damaged, for example after an expiry rule ran.
+"""Notices, for the leader's upload loop, that the archive has lost an object which a restore would need.
 
-An *inspection* lists the objects, regularly and before a clean shutdown. A *verification* reads them, before the
-members' data is deleted. A flaw that either finds counts as a loss only after a new survey has confirmed it.
+For example, a bucket's expiry rule deletes the newest snapshot. There are two checks. An *inspection* lists the objects
+of the newest restore point (tail.py), regularly and before a clean shutdown. A *verification* also reads them, before
+the members' data is deleted.
+
+A flaw that either finds counts as a loss only after a new *survey*, an analysed listing of the bucket, has confirmed
+it. The uploader then repairs the archive with a new snapshot.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Decides when the archive needs a new snapshot, and uploads that snapshot: one part per step, then the manifest.
+"""Decides when the archive needs a new snapshot, and uploads that snapshot for the leader's upload loop.
 
-A snapshot follows a *gap* if the archived log ends (`reached_index`) before the snapshot's index. A *survey* lists the
-bucket to learn what the archive holds.
+A restore reads a snapshot and all log segments after it (the *tail*). So a new snapshot is due when those segments are
+too many or too large, when the snapshot is too old, or when there is no intact tail. Each step of the loop uploads one
+*part* of the snapshot, so that a flush never waits long. The *manifest* comes last, and completes the snapshot.
+
+A snapshot follows a *gap* if the archived log ends (`reached_index`) before the snapshot's index. The manifest then
+says where the log ends, which takes a new *survey*: an analysed listing of the bucket.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Decides when the upload loop surveys its generation, and how much of the previous survey it may reuse.
+"""Decides when the leader's upload loop lists the bucket again, and how much of the previous listing it may reuse.
 
-A survey lists the archive (archive/survey.py). A full listing is expensive, so most surveys build on the previous one.
+A *survey* is an analysed listing (archive/survey.py). From it the uploader learns where the archive ends, whether an
+object is missing, and what can be deleted. A survey is due periodically, and on request, as after a new snapshot. A
+full listing is expensive, so most surveys build on the previous one, less the objects that were deleted since.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The times in the names of a generation's segments and snapshots. They rise even if the wall clock goes back."""
+"""Gives each log segment and snapshot that the leader uploads the time that becomes part of its name.
+
+A restore to a point in time selects by these times (archive/timeline.py), so they must rise. If the wall clock goes
+back, or lags that of an earlier leader, the next time is the latest one plus a microsecond.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Reads the archive that `restore_from` names. That archive belongs to another group, and is never written."""
+"""Reads the archive of another store, for a start such as `kv.start("test", restore_from="s3://bucket/stores/prod")`.
+
+`OtherArchive` finds the archive under that path, chooses the restore point, and retries during an outage of the bucket.
+It takes no ownership and writes nothing, so the other store may keep running.
+"""
 
 from __future__ import annotations
 

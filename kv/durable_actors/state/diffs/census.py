@@ -1,4 +1,8 @@
-"""Checks that a container's items are constant at every depth, and counts what they consist of.
+"""Decides whether a large container can be saved as diffs: its items must be immutable (*constant*) at every depth.
+
+A diff compares items by identity, so it would miss a change inside an item. For example, `[(1, "a"), (2, "b")]`
+qualifies, whereas `[(1, [])]` raises `NotDiffable`. `take_census` walks the items level by level, and also counts their
+scalars, objects and classes, in a `Census`.
 
 Unlike `kinds.is_constant`, this handles all items of one class at once, which is much faster. It also rejects
 functions, classes, `ObjectRef`s and actor handles: their pickle can change while they stay the same object.

@@ -1,7 +1,11 @@
-"""The stored diffs of one container: a sequence of bytes, in pages that are one key each.
+"""The append-only journal in which a durable actor stores the changes (*diffs*) of one large container.
 
-The diffs come first, and zeros fill the rest. A new diff overwrites zeros, so a call that removes an item does not grow
-the store, and succeeds even if the store is full.
+For example, a dict of 100,000 items is stored once, as its *base*. Each call that changes the dict appends a small diff
+here. When the journal is full, container.py writes a new base and empties the journal: a *compaction*.
+
+The journal is a sequence of bytes, split into pages that are one key each. The diffs come first, and zeros fill the
+rest. A new diff overwrites zeros, so a call that removes an item does not grow the store, and succeeds even if the
+store is full.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Pickles a container of numbers, which is faster than comparing its items by identity, and as exact."""
+"""A fast check of whether a large container of numbers has changed: pickle the container, and compare the bytes.
+
+For a list of 100,000 floats, that is faster than comparing the items by identity, and as exact. The pickler here
+accepts only built-in data, so it runs no code of the user.
+"""
 
 from __future__ import annotations
 
