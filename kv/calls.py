@@ -33,7 +33,7 @@ from weakref import WeakMethod
 from raft_actors.client import task_cpu
 from raft_actors.client.futures import ITERATION_BYTES_MAX, DecodedFuture
 from raft_actors.client.operation import Request
-from raft_actors.client.records import Records
+from raft_actors.client.operation_rows import Records
 from raft_actors.client.sender import SENT, GroupClient, Observe, check_timeout
 from raft_actors.client.shared_client import WAIT_GRACE_S, Requester, SharedClient
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from typing import TYPE_CHECKING, Any, Self, TypeVar
 
 from raft_actors.client.generations import SameGeneration
-from raft_actors.client.records import Records
+from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient, capped_s
 from raft_actors.client.shared_client import SharedClient, shared_caller

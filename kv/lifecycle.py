@@ -108,7 +108,7 @@ def start(
             running store, and then needs no `storage_path`.
         retain_s: Seconds for which an older state can still be restored from the archive; 24 hours for a new archive.
         retain_bytes_max: Bytes that older states may take in the archive; 10 GiB for a new archive. Above this size, or
-            above 20,000 uploads, the oldest restore points are thinned to one per hour.
+            above 20,000 uploads, the oldest restore points are reduced to one per hour.
         take_over: Whether to take over the archive from a cluster that is still running. The store on that cluster then
             stops serving requests.
         restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the

@@ -50,10 +50,10 @@ from raft_actors.kv.protocol.encoded import INTERNAL, ITEM, SETTINGS, Encoded, V
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.queues import ItemDetails, text_of
 from raft_actors.kv.protocol.values import encode
+from raft_actors.kv.server.key_records import to_rope
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import ITEM_STATES, EntryState, QueueEntry, is_index, parse_entry
-from raft_actors.kv.server.records import to_rope
 from raft_actors.kv.server.snapshot import read_snapshot
 from raft_actors.network.actors import head_timeout
 from raft_actors.network.head import note_change

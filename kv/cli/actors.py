@@ -11,9 +11,9 @@ import click
 from raft_actors import kv
 from raft_actors.analysis.exit_codes import No
 from raft_actors.kv.cli.actor_findings import current_warnings
-from raft_actors.kv.cli.keys import WordsQuestion, pickle_option
-from raft_actors.kv.cli.options import Common, WordsCommand, command_options, say
-from raft_actors.kv.cli.render import ago, cell, document_text, noted, rows_text, size_text
+from raft_actors.kv.cli.keys import YesNoDataCommand, pickle_option
+from raft_actors.kv.cli.options import Common, DataCommand, command_options, say
+from raft_actors.kv.cli.render import ago, cell, document_text, rows_text, size_text, to_json_types
 from raft_actors.kv.durable_actors.inspection import read_with_sizes
 from raft_actors.kv.durable_actors.listing import describe_actors, listed_actors
 
@@ -23,7 +23,7 @@ PREVIEW_BITS_MAX: Final = 1024
 PREVIEW_CHARACTERS_MAX: Final = 60
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("prefix", default="")
 def actors(common: Common, prefix: str) -> None:
@@ -46,7 +46,7 @@ def _row(state: kv.types.DurableState, output: str) -> dict[str, Any]:
     return asdict(state) | sizes | {"last_commit": when and ago(when.timestamp())}
 
 
-@click.command(cls=WordsQuestion)
+@click.command(cls=YesNoDataCommand)
 @command_options
 @click.argument("key")
 @click.option(
@@ -78,7 +78,7 @@ def actor(common: Common, key: str, deletes: bool, shows_values: bool, allow_pic
             return
         try:
             text = (
-                document_text(noted(kv.read_durable(store, key)), common.format)
+                document_text(to_json_types(kv.read_durable(store, key)), common.format)
                 if shows_values
                 else _description(store, key, common.format)
             )

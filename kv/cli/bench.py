@@ -24,7 +24,7 @@ from typing import Any, Final, NamedTuple
 import click
 
 from raft_actors import analysis, kv
-from raft_actors.client.records import DUE_NS
+from raft_actors.client.operation_rows import DUE_NS
 from raft_actors.errors import RunError
 from raft_actors.kv.cli.options import Common, command_options, say
 

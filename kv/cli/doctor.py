@@ -28,11 +28,11 @@ from raft_actors.cluster.caller.status import (
     MemberStatus,
     archive_loss,
     archive_problem,
-    archive_thinned,
     dropped_archive,
     group_status,
     low_priority,
     memory_problem,
+    retention_warning,
 )
 from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
@@ -275,7 +275,7 @@ def _examine_members(found: Findings, nodes: Sequence[RayNode], step_s: float = 
             (found.risks if member.pressure == "low" else found.problems).append(member.warning)
     found.problems.extend({member.keeper_failure for member in members if member.keeper_failure})
     found.problems.extend(filter(None, [memory_problem([each for each in members if each.memory_kill != each.error])]))
-    risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, archive_thinned))
+    risks = (risk(members) for risk in (low_priority, dropped_archive, archive_loss, retention_warning))
     found.risks.extend(filter(None, risks))
     crowded = shared_machine(found.group, members, nodes, has_placement=found.has_placement)
     found.risks.extend(filter(None, [crowded, shared_zone(found.group, members, nodes)]))

@@ -26,7 +26,7 @@ from typing import BinaryIO, Final, NamedTuple, TypeAlias
 from raft_actors._version import __version__
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.admin.backup import ExpiringKey, QueueName, SavedStore, SettingsName
-from raft_actors.kv.cli.render import json_text, noted, read_json
+from raft_actors.kv.cli.render import json_text, read_json, to_json_types
 from raft_actors.kv.config import BATCH_BYTES_LARGEST
 from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.names import NameKind, check_settings
@@ -464,7 +464,7 @@ def dump_lines(store: SavedStore) -> Iterator[str]:
                 f"the export stopped, because the value of key {key!r} cannot be decoded: {broken}. To export the "
                 "other keys, delete this key with `raft-kv delete`"
             ) from broken
-        yield f"{json_text({**_head(key), 'version': found.version, 'value': noted(value)})}\n"
+        yield f"{json_text({**_head(key), 'version': found.version, 'value': to_json_types(value)})}\n"
     yield f"{json_text(END)}\n"
 
 

@@ -17,16 +17,16 @@ import click
 
 from raft_actors.analysis.exit_codes import No, Question
 from raft_actors.kv.cli.input_files import LINE_BYTES_MAX
-from raft_actors.kv.cli.options import Common, WordsCommand, command_options, first_line, say, stdin
+from raft_actors.kv.cli.options import Common, DataCommand, command_options, first_line, say, stdin
 from raft_actors.kv.cli.render import (
     CELL_CHARACTERS_MAX,
     cell,
     document_text,
     json_text,
-    noted,
     pages_text,
     read_json,
     row_text,
+    to_json_types,
     value_text,
 )
 from raft_actors.kv.client import Client
@@ -102,11 +102,11 @@ consistency_option = click.option(
 )
 
 
-class WordsQuestion(WordsCommand, Question):
+class YesNoDataCommand(DataCommand, Question):
     """A command whose exit code 1 means "no", and whose key or lock name may begin with a dash."""
 
 
-@click.command(cls=WordsQuestion)
+@click.command(cls=YesNoDataCommand)
 @command_options
 @click.argument("key")
 @click.option(
@@ -133,7 +133,7 @@ def get(common: Common, key: str, versioned: bool, raw: bool, consistency: Consi
     with common.store(allow_pickle=allow_pickle) as store:
         if versioned:
             found = store.get_versioned(key, consistency=consistency)
-            row = None if found is None else {"key": key, "version": found.version, "value": noted(found.value)}
+            row = None if found is None else {"key": key, "version": found.version, "value": to_json_types(found.value)}
             text: str | bytes | None = None if row is None else row_text(row, common.format)
         else:
             value = store.get(key, MISSING, consistency=consistency)
@@ -145,7 +145,7 @@ def get(common: Common, key: str, versioned: bool, raw: bool, consistency: Consi
     click.echo(text, nl=isinstance(text, str), color=True)  # color=True keeps escape codes in the value
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("key")
 @click.argument("value")
@@ -179,7 +179,7 @@ def put(
     _show_version(common, key, version)
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("key")
 @click.argument("value")
@@ -202,7 +202,7 @@ def _show_version(common: Common, key: str, version: int) -> None:
     click.echo(version if common.format == "table" else document_text({"key": key, "version": version}, common.format))
 
 
-@click.command(cls=WordsQuestion)
+@click.command(cls=YesNoDataCommand)
 @command_options
 @click.argument("key")
 @if_version_option
@@ -220,7 +220,7 @@ def delete(common: Common, key: str, if_version: int | None) -> None:
     say(f"Deleted key {key!r}.")
 
 
-@click.command("delete-prefix", cls=WordsCommand)
+@click.command("delete-prefix", cls=DataCommand)
 @command_options
 @click.argument("prefix")
 def delete_prefix(common: Common, prefix: str) -> None:
@@ -234,7 +234,7 @@ def delete_prefix(common: Common, prefix: str) -> None:
     _show_count(common, prefix, removed_count)
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("prefix", default="")
 @consistency_option
@@ -285,7 +285,7 @@ def quota(common: Common, size: int | None) -> None:
         )
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("prefix", default="")
 @click.option("--limit", type=click.IntRange(1), help="Print at most this many keys. [default: all]")
@@ -316,7 +316,7 @@ def scan(
         pages = _pages(
             store.scan_iter(prefix, start_after=start_after, limit=page_keys, consistency=consistency), limit
         )
-        rows = ([{"key": key, "value": noted(value)} for key, value in page.items()] for page in pages)
+        rows = ([{"key": key, "value": to_json_types(value)} for key, value in page.items()] for page in pages)
         for text in pages_text(rows, common.format, ("key", "value"), CELL_CHARACTERS_MAX):
             click.echo(text, file=stdout, nl=False)
 
@@ -331,7 +331,7 @@ def _pages(pairs: Iterator[tuple[str, Any]], limit: int | None) -> Iterator[dict
         say(f"Stopped at {limit} keys. To continue, pass --start-after {last_key!r}")
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("prefix", default="")
 @click.option(
@@ -356,7 +356,12 @@ def watch(common: Common, prefix: str, since: int | None, allow_pickle: bool) ->
         store.watch(prefix, since=since) as changes,
     ):
         for change in changes:
-            row = {"version": change.version, "kind": change.kind, "key": change.key, "value": noted(change.value)}
+            row = {
+                "version": change.version,
+                "kind": change.kind,
+                "key": change.key,
+                "value": to_json_types(change.value),
+            }
             row |= {"after_gap": True} if change.after_gap else {}
             texts = (cell(value, CELL_CHARACTERS_MAX) for value in row.values())
             click.echo("  ".join(texts) if common.format == "table" else json_text(row), file=stdout)
@@ -371,7 +376,7 @@ PURGE_TIMEOUT_S: Final = 600.0
 """Seconds that an operation on a whole queue may take, unless --timeout is given."""
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("prefix", default="")
 def names(common: Common, prefix: str) -> None:
@@ -389,7 +394,7 @@ def names(common: Common, prefix: str) -> None:
     common.show(rows, ("kind", "name", "settings"))
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("prefix", default="")
 def locks(common: Common, prefix: str) -> None:
@@ -414,7 +419,7 @@ def _first_contenders(store: Client, prefix: str) -> tuple[list[Contender], bool
         return store.contenders(prefix, limit=CONTENDERS_MAX), True
 
 
-@click.command(cls=WordsQuestion)
+@click.command(cls=YesNoDataCommand)
 @command_options
 @click.argument("lock")
 @click.option(
@@ -454,7 +459,7 @@ def unlock(common: Common, lock: str, lease_id: int | None) -> None:
         say(f"Released {lock!r} from {row['label']}, process {row['process']} on {row['host']}.")
 
 
-@click.command(cls=WordsCommand)
+@click.command(cls=DataCommand)
 @command_options
 @click.argument("queue")
 @click.option(
@@ -531,12 +536,12 @@ def _dead_letter(jobs: Queue, number: int) -> DeadLetter:
 
 
 def _dead_letter_row(letter: DeadLetter) -> dict[str, Any]:
-    value = noted(decode_listed(letter.encoded, allow_pickle=False))
+    value = to_json_types(decode_listed(letter.encoded, allow_pickle=False))
     return {"item": letter.number, "tries": letter.tries, "key": letter.key, "error": letter.error, "value": value}
 
 
 def _item_row(item: QueueItem) -> dict[str, Any]:
-    value = "more than 4 KiB" if item.value is None else noted(decode_listed(item.value, allow_pickle=False))
+    value = "more than 4 KiB" if item.value is None else to_json_types(decode_listed(item.value, allow_pickle=False))
     row = {"item": item.number, "state": item.state, "tries": item.tries, "value": value, "key": item.key}
     row |= {"error": item.error, "ends_in_s": round(item.delay_s, 1) if item.state == "delayed" else None}
     return row if item.claim is None else row | _holder_row(item.claim)

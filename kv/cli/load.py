@@ -35,7 +35,7 @@ from raft_actors.kv.cli.input_files import (
     input_format_of,
 )
 from raft_actors.kv.cli.options import Common, command_options, say, stdin, storage_option
-from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, noted, pages_text, row_text
+from raft_actors.kv.cli.render import CELL_CHARACTERS_MAX, pages_text, row_text, to_json_types
 from raft_actors.kv.client import Client
 from raft_actors.kv.errors import OperationRejected
 from raft_actors.kv.protocol.names import NameKind
@@ -343,7 +343,7 @@ def load(
         stack.callback(_warn, reading)  # also after a failure: the lines before it are in the store
         if dry_run:
             items = iter(reading)
-            shown = [{"key": item.key, "value": noted(item.value)} for item in islice(items, SHOWN_MAX)]
+            shown = [{"key": item.key, "value": to_json_types(item.value)} for item in islice(items, SHOWN_MAX)]
             deque(items, maxlen=0)  # read to the end, to find bad lines
             text = "".join(pages_text([shown], common.format, ("key", "value"), CELL_CHARACTERS_MAX))
         else:

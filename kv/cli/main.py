@@ -25,7 +25,7 @@ from raft_actors.cluster.caller.flushing import FLUSH_TIMEOUT_S
 from raft_actors.cluster.caller.lifecycle import KEEPER_TIMEOUT_S, groups, members_of
 from raft_actors.cluster.caller.membership import FILL_TIMEOUT_S, TIMEOUT_S, Members
 from raft_actors.cluster.caller.spreading import shared_machine
-from raft_actors.cluster.caller.status import MemberStatus, archive_thinned, memory_problem
+from raft_actors.cluster.caller.status import MemberStatus, memory_problem, retention_warning
 from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
@@ -193,7 +193,7 @@ for command in (archive, bench, demo, dump, load, recover, snapshot, top, *actor
     type=int,
     metavar="BYTES",
     help="Number of bytes that older states may take in the archive, such as 5000000000. Above that, the oldest states "
-    "are thinned out to one per hour, which are kept even if they exceed the number. This also changes the setting of "
+    "are reduced to one per hour, which are kept even if they exceed the number. This also changes the setting of "
     "a running store. [default: the archive's previous setting; 10 GiB for a new archive]",
 )
 @click.option(
@@ -287,8 +287,8 @@ def status(common: Common) -> None:
             say(_describe_repair_settings(found.settings))
         if leaders := [member for member in found.members if member.retain_s is not None]:
             say(describe_settings(max(leaders, key=lambda member: member.term or 0)))
-        if thinned := archive_thinned(found.members):
-            say(thinned)
+        if warning := retention_warning(found.members):
+            say(warning)
     if superseded:
         raise No(superseded)
     if not found.has_quorum:

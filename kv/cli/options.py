@@ -119,8 +119,8 @@ def first_line(failure: BaseException) -> str:
 # -- arguments that begin with a dash --------------------------------------------------------------------------------
 
 
-class WordsCommand(click.Command):
-    """A command whose arguments may begin with a dash, as in `put balance -100`.
+class DataCommand(click.Command):
+    """A command whose arguments are the user's data, and so may begin with a dash, as in `put balance -100`.
 
     All options have long names, so a single dash never starts an option. An unknown argument with two dashes is treated
     as a mistyped option, unless it follows `--`. `-h` shows the help only if it is the sole argument.

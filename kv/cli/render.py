@@ -48,7 +48,7 @@ _NONZERO: Final = re.compile(r"[-0.]*[1-9]")
 _NOT_ASCII_TEXT: Final = re.compile(r"[^ -~\n]")
 
 
-def noted(value: Any) -> Any:
+def to_json_types(value: Any) -> Any:
     """Converts a stored value to JSON and YAML types. Only an unpickled object may become a description (`REPR`)."""
     kind = type(value)
     if value is None or kind in (str, int, bool):
@@ -59,11 +59,11 @@ def noted(value: Any) -> Any:
         data = struct.pack(">d", value)
         return {FLOAT: _FLOAT_NAMES.get(data, data.hex())}
     if kind is list:
-        return [noted(element) for element in value]
+        return [to_json_types(element) for element in value]
     if kind is tuple:
-        return {TUPLE: [noted(element) for element in value]}
+        return {TUPLE: [to_json_types(element) for element in value]}
     if kind is dict and all(type(name) is str for name in value):
-        pairs = {name: noted(element) for name, element in value.items()}
+        pairs = {name: to_json_types(element) for name, element in value.items()}
         return {DICT: [list(pair) for pair in pairs.items()]} if _is_marked(list(pairs)) else pairs
     if kind is bytes:
         return {BYTES: _base64(value)}
@@ -81,8 +81,8 @@ def json_text(document: Any, indent: int | None = None) -> str:
 def read_json(text: str, *, pickles: bool = False) -> Any:
     """Parses a stored value from JSON. A pickle is accepted only with `pickles`, and becomes an unopened `Encoded`.
 
-    Raises ValueError for invalid JSON, for a notation that `noted` does not produce, and for a duplicate name in an
-    object. Raises RecursionError if the nesting is too deep.
+    Raises ValueError for invalid JSON, for a notation that `to_json_types` does not produce, and for a duplicate name
+    in an object. Raises RecursionError if the nesting is too deep.
     """
     return (_WITH_PICKLES if pickles else _WITHOUT_PICKLES).decode(text)
 
@@ -210,8 +210,8 @@ def document_text(document: Any, output: str) -> str:
 def value_text(value: Any, output: str) -> str | bytes:
     """Renders one stored value. "table" leaves str and bytes unchanged, for writing to a file; the rest is JSON."""
     if output != "table":
-        return document_text(noted(value), output)
-    return value if isinstance(value, str | bytes) else json_text(noted(value))
+        return document_text(to_json_types(value), output)
+    return value if isinstance(value, str | bytes) else json_text(to_json_types(value))
 
 
 def row_text(row: Mapping[str, Any], output: str) -> str:

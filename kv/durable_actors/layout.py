@@ -214,7 +214,7 @@ class CallsRecord(NamedTuple):
     number: int
     """Counts the actor's records. It is the last part of the key."""
     age_ms: int
-    """The actor's age at the commit (records.py)."""
+    """The actor's age at the commit (commit/remembered_calls.py)."""
     start_ms: int
     """Its age at the start of the instance that made the commit."""
     endings: dict[str, RecordedEnding]

@@ -212,7 +212,7 @@ class Requests:
         if ttl_s is not None:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         known = key, encoded, if_version, lease_id, ttl_s is not None
-        decode = _noting(lease, LeaseEnded, results.decode_version)
+        decode = _notifying_lease(lease, LeaseEnded, results.decode_version)
         return StoreRequest("put", data, decode, None, rows.written, known, rows.version_columns, (key,))
 
     def append(self, key: str, value: Any, lease: LeaseToken | None = None) -> StoreRequest[int]:
@@ -220,7 +220,7 @@ class Requests:
         lease_id = 0 if lease is None else self.lease_id(lease)
         data = commands.encode_append(key, encoded, lease_id=lease_id, limits=self.limits)
         known = key, encoded, None, lease_id
-        decode = _noting(lease, LeaseEnded, results.decode_version)
+        decode = _notifying_lease(lease, LeaseEnded, results.decode_version)
         return StoreRequest("append", data, decode, None, rows.written, known, rows.version_columns, (key,))
 
     def delete(self, key: str, if_version: int | None) -> StoreRequest[bool]:
@@ -284,9 +284,9 @@ class Requests:
             data = commands.encode_expiring(key_ttl_ms(ttl_s), data)
         decode = partial(results.decode_versions, keys=tuple(encoded))
         record = rows.BatchRecord(encoded, bool(lease_id), decode, ttl_s is not None)
-        noted = _noting(lease, LeaseEnded, decode)
+        read = _notifying_lease(lease, LeaseEnded, decode)
         return StoreRequest(
-            "put_many", data, noted, row=record.asked, measure=record.answered, count=len(encoded), keys=tuple(encoded)
+            "put_many", data, read, row=record.asked, measure=record.answered, count=len(encoded), keys=tuple(encoded)
         )
 
     def commit(
@@ -308,7 +308,7 @@ class Requests:
         leases = {} if lease is None else dict.fromkeys({**changes[0], **changes[1]}, self.lease_id(lease))
         ttls_ms = {} if ttl_s is None else dict.fromkeys({**changes[0], **changes[1]}, key_ttl_ms(ttl_s))
         request = self.commit_encoded(conditions, *changes, {}, leases, ttls_ms=ttls_ms)
-        request.decode = _noting(lease, LeaseEnded, request.decode)
+        request.decode = _notifying_lease(lease, LeaseEnded, request.decode)
         return request
 
     def commit_encoded(
@@ -482,7 +482,7 @@ class Requests:
         """Makes the request conditional on `fence` still being held, if a fence is given."""
         if fence is not None:
             request.data = lease_commands.encode_fenced(self.lease_id(fence), request.data)
-            request.decode = _noting(fence, NotHeld, request.decode)
+            request.decode = _notifying_lease(fence, NotHeld, request.decode)
         return request
 
     def end_lease(self, lease_id: int) -> StoreRequest[bool]:
@@ -687,14 +687,14 @@ def key_ttl_ms(ttl_s: float) -> int:
     return math.ceil(ttl_s * 1000)
 
 
-def _noting(
+def _notifying_lease(
     lease: LeaseToken | None, kind: type[LeaseEnded | NotHeld], decode: Callable[[bytes], T]
 ) -> Callable[[bytes], T]:
     """Wraps `decode` so that the lease learns of a rejection of this kind before the caller does."""
     if lease is None:
         return decode
 
-    def noted(result: bytes) -> T:
+    def decode_and_notify(result: bytes) -> T:
         try:
             return decode(result)
         except (LeaseEnded, NotHeld) as rejection:
@@ -702,7 +702,7 @@ def _noting(
                 lease._note_rejection(rejection)
             raise
 
-    return noted
+    return decode_and_notify
 
 
 def each_once(keys: Iterable[Any]) -> tuple[Any, ...]:

@@ -37,7 +37,7 @@ from typing import Any, Final, Self, TypeVar
 from weakref import ReferenceType, ref
 
 from raft_actors.client.operation import OperationKind, RawRequest, Request
-from raft_actors.client.records import client_name
+from raft_actors.client.operation_rows import client_name
 from raft_actors.client.sender import GroupClient, capped_s
 from raft_actors.client.shared_client import before_exit
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault

@@ -33,7 +33,7 @@ from raft_actors.kv.protocol.watch import (
     decode_call,
     encode_answer,
 )
-from raft_actors.kv.server.records import Record, read_numbers, to_rope
+from raft_actors.kv.server.key_records import Record, read_numbers, to_rope
 
 BYTES_MAX: Final = 16 * 1024 * 1024
 """Limit on the memory of a change log, in bytes."""

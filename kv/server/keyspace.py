@@ -22,9 +22,7 @@ from raft_actors.kv.errors import HISTORY_GONE, STORE_FULL
 from raft_actors.kv.protocol.encoded import INTERNAL, Rope
 from raft_actors.kv.protocol.watch import WAIT_QUEUE, Kind
 from raft_actors.kv.server.change_log import ChangeLog, Watched
-from raft_actors.kv.server.leases import LeaseTable
-from raft_actors.kv.server.past import KeyView, Past, PastView
-from raft_actors.kv.server.records import (
+from raft_actors.kv.server.key_records import (
     BODY_AT,
     HEAD,
     LONG_BYTES,
@@ -35,6 +33,8 @@ from raft_actors.kv.server.records import (
     to_record,
     to_rope,
 )
+from raft_actors.kv.server.leases import LeaseTable
+from raft_actors.kv.server.past import KeyView, Past, PastView
 
 NUMBER_MAX: Final = 2**53 - 1
 """Skips stop at this number: larger numbers are not exact as floats, which JavaScript and pandas use."""

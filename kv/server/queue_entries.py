@@ -17,8 +17,8 @@ from typing import Final, NamedTuple
 
 from raft_actors.kv.protocol.encoded import ITEM, ValueKind
 from raft_actors.kv.protocol.names import decode_name
+from raft_actors.kv.server.key_records import read_numbers
 from raft_actors.kv.server.keyspace import Keyspace, counted_bytes
-from raft_actors.kv.server.records import read_numbers
 
 _END: Final = b"\xff"
 """Ends a queue's name, which is UTF-8 and so has no such byte."""

@@ -30,11 +30,11 @@ from raft_actors.kv.protocol.encoded import (
     unpack,
 )
 from raft_actors.kv.protocol.leases import BARRIER
+from raft_actors.kv.server.key_records import BODY_AT, HEAD, Block, Record, record_parts
 from raft_actors.kv.server.leases import LEASES_MAX, LeaseRow
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import is_well_formed
 from raft_actors.kv.server.rate_limits import LIMITERS_MAX, TokenBucket, parse_overflow
-from raft_actors.kv.server.records import BODY_AT, HEAD, Block, Record, record_parts
 from raft_actors.protocol.codec import FieldReader, Malformed, bytes_head, pack_byte_fields
 
 SNAPSHOT_FORMAT: Final = "raft-actors kv 4"

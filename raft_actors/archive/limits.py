@@ -34,9 +34,9 @@ class ArchiveLimits:
 
     snapshots_kept: int = 3
     hour_s: float = 3600.0
-    """When old states are thinned (retention.py), one snapshot is kept for each period of this length."""
+    """Of the states beyond the size limits (retention.py), one snapshot is kept for each period of this length."""
     retained_segments_max: int = 20_000
-    """Old states are thinned beyond this many segments, as they are beyond `retain_bytes_max`, because every start and
+    """Old states are removed beyond this many segments, as they are beyond `retain_bytes_max`, because every start and
     every new leader lists all segments. One day of uploads every 5 s produces 17,280 segments."""
     inspect_every_s: float = 50.0
     """How often the uploader lists the newest restore point's objects, so that it reports a loss within a minute."""

@@ -5,7 +5,7 @@ content after one upload (timeline.py). A *generation* is what one start of the 
 
 A state is kept for `retain_s` after it stops being the newest, whichever generation uploaded it. So a restore deletes
 nothing: restoring Monday's state on Tuesday only starts that period for Tuesday's last state. If the kept states exceed
-the size limits, the older ones are *thinned*: only one snapshot per hour and each generation's last state remain.
+the size limits, the older ones are reduced: only one snapshot per hour and each generation's last state remain.
 
 The uploader deletes garbage only if it finds no higher owner *after* the survey. A delete request may still take effect
 at any later time, even after a new owner has started. That is harmless: all garbage is older than the survey's newest
@@ -73,14 +73,16 @@ def horizon_after(found: Survey, batches: Sequence[Sequence[Name]]) -> Horizon:
     return horizon
 
 
-def why_thinned(found: Survey, batches: Sequence[Sequence[Name]], now_us: int, limits: ArchiveLimits) -> str | None:
+def retention_warning(
+    found: Survey, batches: Sequence[Sequence[Name]], now_us: int, limits: ArchiveLimits
+) -> str | None:
     """Returns a warning if deleting these objects removes a state that is younger than `retain_s`."""
     horizon, settings = horizon_after(found, batches), found.settings
     if horizon == found.timeline.horizon or horizon.time_us <= now_us - settings.retain_s * 1e6:
         return None
     return (
         f"the history in the archive at {found.uri} has exceeded retain_bytes_max={settings.retain_bytes_max} or "
-        f"{limits.retained_segments_max:,} uploads, so its oldest part is thinned to one restore point per hour, and "
+        f"{limits.retained_segments_max:,} uploads, so its oldest part is reduced to one restore point per hour, and "
         f"not every time within retain_s={settings.retain_s:g} can be restored: call start with a higher "
         "retain_bytes_max or upload_every_s, or with a lower retain_s"
     )
@@ -95,8 +97,8 @@ def garbage(found: Survey, now_us: int, limits: ArchiveLimits) -> list[list[Name
     kept = _Kept(listing)
     kept.add(_essential(found, states, limits))
     recent = [state for state in states if state.until_us > now_us - settings.retain_s * 1e6]
-    thinned = kept.add_within(recent, settings.retain_bytes_max, limits.retained_segments_max)
-    kept.add({*_hourly(thinned, limits), *set(thinned).intersection(found.timeline.ends())})
+    over_limit = kept.add_within(recent, settings.retain_bytes_max, limits.retained_segments_max)
+    kept.add({*_hourly(over_limit, limits), *set(over_limit).intersection(found.timeline.ends())})
 
     def is_overtaken(upload: Upload) -> bool:
         """An upload that sorts after this generation's newest snapshot may be another leader's upload in progress."""

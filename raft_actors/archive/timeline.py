@@ -3,9 +3,9 @@
 Suppose that an owner uploads a segment at 12:00:00 and the next segment at 12:00:05. The state at the end of the first
 segment is the newest from 12:00:00 until 12:00:05, so a restore to 12:00:03 gives that state.
 
-Uploads may have been deleted since: by age, by thinning (retention.py), or by a bucket's expiry rule. So a time selects
-a state only if the next listed upload continues that state without a gap. Otherwise the time selects nothing, because a
-newer state may have existed at that time. The older state can still be chosen by its name.
+Uploads may have been deleted since: by age, by a size limit (retention.py), or by a bucket's expiry rule. So a time
+selects a state only if the next listed upload continues that state without a gap. Otherwise the time selects nothing,
+because a newer state may have existed at that time. The older state can still be chosen by its name.
 
 That test misses one case: two leaders upload overlapping segments, and a clean-up deletes only the earlier segment,
 which leaves no gap. So a clean-up also publishes a *horizon* in the heartbeat, and no time before the horizon can be

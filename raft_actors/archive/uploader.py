@@ -42,7 +42,7 @@ from raft_actors.archive.layout import Name, RecordName, RevisionName, SegmentNa
 from raft_actors.archive.limits import LIMITS, ArchiveLimits
 from raft_actors.archive.owners import check_owner, find_generation, settings_revision
 from raft_actors.archive.points import Flaw
-from raft_actors.archive.retention import garbage, why_thinned
+from raft_actors.archive.retention import garbage, retention_warning
 from raft_actors.archive.source import Source, joins
 from raft_actors.archive.survey import MISSING, Survey
 from raft_actors.archive.tail import Tail
@@ -355,8 +355,10 @@ class Uploader:
     def _plan_clean_up(self, found: Survey, now_us: int) -> None:
         limits = self._context.limits
         self._garbage = [] if self._integrity.loss or self._is_changing() else garbage(found, now_us, limits)
-        if self.status.thinned is None:  # the warning that a clean-up deletes states younger than `retain_s`
-            self.status = replace(self.status, thinned=why_thinned(found, self._garbage, now_us, limits))
+        if self.status.retention_warning is None:  # the warning that a clean-up deletes states younger than `retain_s`
+            self.status = replace(
+                self.status, retention_warning=retention_warning(found, self._garbage, now_us, limits)
+            )
         self._heartbeats.note_clean_up(found, self._garbage)
 
     def _clean_due_s(self) -> float:

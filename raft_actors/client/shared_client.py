@@ -24,8 +24,8 @@ from raft_actors import client
 from raft_actors.client.futures import DecodedFuture
 from raft_actors.client.generations import Generations
 from raft_actors.client.operation import Request
+from raft_actors.client.operation_rows import Records, client_name
 from raft_actors.client.ray_servers import RayServers
-from raft_actors.client.records import Records, client_name
 from raft_actors.client.sender import GroupClient, Observe, check_timeout
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, finite_s, limit_s
 from raft_actors.errors import ClientClosed, OperationError

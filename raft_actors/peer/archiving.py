@@ -78,7 +78,7 @@ class UploadProgress:
     error: str | None = None
     last_loss: str | None = None
     """The last object that was found missing or damaged."""
-    thinned: str | None = None
+    retention_warning: str | None = None
     """A warning that a size limit has removed restore points."""
     settings: ArchiveSettings | None = None
     """The settings in force, if the uploader knows them."""
@@ -162,7 +162,7 @@ class ArchiveControl:
         """Whether the clean shutdown, or a final snapshot after it, is still being uploaded."""
         self._verifies = False
         self._last_loss: str | None = None
-        self._thinned: str | None = None
+        self._retention_warning: str | None = None
         self._settings: ArchiveSettings | None = None
         self._annotations = b""
         """The committed annotations when the last step began."""
@@ -220,7 +220,7 @@ class ArchiveControl:
     def row(self, now_ms: int) -> ArchiveRow:
         """Returns this peer's archive fields for `status`. Only the leader knows the upload's progress."""
         row: ArchiveRow = {"archive_path": self.uri, "archive_pending": self.is_pending}
-        row["archive_loss"], row["archive_thinned"] = self._last_loss, self._thinned
+        row["archive_loss"], row["archive_thinned"] = self._last_loss, self._retention_warning
         row["superseded"] = None if self.superseded is None else self.superseded.why
         if self._leads:
             is_behind = self.flushed_index < self._state.commit_index
@@ -356,9 +356,9 @@ class ArchiveControl:
         self._owner, self._snapshot_floor = progress.owner, progress.snapshot_floor
         self._settings = progress.settings
         self._last_loss = progress.last_loss or self._last_loss
-        if progress.thinned and self._thinned is None:
-            self._thinned = progress.thinned
-            self._ports.note("archive", {"index": progress.flushed_index, "warning": progress.thinned})
+        if progress.retention_warning and self._retention_warning is None:
+            self._retention_warning = progress.retention_warning
+            self._ports.note("archive", {"index": progress.flushed_index, "warning": progress.retention_warning})
         if progress.flushed_index:  # until then a new uploader knows nothing of the lag
             self._current_ms = max(self._current_ms, progress.current_ms)
         if self.is_ending and progress.has_ended and progress.flushed_index >= self._wanted_index:

@@ -27,7 +27,7 @@ from raft_actors.peer.archiving import ArchiveControl
 from raft_actors.peer.capacity import Capacity
 from raft_actors.peer.environment import Ports
 from raft_actors.peer.feed import ApplicationFeed
-from raft_actors.peer.leadership import OWN_QUESTION, ElectionTimer, LeaderHealth, Successor
+from raft_actors.peer.leadership import INTERNAL_REQUEST_ID, ElectionTimer, LeaderHealth, Successor
 from raft_actors.peer.membership import Invitations, standing_in
 from raft_actors.peer.snapshot_files import FileOrderResult
 from raft_actors.peer.snapshots import NotSaved, SnapshotManager
@@ -297,7 +297,7 @@ class PeerEngine:
         needed_after = self.feed.applied_index
         if self.archive is not None:
             if self.archive.needs_entry:
-                self.handle(events.Proposed(now_ms=now_ms, proposal_id=OWN_QUESTION, data=b""))
+                self.handle(events.Proposed(now_ms=now_ms, proposal_id=INTERNAL_REQUEST_ID, data=b""))
             self.archive.poll(now_ms)
             needed_after = self.archive.needed_after(needed_after)
         if self.snapshots.should_release(needed_after):
@@ -472,7 +472,7 @@ class PeerEngine:
                 pass  # handle() pumps the application after every event
             case effects.ConfigurationChanged(index=index):
                 self._configuration_changed(index)
-            case answer if answer.question_id == OWN_QUESTION:
+            case answer if answer.question_id == INTERNAL_REQUEST_ID:
                 pass
             case answer:  # any `Answer`, so a new kind of question needs no change here
                 self._ports.answered(answer)

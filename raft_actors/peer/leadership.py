@@ -97,8 +97,8 @@ class LeaderHealth:
         return None
 
 
-OWN_QUESTION: Final = -1
-"""The request id of a transfer that the leader starts by itself, so that no caller waits for the answer."""
+INTERNAL_REQUEST_ID: Final = -1
+"""The id of a transfer, proposal or snapshot that the peer requests by itself. No caller waits for the answer."""
 HAND_OVER_PAUSE_MS: Final = 3_000
 """Pause between two attempts to hand over. A leader takes no write during one, not even a renewal."""
 
@@ -119,4 +119,4 @@ class Successor:
             return None
         self._paused_until_ms = now_ms + HAND_OVER_PAUSE_MS
         best = max(able, key=lambda progress: progress.match_index)
-        return TransferRequested(now_ms=now_ms, question_id=OWN_QUESTION, to=best.directory_id)
+        return TransferRequested(now_ms=now_ms, question_id=INTERNAL_REQUEST_ID, to=best.directory_id)

@@ -24,7 +24,7 @@ from raft_actors.errors import RaftActorsError, SnapshotFailed, SnapshotGone
 from raft_actors.failures import describe
 from raft_actors.peer.archiving import UploadOrder, UploadProgress
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.leadership import OWN_QUESTION
+from raft_actors.peer.leadership import INTERNAL_REQUEST_ID
 from raft_actors.peer.snapshots import RETRY_MS
 from raft_actors.retry import RetryTimer
 from raft_actors.storage.interface import SnapshotSource
@@ -79,7 +79,7 @@ class CommittedLog:
                 return None
         if (now_ms := engine.now_ms()) >= self._asking.until_ms:
             self._asking.grow(now_ms)
-            self._on_engine_thread(lambda: engine.save_snapshot(OWN_QUESTION))
+            self._on_engine_thread(lambda: engine.save_snapshot(INTERNAL_REQUEST_ID))
         if (error := engine.snapshots.error) is not None:
             raise SnapshotFailed(f"the archive needs a snapshot, and the leader cannot take one: {error}")
         return None
@@ -162,7 +162,7 @@ class Uploads:
             current_ms=round(status.current_at_s * 1000),
             error=None if status.error is None else str(status.error),
             last_loss=status.last_loss,
-            thinned=status.thinned,
+            retention_warning=status.retention_warning,
             settings=status.settings,
             has_ended=status.ended,
             needs_snapshot=status.snapshot_pending,

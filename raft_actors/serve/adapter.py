@@ -21,7 +21,7 @@ from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.consumer import Consumer
 from raft_actors.serve.handlers import Handler, Handlers
 from raft_actors.serve.processing import LOG
-from raft_actors.serve.records import TaskRecord
+from raft_actors.serve.task_records import TaskRecord
 from raft_actors.serve.tasks import Tasks, checked_calls
 
 

@@ -14,7 +14,7 @@ from typing import Any, Final
 from raft_actors import kv
 from raft_actors.failures import Failures
 from raft_actors.serve.config import DAY_S, require_seconds
-from raft_actors.serve.records import store_queue_name
+from raft_actors.serve.task_records import store_queue_name
 
 STALE_S: Final = 10.0
 """If a poll is overdue by this many seconds, the queue's length is treated as unknown."""

@@ -21,8 +21,8 @@ from raft_actors.serve.batches import ClaimedItem, TaskBatch, may_be_shared
 from raft_actors.serve.errors import TaskFailed
 from raft_actors.serve.handlers import Handlers
 from raft_actors.serve.processing import LOG, ClaimedTask, ConsumerContext, with_retries
-from raft_actors.serve.records import consumers_prefix, describe
 from raft_actors.serve.shortage import Shortage
+from raft_actors.serve.task_records import consumers_prefix, describe
 from raft_actors.serve.tasks import Tasks, queue_of
 
 WAIT_S: Final = 30.0

@@ -40,8 +40,8 @@ from raft_actors.serve.batches import COMMIT_S, ClaimedItem
 from raft_actors.serve.config import QueueConfig
 from raft_actors.serve.errors import TaskFailed, TaskUnprocessable
 from raft_actors.serve.handlers import HandlerCall, HandlerEnd, Handlers
-from raft_actors.serve.records import TaskRecord, describe, task_keys, text_of
 from raft_actors.serve.shortage import Shortage
+from raft_actors.serve.task_records import TaskRecord, describe, task_keys, text_of
 from raft_actors.serve.tasks import add_tasks, new_record, new_task_id
 
 T = TypeVar("T")

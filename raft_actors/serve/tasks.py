@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from raft_actors import kv
 from raft_actors.errors import AlreadyExists, NotFound
 from raft_actors.serve.config import YEAR_S, QueueConfig
-from raft_actors.serve.records import (
+from raft_actors.serve.task_records import (
     TaskRecord,
     consumers_prefix,
     legacy_task_key,

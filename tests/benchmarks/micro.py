@@ -56,7 +56,7 @@ def measure() -> dict[str, float]:
 def _recording(puts: Sequence[Any], results: Sequence[bytes]) -> Callable[[], object]:
     """All that a recorded run costs, in the process of the client and in that of the recorder."""
     from raft_actors.client.operation import OperationReport
-    from raft_actors.client.records import Records
+    from raft_actors.client.operation_rows import Records
     from raft_actors.recording.recorder import FetchedRecorder, RunClock
 
     recorder, clock = FetchedRecorder(), RunClock.start()

@@ -9,12 +9,14 @@ import pytest
 
 from tests.support.repository.sources import FOLDERS, ROOT
 
-PRIVATE_WORDS = re.compile(
+PRIVATE_WORDS = (
     "look|looks|looked|tell|tells|told|telling|said|sought|heard|forsake|anew|vain|spoilt|disowned|hasten|heirs|"
-    "tidy|tidying|patience|story|wish|wishes|bell|bells|nobody"
+    "tidy|tidying|patience|story|wish|wishes|bell|bells|nobody|"
+    "thinned|thinning|noted|noting|ambush|ambushes|seat|seats|seated|own question|words question|words command"
 )
 EXCEPTIONS = {
     "told_ms": "a field of fault rules, which a run stores under this name",
+    "archive_thinned": "a field of `MemberStatus`, which scripts read in the output of `raft-kv status`",
     "ChangeRejection.NOT_HEARD_YET": "a name of the core",
     "self.tell": "a method of a file",
     "unpacker.tell": "a method of msgpack",
@@ -24,7 +26,7 @@ EXCEPTIONS = {
 
 def is_private(name: str) -> bool:
     words = " ".join(re.findall("[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)).lower()
-    return any(map(PRIVATE_WORDS.fullmatch, words.replace("look up", "").split()))
+    return bool(re.search(rf"\b(?:{PRIVATE_WORDS})\b", words.replace("look up", "")))
 
 
 def private_names(source: str) -> set[str]:
@@ -56,6 +58,7 @@ def test_no_identifier_of_the_product_has_a_private_word() -> None:
         ("LOOK_S = f(told_bytes=1)", {"LOOK_S", "told_bytes"}),
         ("class _KVStory:\n def tell(self, wish): self._bell", {"_KVStory", "tell", "wish", "self._bell"}),
         ("import json as said", {"said"}),
+        ("OWN_QUESTION = own + question", {"OWN_QUESTION"}),
         ("look_up(lookups, history, 'said')", set()),
     ],
 )

@@ -5,7 +5,7 @@ A *checkpoint* is all that must be committed before a call may answer. An *insta
 - live.py: collects the object's changes, and the calls that made them, into checkpoints.
 - shared.py: overlapping calls share a snapshot. write_behind.py: calls answer before their commit.
 - committer.py: the queue of checkpoints, and their commits.
-- records.py: which calls are remembered, so that a repeated call does not run twice.
+- remembered_calls.py: the results of recent calls, so that a repeated call does not run twice.
 - large_calls.py: the calls that Ray may repeat much later, to rebuild a lost result.
 - staging.py: changes that are too large for one commit.
 - owner.py: the head key, which names the current instance and keeps older instances from writing.

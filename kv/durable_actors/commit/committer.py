@@ -24,7 +24,7 @@ from typing import Final
 from raft_actors.errors import OperationError, UnknownGroup
 from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
-from raft_actors.kv.durable_actors.commit.records import RecordsUpdate, RememberedCalls
+from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.layout import ActorManifest, Changes, RecordedEnding
 from raft_actors.kv.durable_actors.monitoring.measuring import CommitMeasurement, SnapshotCost, stored_bytes

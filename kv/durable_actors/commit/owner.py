@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
-from raft_actors.client.records import LAST_OP_ID
+from raft_actors.client.operation_rows import LAST_OP_ID
 from raft_actors.errors import (
     ClientClosed,
     OperationError,

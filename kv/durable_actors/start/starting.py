@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.advice import warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutageWait
-from raft_actors.kv.durable_actors.commit.records import RememberedCalls
+from raft_actors.kv.durable_actors.commit.remembered_calls import RememberedCalls
 from raft_actors.kv.durable_actors.commit.staging import StagingArea, write_atomically
 from raft_actors.kv.durable_actors.errors import DurableActorError, MigrationFailed
 from raft_actors.kv.durable_actors.hosts.host import Host

@@ -22,7 +22,7 @@ class UploadStatus:
     """The error of a task that is still due. Otherwise the loss of an object, until a new snapshot repairs it."""
     last_loss: str | None = None
     """The last object that this leader found missing or damaged. It stays set after the archive is repaired."""
-    thinned: str | None = None
+    retention_warning: str | None = None
     """A warning, from the first clean-up of this leader that removes states younger than `retain_s`."""
     settings: ArchiveSettings | None = None
     """The settings in force, once they are known. Every later owner inherits them."""

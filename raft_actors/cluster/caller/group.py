@@ -17,7 +17,7 @@ from raft_actors.application.machine import StateMachine
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.client.discovery import group_options, may_have_faults, recorder_of
 from raft_actors.client.operation import FlushRequest, Request
-from raft_actors.client.records import Records
+from raft_actors.client.operation_rows import Records
 from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.shared_client import Requester, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
@@ -106,7 +106,7 @@ def start(
             running group, and then needs no `storage_path`.
         retain_s: Seconds for which an older state can still be restored from the archive; 24 hours for a new archive.
         retain_bytes_max: Bytes that older states may take in the archive; 10 GiB for a new archive. Above this size, or
-            above 20,000 uploads, the oldest restore points are thinned to one per hour.
+            above 20,000 uploads, the oldest restore points are reduced to one per hour.
         take_over: Whether to take over the archive from a cluster that is still running. The group on that cluster then
             stops serving requests.
         restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the

@@ -90,7 +90,7 @@ class MemberStatus:
     """The last archive object that this member found missing or damaged. It stays set after a new snapshot has repaired
     the archive."""
     archive_thinned: str | None = None
-    """A warning that this member, as leader, has thinned restore points younger than `retain_s` because the archive's
+    """A warning that this member, as leader, has removed restore points younger than `retain_s` because the archive's
     history exceeded a size limit. It stays set until the member restarts."""
     retain_s: float | None = None
     retain_bytes_max: int | None = None
@@ -305,7 +305,7 @@ def archive_loss(rows: Sequence[MemberStatus]) -> str | None:
     return None
 
 
-def archive_thinned(rows: Sequence[MemberStatus]) -> str | None:
+def retention_warning(rows: Sequence[MemberStatus]) -> str | None:
     """Returns a warning if a size limit has removed restore points from the archive; otherwise None."""
     return next(filter(None, (row.archive_thinned for row in rows)), None)
 

@@ -151,11 +151,11 @@ class DeadlineExtension:
         self.total_s = 0.0
         self._clock = clock
         self._seen: set[Hashable] = set()
-        self._noted_s = self._advanced_s = clock()
+        self._checked_s = self._advanced_s = clock()
 
     def begin(self) -> None:
         """Begins a step. The time since the previous step is not excused."""
-        self._noted_s = self._advanced_s = self._clock()
+        self._checked_s = self._advanced_s = self._clock()
         self._seen.clear()
 
     def note(self, state: Hashable) -> float:
@@ -165,8 +165,8 @@ class DeadlineExtension:
             self._seen.add(state)
             self._advanced_s = now_s
         if now_s - self._advanced_s < STALLED_S:
-            self.total_s += now_s - self._noted_s
-        self._noted_s = now_s
+            self.total_s += now_s - self._checked_s
+        self._checked_s = now_s
         return now_s - self._advanced_s
 
 

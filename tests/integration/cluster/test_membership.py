@@ -150,7 +150,7 @@ class TestALostDisk:
         assert (lost, "empty") in shape(members)
         keeper.kill()
         eventually(lambda: shape(members) == VOTERS)
-        assert aside.is_dir(), "what lay there was never seated again, and not deleted either"
+        assert aside.is_dir(), "the old directory was never added again, and not deleted either"
 
     def test_the_suspended_process_of_a_replaced_member_changes_nothing_when_it_resumes(self, counted: Counted) -> None:
         name, members = counted.group.name, counted.members

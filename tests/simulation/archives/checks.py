@@ -71,7 +71,7 @@ class Checks:
         self._newest: Point | None = None
         self._moments: list[Moment] = []
         self._over_limit_before_us = 0.0
-        """The byte limit may have thinned the times before this one, and no others."""
+        """The byte limit may have removed the times before this one, and no others."""
         self._writes: dict[int, Store] = {}
         """The store that has given each version."""
         self.has_seen_a_deletion = self.is_deleting = False
@@ -280,7 +280,7 @@ class Checks:
             if point is None:
                 may_be_gone = not (is_recent and moment.is_promised) or moment.time_us < self._over_limit_before_us
                 require(may_be_gone, "a state stays for retain_s", f"{moment} cannot be restored")
-                self._counts["recent time thinned" if is_recent and moment.is_promised else "old time rejected"] += 1
+                self._counts["recent time removed" if is_recent and moment.is_promised else "old time rejected"] += 1
             else:
                 history = self._history_at(found, point)
                 is_right = history.extends(moment.flushed) and moment.committed.extends(history)

@@ -40,7 +40,7 @@ SEEN_IN_A_SAMPLE: Final = (
     "upload by a replaced leader",
     "listing of no moment",
     "snapshot behind a gap",
-    "recent time thinned",
+    "recent time removed",
     "old time rejected",
     "time of an earlier generation restored",
     "disks cloned",

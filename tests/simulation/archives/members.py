@@ -17,7 +17,7 @@ from raft_actors.core.types import LogIndex, MemberId, Role
 from raft_actors.peer.actor import DRAIN_S
 from raft_actors.peer.archiving import SupersededNotice
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.leadership import OWN_QUESTION
+from raft_actors.peer.leadership import INTERNAL_REQUEST_ID
 from raft_actors.peer.membership import Membership, membership_of
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.status import PeerState
@@ -239,7 +239,7 @@ class Peer(Member):
             self.group.note_serving()
 
     def proposal_ended(self, proposal_id: int, answer: ProposeAnswer) -> None:
-        if proposal_id != OWN_QUESTION:
+        if proposal_id != INTERNAL_REQUEST_ID:
             super().proposal_ended(proposal_id, answer)
 
     def ask_is_restorable(self, to: MemberId, ended: Callable[[bool], None]) -> None:

@@ -118,7 +118,7 @@ def test_beyond_a_limit_hourly_snapshots_and_the_ends_of_generations_stay(limit:
     moments, rejected = work(leader, 6 * 6, HOUR_S / 6), 0
     for time, length in moments.items():
         try:
-            assert len(path.read(time)) == length, "a thinned time never gives an older state"
+            assert len(path.read(time)) == length, "a removed time never gives an older state"
         except ArchiveRejected as rejection:
             if not error_cases.NO_SUCH_POINT.matches(rejection):
                 raise
@@ -143,11 +143,11 @@ def test_the_warning_begins_with_the_first_time_that_a_limit_makes_unrestorable(
     leader = path.running(0)
     (oldest,) = work(leader, 1, 60)
     for _ in range(40):
-        if leader.uploader.status.thinned is not None:
+        if leader.uploader.status.retention_warning is not None:
             break
         path.read(oldest)
         work(leader, 1, 60)
-    assert "thinned to one restore point per hour" in str(leader.uploader.status.thinned)
+    assert "reduced to one restore point per hour" in str(leader.uploader.status.retention_warning)
     work(leader, 4, 60)
     with error_cases.NO_SUCH_POINT.raises():
         path.read(oldest)
@@ -161,7 +161,7 @@ def test_states_that_go_by_age_cause_no_warning_also_after_retain_s_is_raised() 
         path.read(oldest)
     later = leader.resume(retain_s=HOUR_S)
     work(later, 4, 60)
-    assert (leader.uploader.status.thinned, later.uploader.status.thinned) == (None, None)
+    assert (leader.uploader.status.retention_warning, later.uploader.status.retention_warning) == (None, None)
 
 
 def test_the_newest_snapshots_and_their_log_stay_whatever_the_clock_says() -> None:

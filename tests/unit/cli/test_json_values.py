@@ -12,7 +12,7 @@ import yaml  # type: ignore[import-untyped]
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft_actors.kv.cli.render import document_text, json_text, noted, read_json
+from raft_actors.kv.cli.render import document_text, json_text, read_json, to_json_types
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.values import INT64_MAX, INT64_MIN, decode
 from tests.support.kv.store import to_encoded
@@ -44,20 +44,20 @@ class TestEveryValue:
     def test_a_value_round_trips_to_the_same_stored_bytes(self, value: Any) -> None:
         stored = to_encoded(value)
         assert stored.kind is not ValueKind.OPAQUE
-        text = json_text(noted(decode(stored)))
+        text = json_text(to_json_types(decode(stored)))
         assert text.isprintable()
         assert to_encoded(read_json(text)) == stored
 
     @given(VALUES)
     def test_a_value_survives_reformatting_of_the_json(self, value: Any) -> None:
         """So the text may pass through other JSON tools."""
-        document = noted(value)
+        document = to_json_types(value)
         assert to_encoded(read_json(json.dumps(json.loads(json_text(document))))) == to_encoded(value)
         assert to_encoded(read_json(document_text(document, "json"))) == to_encoded(value)
 
     def test_json_types_are_not_tagged(self) -> None:
         value = {"kv:a": 1, "b": [None, True, -0.0, 1.0, 1, "é\n"]}
-        assert json_text(noted(value)) == r'{"kv:a": 1, "b": [null, true, -0.0, 1.0, 1, "é\n"]}'
+        assert json_text(to_json_types(value)) == r'{"kv:a": 1, "b": [null, true, -0.0, 1.0, 1, "é\n"]}'
 
     def test_other_types_have_their_documented_tags(self) -> None:
         """Old dumps must stay readable (docs/internals/formats.md)."""
@@ -69,15 +69,15 @@ class TestEveryValue:
             *({"kv:float": text} for text in ("inf", "-inf", "nan", "fff8000000000000")),
             {"kv:dict": [["kv:bytes", "x"]]},
         ]
-        assert noted(value) == forms
-        assert yaml.safe_load(document_text(noted(value), "yaml")) == forms
+        assert to_json_types(value) == forms
+        assert yaml.safe_load(document_text(to_json_types(value), "yaml")) == forms
         assert to_encoded(read_json(json.dumps(forms))) == to_encoded(value)
 
 
 class TestPickles:
     def test_a_pickle_stays_encoded_and_is_read_only_if_allowed(self) -> None:
         closed = to_encoded({1})
-        text = json_text(noted(closed))
+        text = json_text(to_json_types(closed))
         assert text.startswith('{"kv:pickle": "')
         assert read_json(text, pickles=True) == closed
         with pytest.raises(ValueError, match="can run arbitrary code"):
@@ -85,10 +85,10 @@ class TestPickles:
 
     @pytest.mark.parametrize("value", [{1}, 1j, {1: 2}, type("Own", (int,), {})(7)], ids=repr)
     def test_an_unpickled_object_is_shown_by_a_repr_that_cannot_be_stored(self, value: object) -> None:
-        assert noted([value]) == [{"kv:repr": repr(value)}]
+        assert to_json_types([value]) == [{"kv:repr": repr(value)}]
         for pickles in (False, True):
             with pytest.raises(ValueError, match="cannot be stored"):
-                read_json(json_text(noted(value)), pickles=pickles)
+                read_json(json_text(to_json_types(value)), pickles=pickles)
 
     def test_an_encoded_pickle_can_be_put_again(self) -> None:
         """So `put_many(get_many(...))` copies pickles even with `allow_pickle=False`."""

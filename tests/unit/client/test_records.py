@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raft_actors.client.operation import OperationReport
-from raft_actors.client.records import Records
+from raft_actors.client.operation_rows import Records
 from raft_actors.recording.schema import Row
 
 REPORT = OperationReport(attempts=1, server=None, leader=None, term=1)

@@ -104,8 +104,8 @@ class TestAnEmptySlot:
         assert steps(ADD_EMPTY_SLOT) == [Fill(MemberId(2))]
 
     def test_an_empty_directory_is_added_as_a_learner(self) -> None:
-        seat = AddMember(member=Member(member_id=MemberId(2), directory_id=NEW, voter=False))
-        assert steps(ADD_EMPTY_SLOT, m2=says(PeerState.UNINITIALISED, NEW)) == [seat]
+        add_learner = AddMember(member=Member(member_id=MemberId(2), directory_id=NEW, voter=False))
+        assert steps(ADD_EMPTY_SLOT, m2=says(PeerState.UNINITIALISED, NEW)) == [add_learner]
 
     @pytest.mark.parametrize("state", [PeerState.RUNNING, PeerState.RECOVERING, PeerState.FAILED, PeerState.KILLED])
     def test_never_for_one_that_was_listed_once(self, state: PeerState) -> None:

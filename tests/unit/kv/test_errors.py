@@ -22,7 +22,7 @@ from raft_actors.kv.errors import (
 )
 from raft_actors.kv.protocol.encoded import pack
 from raft_actors.kv.protocol.results import REJECTION_CODES, decode_version, encode_number, encode_rejection
-from raft_actors.serve.records import TaskRecord
+from raft_actors.serve.task_records import TaskRecord
 
 EXPORTED = [*(getattr(each, name) for each in (raft_actors, kv.errors) for name in each.__all__), *vars(serve).values()]
 ALL = list(dict.fromkeys(each for each in EXPORTED if inspect.isclass(each) and issubclass(each, Exception)))

@@ -19,9 +19,9 @@ from raft_actors.kv.protocol.encoded import ITEM, SETTINGS, ValueKind
 from raft_actors.kv.protocol.names import NameKind
 from raft_actors.kv.protocol.transactions import decode_transact
 from raft_actors.kv.server import machine
+from raft_actors.kv.server.key_records import HEAD
 from raft_actors.kv.server.names import parse_settings
 from raft_actors.kv.server.queue_entries import EntryState, is_index, parse_entry
-from raft_actors.kv.server.records import HEAD
 from raft_actors.kv.server.snapshot import SnapshotContent, read_snapshot
 from tests.support.releases import RELEASES, ReleaseData
 from tests.support.releases.replay import History, format_numbers, histories, outcomes, vocabulary

@@ -219,11 +219,11 @@ def test_the_lag_counts_from_when_the_archive_was_last_current(bench: Bench) -> 
     assert (row["archive_lag_s"], row["archive_error"]) == (1, None)
 
 
-def test_thinning_is_logged_once_and_stays_in_the_status(bench: Bench) -> None:
-    for thinned in ("thinned", "thinned", None):
+def test_a_retention_warning_is_logged_once_and_stays_in_the_status(bench: Bench) -> None:
+    for warning in ("too large", "too large", None):
         bench.pass_time(EVERY_MS)
-        bench.upload(thinned=thinned)
-    assert (bench.warnings, bench.archive.row(bench.now_ms)["archive_thinned"]) == (["thinned"], "thinned")
+        bench.upload(retention_warning=warning)
+    assert (bench.warnings, bench.archive.row(bench.now_ms)["archive_thinned"]) == (["too large"], "too large")
 
 
 class TestShutdown:

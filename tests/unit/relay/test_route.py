@@ -1,7 +1,7 @@
 """When a client process sends its calls through its node's relay, and when directly through Ray.
 
 The relay is used while at least `BUSY_PROCESSES_MIN` processes on the node are busy. They count each other by holding
-*seats*, which are real here. The clock and the relay are fakes.
+socket names, which are real here. The clock and the relay are fakes.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class TestWhenTheRelayIsUsed:
         assert not is_relayed(busy_routes[0])
         assert [node.due_s[route] for route in busy_routes[1:]] == [math.inf] * (BUSY_PROCESSES_MIN - 1)
 
-    def test_other_busy_processes_take_over_freed_seats(self, node: Node, busy_routes: list[RelayRoute]) -> None:
+    def test_other_busy_processes_take_over_freed_socket_names(self, node: Node, busy_routes: list[RelayRoute]) -> None:
         later = node.processes(BUSY_PROCESSES_MIN)
         node.run(2.0, busy_routes + later)
         for route in busy_routes:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
-from raft_actors.kv.durable_actors.commit import large_calls, records, staging
+from raft_actors.kv.durable_actors.commit import large_calls, remembered_calls, staging
 from tests.support.kv.durable import DurableRig, Exited, Fault, after, answer_lost, call, die, down, live, passes
 
 pytestmark = pytest.mark.usefixtures("rig")
@@ -146,8 +146,8 @@ def test_a_full_store_rejects_growth_but_lets_the_actor_restart_read_and_drain(s
 
 
 def test_the_reserve_forgets_its_oldest_ids_and_never_grows(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(records, "RESERVE_CALLS", 2)
-    monkeypatch.setattr(records, "EMPTY_RESERVE", bytes(2 * records.HASH_BYTES))
+    monkeypatch.setattr(remembered_calls, "RESERVE_CALLS", 2)
+    monkeypatch.setattr(remembered_calls, "EMPTY_RESERVE", bytes(2 * remembered_calls.HASH_BYTES))
     depot = Depot()
     store.set_quota(1)
     assert [call(name, depot.answer, 1)[0] for name in "abca"] == [1, 2, 3, 4]

@@ -20,7 +20,7 @@ from raft_actors.kv.protocol.names import Declared, NameKind
 from raft_actors.kv.protocol.rate_limits import encode_take
 from raft_actors.kv.protocol.results import decode_number
 from raft_actors.kv.server import rate_limits
-from raft_actors.kv.server.records import HEAD
+from raft_actors.kv.server.key_records import HEAD
 from raft_actors.kv.server.snapshot import read_snapshot
 from tests.support import error_cases
 from tests.support.kv.store import Store

@@ -22,8 +22,8 @@ from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.protocol.encoded import pack_many, unpack_many
 from raft_actors.kv.protocol.leases import encode_enter, encode_for_lease
 from raft_actors.kv.protocol.results import WaitPosition, decode_position
+from raft_actors.kv.server.key_records import HEAD, LONG_BYTES
 from raft_actors.kv.server.machine import KVMachine
-from raft_actors.kv.server.records import HEAD, LONG_BYTES
 from raft_actors.kv.server.snapshot import FRAGMENT_BYTES_MAX, SNAPSHOT_FORMAT
 from tests.support import error_cases
 from tests.support.kv.store import Store
