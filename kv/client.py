@@ -19,7 +19,7 @@ from raft_actors.client.remote_recorder import find_recorder
 from raft_actors.client.sender import GroupClient, capped_s
 from raft_actors.client.shared_client import SharedClient, shared_caller
 from raft_actors.client.timeouts import USE_DEFAULT, UseDefault, limit_s
-from raft_actors.errors import UnknownGroup
+from raft_actors.errors import UnknownStore
 from raft_actors.kv import recipes, stand_ins
 from raft_actors.kv.calls import Asked, Calls, LoopWaiter, ThreadWaiter, awaited, blocking, left_s, submitted
 from raft_actors.kv.config import Limits
@@ -830,10 +830,10 @@ class Client:
 
     @property
     def servers(self) -> list[Any]:
-        """The actor handles of the servers, in member order. Raises `UnknownGroup` or `HeadUnreachable`."""
+        """The actor handles of the servers, in member order. Raises `UnknownStore` or `HeadUnreachable`."""
         handles = self._calls.shared.get().servers.handles(self._connect_timeout_s)
         if not handles:
-            raise UnknownGroup(
+            raise UnknownStore(
                 f"no store named {self.group!r} was found on this Ray cluster within {self._connect_timeout_s:g} s: "
                 f"start it with kv.start({self.group!r}), or list the running stores with `raft-kv list`"
             )

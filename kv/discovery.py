@@ -42,7 +42,7 @@ def connect(
         label: The name that identifies this client in a recorded run and to a fault injector.
 
     Raises:
-        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        UnknownStore: Nothing of this name runs on the Ray cluster.
         RunError: The store is being recorded, but this client cannot reach the recorder.
         ConfigError: The name is not valid.
         InvalidArgument: `consistency` is unknown.

@@ -49,7 +49,7 @@ from raft_actors.errors import (
     StorageError,
     Superseded,
     Timeout,
-    UnknownGroup,
+    UnknownStore,
     UnsupportedEnvironment,
 )
 from raft_actors.kv.durable_actors.errors import ActorReplaced, ChangesLost, DurableActorError, Interrupted
@@ -103,7 +103,7 @@ __all__ = [
     "Superseded",
     "Timeout",
     "TypeMismatch",
-    "UnknownGroup",
+    "UnknownStore",
     "UnsupportedEnvironment",
     "UseAio",
     "ValueUnreadable",

@@ -286,7 +286,7 @@ def status(name: str = "default", *, timeout_s: float | None = ASK_TIMEOUT_S) ->
         The members' reports, from which `leader` and `has_quorum` are derived.
 
     Raises:
-        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        UnknownStore: Nothing of this name runs on the Ray cluster.
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
@@ -333,7 +333,7 @@ def shutdown(
         HeadUnreachable: Ray's head does not answer. With the outcome "unknown" the store may be partly stopped: call
             again.
         ConfigError: `flush_timeout_s` is invalid. Nothing was stopped.
-        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        UnknownStore: Nothing of this name runs on the Ray cluster.
     """
     if not stand_ins.is_replaced(name):  # a test's store keeps running, so that the test can inspect it
         stop_group(name, delete_data=delete_data, flush=flush, flush_timeout_s=limit_s(flush_timeout_s))

@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from raft_actors.client.sender import GroupClient
 from raft_actors.client.shared_client import SharedClient
-from raft_actors.errors import ConfigError, UnknownGroup
+from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
 from raft_actors.network.actors import connection, runtime_context
@@ -55,7 +55,7 @@ def renewer_of(name: str) -> Callable[[], Renewer]:
 
 def _require(name: str) -> StandIn:
     if (stand_in := find(name)) is None:
-        raise UnknownGroup(
+        raise UnknownStore(
             f"this client belongs to the in-memory test store {name!r}, which has ended or is in another process: use "
             "the client inside a test with the fixture kv_store, or use kv_ray_store for several processes"
         )

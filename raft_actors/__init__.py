@@ -37,6 +37,8 @@ if TYPE_CHECKING:
     from raft_actors.client.timeouts import USE_DEFAULT as USE_DEFAULT
     from raft_actors.client.timeouts import UseDefault as UseDefault
     from raft_actors.cluster.caller.backup import Backup as Backup
+    from raft_actors.cluster.caller.disaster_recovery import Holding as Holding
+    from raft_actors.cluster.caller.disaster_recovery import RecoveryPlan as RecoveryPlan
     from raft_actors.cluster.caller.group import AsyncGroup as AsyncGroup
     from raft_actors.cluster.caller.group import Group as Group
     from raft_actors.cluster.caller.group import connect as connect
@@ -44,8 +46,6 @@ if TYPE_CHECKING:
     from raft_actors.cluster.caller.lifecycle import Progress as Progress
     from raft_actors.cluster.caller.membership import MemberRow as MemberRow
     from raft_actors.cluster.caller.membership import Members as Members
-    from raft_actors.cluster.caller.recovery import Holding as Holding
-    from raft_actors.cluster.caller.recovery import RecoveryPlan as RecoveryPlan
     from raft_actors.cluster.caller.status import MemberStatus as MemberStatus
     from raft_actors.cluster.nodes import RayNode as RayNode
     from raft_actors.cluster.options import Began as Began
@@ -82,7 +82,7 @@ if TYPE_CHECKING:
     from raft_actors.errors import StorageError as StorageError
     from raft_actors.errors import Superseded as Superseded
     from raft_actors.errors import Timeout as Timeout
-    from raft_actors.errors import UnknownGroup as UnknownGroup
+    from raft_actors.errors import UnknownStore as UnknownStore
     from raft_actors.errors import UnsupportedEnvironment as UnsupportedEnvironment
     from raft_actors.protocol.application_messages import ReadAt as ReadAt
     from raft_actors.protocol.application_messages import Started as Started
@@ -90,7 +90,7 @@ if TYPE_CHECKING:
     from raft_actors.protocol.rejections import NotLeader as NotLeader
     from raft_actors.storage.interface import OpenStorage as OpenStorage
 else:
-    _find, __dir__, __all__ = lazy_exports(globals())
+    _find, __dir__, __all__ = lazy_exports(globals(), stacklevel=3)
 
     def __getattr__(name: str) -> object:
         # Not checked at import: pytest loads our plugin in every run, and must still start on Windows.

@@ -26,10 +26,10 @@ from raft_actors.cluster.caller.arguments import (
     options_of_running,
 )
 from raft_actors.cluster.caller.backup import Backup, OnCount, restore_group, save_group
+from raft_actors.cluster.caller.disaster_recovery import RecoveryPlan, carry_out, stop_without_quorum, with_spread
+from raft_actors.cluster.caller.disaster_recovery import plan_recovery as plan_of
 from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
-from raft_actors.cluster.caller.recovery import RecoveryPlan, carry_out, stop_without_quorum, with_spread
-from raft_actors.cluster.caller.recovery import plan_recovery as plan_of
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.core.types import MemberId
@@ -39,7 +39,7 @@ from raft_actors.errors import (
     IncompatibleVersion,
     OperationError,
     RecoveryRejected,
-    UnknownGroup,
+    UnknownStore,
 )
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
@@ -101,7 +101,7 @@ def save_snapshot(
         BackupError: The state could not be fetched or written.
         BucketError: The bucket cannot be written.
         ConfigError: The URI or an option is invalid.
-        UnknownGroup: No store with this name is running on the Ray cluster.
+        UnknownStore: No store with this name is running on the Ray cluster.
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """
@@ -359,12 +359,12 @@ def recover_from_archive(
     Raises:
         RecoveryRejected: The store still has a majority.
         OperationError: The store has no archive.
-        UnknownGroup: No part of the store is running. In that case, call `kv.start` to restore the archive.
+        UnknownStore: No part of the store is running. In that case, call `kv.start` to restore the archive.
     """
     stand_ins.reject_in_crash_test("kv.admin.recover_from_archive")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         if not (running := _running(name)):
-            raise UnknownGroup.of(name)
+            raise UnknownStore.of(name)
         options = options_of_running(running, group=name, **A_STORE)
         if options.archive is None:
             raise OperationError(
@@ -390,7 +390,7 @@ def _running(name: str) -> RunningOptions:
     check_group(name)
     try:
         running = group_options(name, CONNECT_TIMEOUT_S)
-    except UnknownGroup:
+    except UnknownStore:
         return {}
     if not running:
         raise RecoveryRejected(

@@ -28,7 +28,7 @@ import ray
 from raft_actors import kv
 from raft_actors.analysis.checker.history import UNSEEN, Call, Found, Op, Outcome, Written
 from raft_actors.analysis.checker.search import Judgement, judge
-from raft_actors.errors import PeerFailed, RaftActorsError, UnknownGroup
+from raft_actors.errors import PeerFailed, RaftActorsError, UnknownStore
 from raft_actors.kv.cli.demo_kills import kill_process
 from raft_actors.kv.cli.ray_connection import connect_to_ray, create_token_quietly
 
@@ -86,7 +86,7 @@ def ended_afterwards(name: str) -> Iterator[None]:
     try:
         yield
     finally:
-        with suppress(UnknownGroup, PeerFailed):  # already shut down, or its failures were already reported
+        with suppress(UnknownStore, PeerFailed):  # already shut down, or its failures were already reported
             kv.shutdown(name, flush=False)
 
 
@@ -135,7 +135,7 @@ class StatusPoller:
     """Polls a store's status on a separate thread, because a call to a dead member may take seconds."""
 
     def __init__(self, name: str) -> None:
-        """Reads the status once before it returns. Raises `UnknownGroup`."""
+        """Reads the status once before it returns. Raises `UnknownStore`."""
         self._name = name
         self._latest = kv.status(name)
         self._failure: Exception | None = None

@@ -38,7 +38,7 @@ from raft_actors.cluster.keeper.metrics import MetricsExport
 from raft_actors.cluster.nodes import TASK, NodeReport, RayNode, live_nodes, run_on, survey
 from raft_actors.config import MIB
 from raft_actors.core.types import MemberId
-from raft_actors.errors import UnknownGroup, UnsupportedEnvironment
+from raft_actors.errors import UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
 from raft_actors.kv.cli.ray_connection import sends_token, token_source
 from raft_actors.network.actors import ask, find_actor, get, wait_for_all
@@ -146,7 +146,7 @@ def _examine_ray(found: Findings) -> None:
 def _examine_group(found: Findings, timeout_s: float) -> None:
     try:
         options = group_options(found.group, timeout_s)
-    except UnknownGroup:
+    except UnknownStore:
         return
     found.runs = True
     if not options:

@@ -30,7 +30,7 @@ from raft_actors.cluster.nodes import live_nodes
 from raft_actors.cluster.phases import RECOVERING
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
-from raft_actors.errors import RaftActorsError, UnknownGroup
+from raft_actors.errors import RaftActorsError, UnknownStore
 from raft_actors.kv.cli import actors, keys
 from raft_actors.kv.cli.archives import archive, describe_settings
 from raft_actors.kv.cli.backup import dump, recover, snapshot
@@ -248,7 +248,7 @@ def list_stores(common: Common) -> None:
         for name in groups():
             try:
                 status = kv.status(name)
-            except UnknownGroup:  # the store was shut down after it was listed
+            except UnknownStore:  # the store was shut down after it was listed
                 continue
             running = sum(1 for member in status.members if member.state == "running")
             counts = {"name": name, "members": len(status.members), "running": running}

@@ -51,7 +51,7 @@ class Sample(NamedTuple):
 
     @classmethod
     def at(cls, group: str) -> Self:
-        """Polls all members now. Raises `UnknownGroup`."""
+        """Polls all members now. Raises `UnknownStore`."""
         return cls(time.monotonic(), with_absent_voters(member_rows(group)))
 
 

@@ -23,6 +23,8 @@ _MOVED: Final = {
     **{(_KV + "admin", name): _KV + "lifecycle" for name in ("Status", "membership", "shutdown", "start", "status")},
 }
 """The names that are no longer in the same module as the rest of their old one."""
+_RENAMED: Final = {("raft_actors.errors", "UnknownGroup"): "UnknownStore"}
+"""The names that have changed within their module."""
 _MODULES: Final = {
     _KV + "archives": _KV + "admin.archives",
     _KV + "backup": _KV + "admin.backup",
@@ -31,6 +33,7 @@ _MODULES: Final = {
     _DURABLE + "nested": _DURABLE + "calls.nested",
     _DURABLE + "wrappers": _DURABLE + "calls.wrappers",
     _DURABLE + "waiting": _DURABLE + "scheduling.waiting",
+    "raft_actors.cluster.caller.recovery": "raft_actors.cluster.caller.disaster_recovery",
     "raft_actors.cpython": "raft_actors.kv.cpython",
     # `raft_actors.faults` exports classes of these modules, and a user may have stored their objects.
     "raft_actors.network.fault_plan": "raft_actors.faults.model.plan",
@@ -48,4 +51,4 @@ def current_name(module: str, name: str) -> tuple[str, str]:
     """Returns the module and the name under which this release has the function or class."""
     if (module, name) in _STORED_NAMES:
         return _DURABLE + "stored_names", _STORED_NAMES[module, name]
-    return _MOVED.get((module, name)) or current_module(module), name
+    return _MOVED.get((module, name)) or current_module(module), _RENAMED.get((module, name), name)

@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from raft_actors.client.discovery import group_options
-from raft_actors.errors import ConfigError, RaftActorsError, UnknownGroup
+from raft_actors.errors import ConfigError, RaftActorsError, UnknownStore
 from raft_actors.kv import stand_ins
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Config
@@ -82,6 +82,6 @@ def _remove(name: str, data_dir: str) -> None:
     """Removes the store only if it uses this data directory. The code under test may have stopped the store or Ray, or
     may have connected to a cluster whose data matters."""
     if ray.is_initialized():
-        with contextlib.suppress(UnknownGroup):
+        with contextlib.suppress(UnknownStore):
             if group_options(name, TIMEOUT_S).get("data_dir") == data_dir:
                 shutdown(name, delete_data=True)

@@ -14,7 +14,7 @@ from ray.exceptions import RayError
 
 from raft_actors._version import __version__
 from raft_actors.client.remote_recorder import RemoteRecorder, find_recorder
-from raft_actors.errors import IncompatibleVersion, RecorderUnreachable, UnknownGroup
+from raft_actors.errors import IncompatibleVersion, RecorderUnreachable, UnknownStore
 from raft_actors.network.actors import connection, find_actor, members_with, require_ray, result_of
 from raft_actors.network.names import faults_name, keeper_name, shell_command
 
@@ -66,14 +66,14 @@ def group_options(group: str, timeout_s: float, *, may_be_old: bool = False) -> 
     not change while a keeper runs, and a group that is started again has a new keeper. A cache hit contacts no other
     process: once this process has called an actor, Ray resolves the actor's name locally until the actor exits.
 
-    Raises `UnknownGroup`, `IncompatibleVersion`.
+    Raises `UnknownStore`, `IncompatibleVersion`.
     """
     require_ray()
     deadline_s = time.monotonic() + timeout_s
     while True:
         keeper = find_actor(keeper_name(group))
         if keeper is None and not members_with(group, "peer", "server"):
-            raise UnknownGroup.of(group)
+            raise UnknownStore.of(group)
         if may_be_old and (earlier := _answers.get((connection(), keeper))) is not None:
             return earlier
         left_s = deadline_s - time.monotonic()

@@ -11,7 +11,7 @@ from raft_actors._exports import lazy_exports
 from raft_actors.errors import ConfigError as ConfigError
 from raft_actors.errors import FaultFailed as FaultFailed
 from raft_actors.errors import HeadUnreachable as HeadUnreachable
-from raft_actors.errors import UnknownGroup as UnknownGroup
+from raft_actors.errors import UnknownStore as UnknownStore
 from raft_actors.errors import UnsupportedEnvironment as UnsupportedEnvironment
 from raft_actors.faults.model.plan import Plan as Plan
 from raft_actors.faults.model.rules import FaultEffect as FaultEffect

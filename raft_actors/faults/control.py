@@ -383,7 +383,7 @@ def connect(name: str = "default", *, seed: int = 0, timeout_s: float | None = 1
     Raises:
         FaultFailed: The store was started without `faults=True`. Or the injector could not be created, or the keeper or
             a member did not respond in time.
-        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        UnknownStore: Nothing of this name runs on the Ray cluster.
         UnsupportedEnvironment: `ray.init` has not been called.
         HeadUnreachable: Ray's head does not answer in time.
     """

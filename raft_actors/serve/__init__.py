@@ -24,7 +24,7 @@ from raft_actors.errors import ConfigError as ConfigError
 from raft_actors.errors import NotFound as NotFound
 from raft_actors.errors import OperationError as OperationError
 from raft_actors.errors import Timeout as Timeout
-from raft_actors.errors import UnknownGroup as UnknownGroup
+from raft_actors.errors import UnknownStore as UnknownStore
 from raft_actors.kv.errors import SizeLimitExceeded as SizeLimitExceeded
 from raft_actors.kv.errors import StoreFull as StoreFull
 from raft_actors.kv.errors import TypeMismatch as TypeMismatch

@@ -31,7 +31,7 @@ class Adapter(TaskProcessorAdapter):  # type: ignore[misc]  # Ray has no types
     Select it with `adapter="raft_actors.serve.Adapter"` in a `TaskProcessorConfig`. A producer gets an adapter from
     Serve's `instantiate_adapter_from_config`. The adapter is thread-safe, and connects on first use. The `_sync`
     methods also work on an event loop, but block the loop. Every method that contacts the store may raise
-    `UnknownGroup` or an `OperationError`.
+    `UnknownStore` or an `OperationError`.
     """
 
     def __init__(self, config: TaskProcessorConfig) -> None:

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable
 from typing import Any, Final
 
-from raft_actors.errors import RaftActorsError, Superseded, UnknownGroup
+from raft_actors.errors import RaftActorsError, Superseded, UnknownStore
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.advice import log_error, warn_of_event
 from raft_actors.kv.durable_actors.calls import watchdog
@@ -41,7 +41,7 @@ EXIT_AFTER_S: Final = 1.0
 """Seconds that the last answers get to leave before a planned exit. Ray does not say when an answer has left."""
 FAILED_START_S: Final = 5.0
 """Seconds for which calls get the error of a failed start, if trying again takes a new process."""
-NO_STORE: Final = (*OUTAGES, UnknownGroup, Superseded)
+NO_STORE: Final = (*OUTAGES, UnknownStore, Superseded)
 MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committed"
 
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final
 
-from raft_actors.errors import OperationError, UnknownGroup
+from raft_actors.errors import OperationError, UnknownStore
 from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.commit.owner import OUTAGES, CurrentInstance, HeadChanged, OutgoingItem
 from raft_actors.kv.durable_actors.commit.remembered_calls import RecordsUpdate, RememberedCalls
@@ -297,7 +297,7 @@ class Committer:
         except HeadChanged as changed:
             self.has_head_changed = True
             self._undo_all(changed, in_doubt=checkpoints if changed.is_in_doubt else ())
-        except (*OUTAGES, UnknownGroup) as outage:
+        except (*OUTAGES, UnknownStore) as outage:
             self._fail_all(outage)
         except BaseException as failure:  # Ctrl-C, or a bug of ours: only another load can find out what was applied
             for checkpoint in checkpoints if isinstance(failure, Exception) else ():

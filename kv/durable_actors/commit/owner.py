@@ -21,7 +21,7 @@ from raft_actors.errors import (
     OperationError,
     ServiceUnavailable,
     Superseded,
-    UnknownGroup,
+    UnknownStore,
 )
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.errors import ActorReplaced
@@ -124,7 +124,7 @@ class CurrentInstance:
         return self._encoder.encode(item)
 
     def require_store(self) -> None:
-        """Raises `UnknownGroup` if the store is not merely down, but gone."""
+        """Raises `UnknownStore` if the store is not merely down, but gone."""
         try:
             discovery.connect(self._settings.store).close()
         except OUTAGES:
@@ -287,7 +287,7 @@ class CurrentInstance:
                     break
             except Superseded:  # this store will never answer, and its successor may have the commit
                 raise HeadChanged(is_in_doubt=True) from None
-            except (OperationError, UnknownGroup) as failure:
+            except (OperationError, UnknownStore) as failure:
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):
             raise HeadChanged(is_in_doubt=True)

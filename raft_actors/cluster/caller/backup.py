@@ -24,8 +24,8 @@ from ray.exceptions import GetTimeoutError, RayError, RayTaskError
 
 from raft_actors.application.snapshot_transfer import read_snapshot
 from raft_actors.cluster.actors import MemberAnswers, peers_of
+from raft_actors.cluster.caller.disaster_recovery import confirmed_membership
 from raft_actors.cluster.caller.lifecycle import member_rows, members_of
-from raft_actors.cluster.caller.recovery import confirmed_membership
 from raft_actors.cluster.caller.restoring import RESTORER_TIMEOUT_S, STEP_TIMEOUT_S, ask_restorer, restorer_of
 from raft_actors.cluster.nodes import live_nodes, pin_to_labels, survey, there
 from raft_actors.cluster.options import GroupOptions
@@ -40,7 +40,7 @@ from raft_actors.errors import (
     RecoveryRejected,
     SnapshotFailed,
     SnapshotGone,
-    UnknownGroup,
+    UnknownStore,
 )
 from raft_actors.network.actors import answer_of, answers_of, begin, find_actor, get, require_ray
 from raft_actors.network.names import check_group, keeper_name, peer_name, server_name
@@ -88,13 +88,13 @@ def save_group(group: str, path: str, *, replace: bool, timeout_s: float, begun:
     """Writes the group's state to `path`. The file holds every write acknowledged before this call.
 
     `begun` receives the source member's id at the start of each attempt. Raises `AlreadyExists` if the file exists and
-    `replace` is False. Also raises `UnknownGroup`, `NoQuorum` and `BackupError`.
+    `replace` is False. Also raises `UnknownStore`, `NoQuorum` and `BackupError`.
     """
     require_ray()
     check_group(group)
     deadline_s = time.monotonic() + timeout_s
     if not members_of(group):
-        raise UnknownGroup.of(group)
+        raise UnknownStore.of(group)
     view = confirmed_membership(group, min(ASK_TIMEOUT_S, timeout_s))
     if view is None:
         raise NoQuorum(

@@ -42,7 +42,7 @@ from raft_actors.cluster.caller.status import (
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import Began, RestorePoint
 from raft_actors.config import RaftConfig
-from raft_actors.errors import ConfigError, UnknownGroup
+from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.network.actors import (
     find_actor,
     head_timeout,
@@ -215,7 +215,7 @@ def connect(
         label: The name that identifies this client in a recorded run and to a fault injector.
 
     Raises:
-        UnknownGroup: Nothing of this name runs on the Ray cluster.
+        UnknownStore: Nothing of this name runs on the Ray cluster.
         RunError: The group is being recorded, but this client cannot reach the recorder.
         ConfigError: The name is not valid.
         UnsupportedEnvironment: `ray.init` has not been called.
@@ -497,6 +497,6 @@ def _connected(name: str, options: dict[str, Any], records: bool) -> Group:
 def _handles(group: str, naming: Any) -> list[Any]:
     members = members_of(group)
     if not members:
-        raise UnknownGroup.of(group)
+        raise UnknownStore.of(group)
     found = [find_actor(naming(group, member_id)) for member_id in members]
     return [actor for actor in found if actor is not None]  # one of a member's two actors may not exist yet

@@ -47,7 +47,7 @@ from raft_actors.cluster.phases import (
 from raft_actors.cluster.placement import members_named
 from raft_actors.config import ARCHIVE_SETTINGS
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
+from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownStore
 from raft_actors.failures import last_line
 from raft_actors.network import ray_internals
 from raft_actors.network.actors import (
@@ -402,12 +402,12 @@ def groups() -> list[str]:
 def member_rows(group: str, timeout_s: float = ASK_TIMEOUT_S) -> list[MemberAnswers]:
     """Asks all members for their status in parallel. The list is empty if the keeper has created no member yet.
 
-    Raises `UnknownGroup` if the group has neither members nor a keeper, and `IncompatibleVersion` if peers answer but
+    Raises `UnknownStore` if the group has neither members nor a keeper, and `IncompatibleVersion` if peers answer but
     none of them runs this version.
     """
     members = members_of(group)
     if not members and find_actor(keeper_name(group)) is None:
-        raise UnknownGroup.of(group)
+        raise UnknownStore.of(group)
     rows = ask_members(group, members, timeout_s)
     versions = [row.peer["version"] for row in rows if row.peer is not None]
     if versions and __version__ not in versions:

@@ -43,7 +43,7 @@ from raft_actors.core.events import (
     TransferRequested,
 )
 from raft_actors.core.types import EMPTY_SLOT, MemberId
-from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownGroup
+from raft_actors.errors import MembershipError, NoLeader, StartTimeout, TransferFailed, UnknownStore
 from raft_actors.network.actors import answer_of, ask, begin, find_actor, head_timeout, require_ray
 from raft_actors.network.head import note_change
 from raft_actors.network.names import check_group, keeper_name, peer_name
@@ -491,7 +491,7 @@ class Members:
         while True:
             peers = peers_of(self._group)
             if not members_with_actors(self._group) and find_actor(keeper_name(self._group)) is None:
-                raise UnknownGroup.of(self._group)
+                raise UnknownStore.of(self._group)
             view = ask_membership(peers)
             if view is not None:
                 return view
@@ -682,10 +682,10 @@ def _unknown_if(may_be_done: bool) -> Iterator[None]:
     """Gives an error the outcome "unknown" if the leader may already have accepted the change."""
     try:
         yield
-    except (MembershipError, UnknownGroup) as failure:
+    except (MembershipError, UnknownStore) as failure:
         if not may_be_done:
             raise
-        kind = NoLeader if isinstance(failure, UnknownGroup) else type(failure)
+        kind = NoLeader if isinstance(failure, UnknownStore) else type(failure)
         raise kind(
             f"{failure}; the requested change may already have taken effect", outcome="unknown", **failure.details
         ) from failure

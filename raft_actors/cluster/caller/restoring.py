@@ -1,6 +1,6 @@
 """Creates and calls the restorer, the actor that writes a group's first data directory during a restore or a recovery.
 
-backup.py and recovery.py use this. The *keeper* is the actor that starts and supervises a group's members.
+backup.py and disaster_recovery.py use this. The *keeper* is the actor that starts and supervises a group's members.
 
 The keeper's actor name is the mutex for starting a group (keeper/actor.py), and a caller's restorer takes that name. A
 concurrent start therefore sees what looks like a keeper that is still starting, and waits. The restorer dies with its

@@ -25,7 +25,7 @@ from raft_actors.cluster.nodes import TASK, live_nodes, run_on, supply_nodes, su
 from raft_actors.cluster.placement import directories_with_data
 from raft_actors.cluster.recorder import stop_recorder
 from raft_actors.core.types import MemberId
-from raft_actors.errors import DirectoryLocked, FlushFailed, PeerFailed, StorageError, Superseded, UnknownGroup
+from raft_actors.errors import DirectoryLocked, FlushFailed, PeerFailed, StorageError, Superseded, UnknownStore
 from raft_actors.network.actors import (
     ANSWERED_S,
     answer_of,
@@ -81,7 +81,7 @@ def stop_group(
 
     `timeout_s` limits each step except the flush, which `flush_timeout_s` limits.
 
-    An actor that is already dead is not an error. Raises `UnknownGroup`, `HeadUnreachable`, or `PeerFailed` with the
+    An actor that is already dead is not an error. Raises `UnknownStore`, `HeadUnreachable`, or `PeerFailed` with the
     failures that members recorded. Raises `FlushFailed` or `Superseded` if `flush` is set and the last writes could not
     be uploaded to the archive.
     """
@@ -92,7 +92,7 @@ def stop_group(
     is_there = bool(members_with_actors(group)) or keeper is not None  # only listing actors needs Ray's head
     failures = _stop_injector_and_recorder(group)
     if not is_there:
-        raise UnknownGroup.of(group)
+        raise UnknownStore.of(group)
     note_change()
     try:
         ended, unflushed = _stop_keeper_and_members(

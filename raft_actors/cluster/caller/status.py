@@ -157,7 +157,7 @@ _PEER_COLUMNS: Final = frozenset(field.name for field in fields(MemberStatus)) -
 def group_status(name: str, timeout_s: float = ASK_TIMEOUT_S) -> tuple[MemberStatus, ...]:
     """Asks each member for its status, and asks the keeper about the members that do not answer.
 
-    Raises `UnknownGroup` and `UnsupportedEnvironment`.
+    Raises `UnknownStore` and `UnsupportedEnvironment`.
     """
     return status_and_phase(name, timeout_s)[0]
 

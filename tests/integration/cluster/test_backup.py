@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 from raft_actors import kv
 from raft_actors.cluster.caller import restoring as restoring_module
-from raft_actors.cluster.caller.recovery import plan_recovery
+from raft_actors.cluster.caller.disaster_recovery import plan_recovery
 from raft_actors.cluster.caller.restoring import restorer_of
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import MemberId
@@ -24,7 +24,7 @@ from raft_actors.errors import (
     RecoveryRejected,
     StartFailed,
     StartTimeout,
-    UnknownGroup,
+    UnknownStore,
 )
 from raft_actors.kv.cli.main import cli
 from raft_actors.kv.server.actor import KVServer
@@ -174,7 +174,7 @@ class TestSaveAndRestore:
         assert not actors_of("nothing")
 
     def test_saving_an_unknown_group_fails_and_writes_no_file(self, ray_cluster: None, tmp_path: Path) -> None:
-        with pytest.raises(UnknownGroup, match="no store 'nobody' runs"):
+        with pytest.raises(UnknownStore, match="no store 'nobody' runs"):
             kv.admin.save_snapshot("nobody", str(tmp_path / "file"))
         assert not list(tmp_path.iterdir())
 

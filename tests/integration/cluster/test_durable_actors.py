@@ -18,7 +18,7 @@ import pytest
 import ray
 from ray.exceptions import ActorDiedError
 
-from raft_actors import UnknownGroup, kv
+from raft_actors import UnknownStore, kv
 from raft_actors.cluster import start_reports
 from raft_actors.kv.cli import doctor
 from raft_actors.kv.cli.actor_findings import logged_warnings, start_findings
@@ -227,7 +227,7 @@ def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
 ) -> None:
     actor_class = ray.remote(**RESTARTING)(counter_class(group_name, key="k")).options(max_concurrency=4)
     counter = actor_class.remote()
-    with pytest.raises(UnknownGroup):
+    with pytest.raises(UnknownStore):
         get(counter.add.remote())
     options: dict[str, Any] = {"members": 1, "config": CONFIG, "storage_path": str(tmp_path / "copy")}
     store = kv.start(group_name, data_dir=data_dir, **options)

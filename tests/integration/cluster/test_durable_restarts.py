@@ -21,7 +21,7 @@ import pytest
 import ray
 from ray.exceptions import RayActorError
 
-from raft_actors import UnknownGroup, kv
+from raft_actors import UnknownStore, kv
 from raft_actors.kv.durable_actors.hosts import kept_arguments
 from tests.support.cluster.world import FAST, PATIENCE_S, eventually, shutting_down
 
@@ -225,7 +225,7 @@ def test_an_actor_that_restarts_without_the_store_comes_up_with_it(group_name: s
             self.pid = os.getpid()
 
     ticker: Any = ray.remote(Ticker).remote()
-    with pytest.raises(UnknownGroup, match=re.escape(f"kv.start({group_name!r})")):
+    with pytest.raises(UnknownStore, match=re.escape(f"kv.start({group_name!r})")):
         get(ticker.tick.remote())
     options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": kv.Config(raft=FAST)}
     kv.start(group_name, **options)

@@ -23,7 +23,7 @@ from raft_actors import (
     FaultFailed,
     OperationError,
     RaftConfig,
-    UnknownGroup,
+    UnknownStore,
     faults,
     kv,
 )
@@ -94,7 +94,7 @@ class TestConnecting:
             assert [name for name in dir(peer) if "fault" in name or "set_rules" in name] == []
 
     def test_connecting_to_an_unknown_group_fails(self, ray_cluster: None) -> None:
-        with pytest.raises(UnknownGroup):
+        with pytest.raises(UnknownStore):
             faults.connect("nobody", timeout_s=0.1)
 
     def test_all_members_and_clients_subscribe_to_the_injector(

@@ -214,7 +214,7 @@ class TestPeerMethods:
             stopped.resume()
 
     def test_connecting_to_an_unknown_group_names_it_in_the_error(self, ray_cluster: None) -> None:
-        with pytest.raises(raft_actors.UnknownGroup, match="no store 'nobody' runs"):
+        with pytest.raises(raft_actors.UnknownStore, match="no store 'nobody' runs"):
             raft_actors.connect("nobody")
 
 

@@ -269,7 +269,7 @@ class TestRejections:
             with pytest.raises(raft_actors.MembershipError, match="rack=nowhere"):
                 call(node="rack=nowhere")
         assert shape(kv.membership(trio)) == before
-        with pytest.raises(raft_actors.UnknownGroup):
+        with pytest.raises(raft_actors.UnknownStore):
             kv.membership("nobody").list()
 
     def test_removing_the_last_voter_or_a_member_needed_for_the_quorum_is_rejected(self, trio: str) -> None:

@@ -13,7 +13,7 @@ import ray
 from raft_actors import faults, kv
 from raft_actors.cluster.caller import shutdown
 from raft_actors.core.types import MemberId
-from raft_actors.errors import ConfigError, PeerFailed, UnknownGroup
+from raft_actors.errors import ConfigError, PeerFailed, UnknownStore
 from raft_actors.network.names import NAMESPACE, peer_name, server_name
 from tests.support.cluster.world import FAST, actors_of, eventually, keeper_of, kill_process
 
@@ -88,7 +88,7 @@ def test_shutdown_works_when_the_keeper_and_the_member_are_dead(group_name: str,
     kill_process(member.pid, member.server_pid)
     kv.shutdown(group_name)
     assert actors_of(group_name) == []
-    with pytest.raises(UnknownGroup):
+    with pytest.raises(UnknownStore):
         kv.shutdown(group_name)
     assert (Path(data_dir) / group_name / "0" / "IDENTITY").exists()
 

@@ -20,7 +20,7 @@ from raft_actors.application.settings import SessionLimits
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.config import MIB
 from raft_actors.core.types import LogIndex, MemberId
-from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownGroup
+from raft_actors.errors import ConfigError, StartFailed, StartTimeout, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.network.actors import find_actor
 from raft_actors.network.names import keeper_name, peer_name
@@ -151,7 +151,7 @@ class TestInvalidArguments:
 
     def test_an_unknown_store_raises_unknown_group(self, ray_cluster: None) -> None:
         for call in (kv.connect, kv.status, kv.shutdown):
-            with pytest.raises(UnknownGroup, match="no store 'nobody' runs"):
+            with pytest.raises(UnknownStore, match="no store 'nobody' runs"):
                 call("nobody")
 
     def test_a_call_before_ray_init_says_to_call_it(self, tmp_path: Path) -> None:

@@ -26,7 +26,7 @@ from ray.serve.config import AutoscalingConfig, AutoscalingPolicy
 from ray.serve.schema import TaskProcessorConfig, TaskResult
 from ray.serve.task_consumer import instantiate_adapter_from_config, task_consumer, task_handler
 
-from raft_actors import UnknownGroup, kv
+from raft_actors import UnknownStore, kv
 from raft_actors.serve import Adapter, AlreadyExists, TaskUnprocessable
 from tests.integration.libraries.guests import CONFIG, PROGRAM_S
 from tests.support import error_cases
@@ -378,7 +378,7 @@ def test_tasks_wait_for_a_store_that_starts_late_and_outlast_its_restart(name: s
         kv.start("late", members=1, data_dir=str(tmp_path / "late"), config=CONFIG).close()
 
     tasks, _ = deploy(Slow, config_of(name, store="late", max_retries=0))
-    with pytest.raises(UnknownGroup):
+    with pytest.raises(UnknownStore):
         tasks.enqueue_task_sync("outlast", [0])
     with shutting_down("late"):
         start()

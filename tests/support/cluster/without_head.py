@@ -18,7 +18,7 @@ import ray
 
 import raft_actors
 from raft_actors import faults, kv
-from raft_actors.cluster.caller.recovery import RecoveryPlan
+from raft_actors.cluster.caller.disaster_recovery import RecoveryPlan
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.core.types import MemberId
 from raft_actors.kv.server.machine import KVMachine

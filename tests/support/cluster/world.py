@@ -30,7 +30,7 @@ from raft_actors import kv
 from raft_actors.cluster.caller.shutdown import stop_group
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.core.types import MemberId
-from raft_actors.errors import OperationError, PeerFailed, UnknownGroup
+from raft_actors.errors import OperationError, PeerFailed, UnknownStore
 from raft_actors.network.names import NAMESPACE, keeper_name, server_name
 from raft_actors.protocol.client_messages import QUERY_ANSWER, Query, QueryDone, encode_query
 from raft_actors.protocol.codec import split_fragments
@@ -119,7 +119,7 @@ def shutting_down(group: str) -> Iterator[str]:
     try:
         yield group
     finally:
-        with contextlib.suppress(UnknownGroup, PeerFailed):
+        with contextlib.suppress(UnknownStore, PeerFailed):
             stop_group(group, delete_data=False, flush=False)
         eventually(lambda: not actors_of(group), within_s=10.0)
 

@@ -8,7 +8,7 @@ import pytest
 
 from raft_actors import __version__, kv
 from raft_actors.client import discovery
-from raft_actors.errors import UnknownGroup
+from raft_actors.errors import UnknownStore
 from raft_actors.kv.lifecycle import store_options
 
 
@@ -52,7 +52,7 @@ def test_options_are_cached_per_ray_connection_if_the_caller_allows_it(ray: Simp
 def test_cached_options_are_dropped_when_the_keeper_is_gone(ray: SimpleNamespace) -> None:
     connect()
     ray.keeper = None
-    with pytest.raises(UnknownGroup):
+    with pytest.raises(UnknownStore):
         connect()
     ray.keeper = Keeper("02")
     assert connect() == "02"

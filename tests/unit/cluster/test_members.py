@@ -25,7 +25,7 @@ from raft_actors.core.events import (
 )
 from raft_actors.core.membership import after_change
 from raft_actors.core.types import LogIndex, MemberId, Term
-from raft_actors.errors import MembershipError, NoLeader, TransferFailed, UnknownGroup
+from raft_actors.errors import MembershipError, NoLeader, TransferFailed, UnknownStore
 from raft_actors.peer.membership import Membership, MemberView
 from raft_actors.protocol.application_messages import NotLeader
 from tests.support import error_cases
@@ -329,12 +329,12 @@ class TestAMajorityThatIsLost:
         )
 
     def test_with_the_whole_group(self) -> None:
-        """`UnknownGroup` would say that nothing has changed."""
+        """`UnknownStore` would say that nothing has changed."""
         leader = three()
 
         def look() -> None:
             if leader.asked:
-                raise UnknownGroup.of("g")
+                raise UnknownStore.of("g")
 
         assert self.outcome(leader, look, lambda: leader.remove(1)) == "unknown"
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from raft_actors.cluster.caller import recovery
-from raft_actors.cluster.caller.recovery import Holding, RecoveryPlan, plan_recovery
+from raft_actors.cluster.caller import disaster_recovery
+from raft_actors.cluster.caller.disaster_recovery import Holding, RecoveryPlan, plan_recovery
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.types import MemberId
-from raft_actors.errors import RecoveryRejected, UnknownGroup
+from raft_actors.errors import RecoveryRejected, UnknownStore
 
 NODE = RayNode(node_id="n", address="10.0.0.1", labels={})
 
@@ -67,7 +67,7 @@ def test_an_interrupted_recovery_is_the_only_thing_reported_for_its_node(monkeyp
     report = NodeReport(node=NODE, found=(), problem="the recovery of member 0 was cut off", cut_off=(MemberId(0),))
 
     def no_rows(group: str) -> None:
-        raise UnknownGroup.of(group)
+        raise UnknownStore.of(group)
 
     for name, answer in {
         "require_ray": lambda: None,
@@ -76,7 +76,7 @@ def test_an_interrupted_recovery_is_the_only_thing_reported_for_its_node(monkeyp
         "survey": lambda *_: [report],
         "member_rows": no_rows,
     }.items():
-        monkeypatch.setattr(recovery, name, answer)
+        monkeypatch.setattr(disaster_recovery, name, answer)
     plan = plan_recovery("g", MemberId(0), None)
     assert (plan.node, plan.chosen, plan.problems) == (NODE, None, ())
     with pytest.raises(RecoveryRejected, match="the recovery of member 0 was cut off"):

@@ -24,7 +24,7 @@ import pytest
 import raft_actors.kv.client
 from raft_actors.client import shared_client
 from raft_actors.client.sender import GroupClient
-from raft_actors.errors import ClientClosed, ConfigError, Timeout, UnknownGroup, UnsupportedEnvironment
+from raft_actors.errors import ClientClosed, ConfigError, Timeout, UnknownStore, UnsupportedEnvironment
 from raft_actors.kv.client import Client
 from raft_actors.kv.config import Limits
 from raft_actors.kv.errors import InvalidArgument, TypeMismatch, UseAio, VersionMismatch
@@ -321,7 +321,7 @@ class TestTheClientItself:
 
     def test_an_unknown_group_is_named(self) -> None:
         given = client(FakeServers(FakeGroup(size=0)), connect_timeout_s=0.01)
-        with given, pytest.raises(UnknownGroup, match=r"kv\.start\('test'\)"):
+        with given, pytest.raises(UnknownStore, match=r"kv\.start\('test'\)"):
             _ = given.servers
 
     def test_without_ray_the_first_call_says_to_call_ray_init(self) -> None:

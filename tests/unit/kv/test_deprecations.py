@@ -8,7 +8,9 @@ import warnings
 
 import pytest
 
+import raft_actors
 from raft_actors import kv
+from raft_actors._exports import RENAMED
 
 NAMES_OF_1_1 = """
     ActorReplaced AlreadyExists ArchiveDamaged ArchiveInUse ArchiveOwner ArchivePoint ArchiveRejected ArchiveReport
@@ -38,9 +40,17 @@ def test_an_old_name_works_and_warns_at_the_callers_line_of_its_new_place(use: s
         with pytest.warns(DeprecationWarning, match=f"^kv.{name} is deprecated") as caught:
             exec(compile("\n" + use.format(name), "caller.py", "exec"), variables)
         assert {(each.filename, each.lineno) for each in caught} == {("caller.py", 2)}
-        advice = re.search(rf"use (kv\.\w+\.{name})$", str(caught[0].message))
+        advice = re.search(rf"use (kv\.\w+\.{RENAMED.get(name, name)})$", str(caught[0].message))
         assert advice
         assert eval(advice[1]) is variables["found"]
+
+
+@pytest.mark.parametrize("module", ["raft_actors", "raft_actors.errors", "raft_actors.faults", "raft_actors.serve"])
+def test_a_renamed_error_is_found_under_its_old_name_with_a_warning(module: str) -> None:
+    variables: dict[str, object] = {}
+    with pytest.warns(DeprecationWarning, match=r"UnknownGroup is deprecated, .* use [\w.]+\.UnknownStore$") as caught:
+        exec(compile(f"from {module} import UnknownGroup", "caller.py", "exec"), variables)
+    assert ({each.filename for each in caught}, variables["UnknownGroup"]) == ({"caller.py"}, raft_actors.UnknownStore)
 
 
 def test_help_neither_shows_an_old_name_nor_warns() -> None:

@@ -34,7 +34,7 @@ UNKNOWN = {
 }
 RETRYABLE = {
     *("ServiceUnavailable", "Timeout", "NoQuorum", "HeadUnreachable", "Overloaded", "LogFull", "DiskFull"),
-    *("UnknownGroup", "StartTimeout", "FlushFailed", "Conflict", "Empty", "Full", "StoreFull", "RateExceeded"),
+    *("UnknownStore", "StartTimeout", "FlushFailed", "Conflict", "Empty", "Full", "StoreFull", "RateExceeded"),
 }
 
 

@@ -59,7 +59,7 @@ def test_a_queue_has_the_methods_and_errors_of_rays_queue(store: kv.Client) -> N
 
 
 def test_setup_errors_derive_from_request_rejected() -> None:
-    for error in (raft_actors.UnsupportedEnvironment, raft_actors.UnknownGroup, raft_actors.ConfigError):
+    for error in (raft_actors.UnsupportedEnvironment, raft_actors.UnknownStore, raft_actors.ConfigError):
         assert issubclass(error, raft_actors.RequestRejected)
 
 

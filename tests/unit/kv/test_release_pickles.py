@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from raft_actors import kv
+from raft_actors._exports import RENAMED
 from raft_actors.kv.protocol.encoded import Encoded
 from tests.support.releases import RELEASES, pickles
 
@@ -44,7 +45,7 @@ def test_a_stored_class_loads_as_the_class_of_that_name(released: dict[str, dict
     current = pickles.public_classes()
     assert len(released["classes"]) > 150
     assert {name: load(stored) for name, stored in released["classes"].items()} == {
-        name: current[name] for name in released["classes"]
+        name: current[RENAMED.get(name, name)] for name in released["classes"]
     }
 
 
@@ -53,4 +54,4 @@ def test_a_stored_instance_loads_like_one_that_this_release_stored(released: dic
         assert current.keys() == pickles.public_classes(pickles.WITH_INSTANCES).keys() - pickles.WITHOUT_INSTANCES
         assert len(released["instances"]) > 100
         for name, stored in released["instances"].items():
-            assert contents(load(stored)) == contents(load(pickles.stored(current[name]))), name
+            assert contents(load(stored)) == contents(load(pickles.stored(current[RENAMED.get(name, name)]))), name

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors import UnknownGroup, kv
+from raft_actors import UnknownStore, kv
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve import QueueLengthPolicy, autoscaling
 from tests.support.kv.tasks import App, Gate
@@ -61,7 +61,7 @@ def test_the_policy_keeps_the_replicas_until_the_store_exists(
     app: App, policy: QueueLengthPolicy, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def reject(name: str) -> None:
-        raise UnknownGroup.of(name)
+        raise UnknownStore.of(name)
 
     with monkeypatch.context() as patch:
         patch.setattr(kv, "connect", reject)

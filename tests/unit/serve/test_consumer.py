@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors import UnknownGroup, kv
+from raft_actors import UnknownStore, kv
 from raft_actors.errors import DaemonFailed
 from raft_actors.kv.testing import ManualClock
 from raft_actors.serve import replica
@@ -63,7 +63,7 @@ def test_a_stop_lets_running_tasks_end_and_begins_no_other(app: App) -> None:
 @pytest.mark.parametrize(
     ("owner", "call", "failure"),
     [
-        (kv, "connect", UnknownGroup.of("default")),
+        (kv, "connect", UnknownStore.of("default")),
         (kv.types.AsyncQueue, "claim_many", kv.NoQuorum("down", outcome="not_done")),
         (kv.AsyncClient, "get_versioned", kv.Timeout("down", outcome="not_done")),
         (kv.AsyncClient, "transaction", kv.NoQuorum("down", outcome="not_done")),

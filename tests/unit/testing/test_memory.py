@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from raft_actors import ConfigError, UnknownGroup, kv
+from raft_actors import ConfigError, UnknownStore, kv
 from raft_actors.kv.recipes import watch_hub
 from raft_actors.kv.server import change_log
 from raft_actors.kv.testing import crash, memory, memory_store, ray_store
@@ -75,7 +75,7 @@ def test_a_client_that_the_code_keeps_continues_with_the_next_tests_store() -> N
         kept.put("a", 1)
         held = kept.lock("x").acquire()
     assert not held.alive
-    with pytest.raises(UnknownGroup, match="fixture"):
+    with pytest.raises(UnknownStore, match="fixture"):
         kept.get("a")
     with memory_store() as store, kept.lock("x"):
         assert (kept.get("a"), store.lock("x").locked()) == (None, True)
@@ -90,7 +90,7 @@ def test_closing_the_store_ends_all_waits_and_threads() -> None:
             calls = [other.lock("x").acquire, other.queue("jobs").get, other.watch().__next__]
             waits = [threads.submit(call) for call in calls]
             until(lambda: contender_count(store) == 3)
-        assert [type(each.exception(LONG_S)) in (kv.errors.ClientClosed, UnknownGroup) for each in waits] == [True] * 3
+        assert [type(each.exception(LONG_S)) in (kv.errors.ClientClosed, UnknownStore) for each in waits] == [True] * 3
     until(lambda: set(threading.enumerate()) <= before)
 
 
@@ -107,7 +107,7 @@ def test_a_write_in_a_forked_child_is_rejected(kv_store: kv.Client) -> None:
     if not (child := os.fork()):
         try:
             kv_store.put("a", 1)
-        except UnknownGroup:
+        except UnknownStore:
             os._exit(0)
         finally:
             os._exit(1)

@@ -18,7 +18,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from raft_actors import UnknownGroup, kv
+from raft_actors import UnknownStore, kv
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.commit import committer
 from raft_actors.kv.durable_actors.layout import REPLACED_MAX, UNNAMED
@@ -281,13 +281,13 @@ def test_a_restart_waits_through_an_outage(rig: DurableRig) -> None:
 
 def test_without_a_store_each_call_says_so_and_the_constructor_is_put_off(monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(name: str, **_: Any) -> None:
-        raise UnknownGroup.of(name)
+        raise UnknownStore.of(name)
 
     with monkeypatch.context() as patch:
         patch.setattr(discovery, "connect", connect)
         first, restarted = Counter(), Counter()
         for counter, outcome in ((first, "not_done"), (restarted, "unknown")):
-            with pytest.raises(UnknownGroup) as raised:
+            with pytest.raises(UnknownStore) as raised:
                 call("a", counter.add)
             assert raised.value.outcome == outcome  # a repeat may have been committed before
             assert not hasattr(counter, "runs")

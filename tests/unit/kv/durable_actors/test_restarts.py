@@ -17,7 +17,7 @@ import pytest
 import ray
 
 from raft_actors import kv
-from raft_actors.errors import HeadUnreachable, UnknownGroup
+from raft_actors.errors import HeadUnreachable, UnknownStore
 from raft_actors.kv import discovery
 from raft_actors.kv.durable_actors.calls import crashes, lifecycle
 from raft_actors.kv.durable_actors.hosts import ray_host
@@ -165,7 +165,7 @@ class TestCrashes:
     def test_a_restarted_actor_comes_up_with_the_store(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
         Worker().add()
-        with mock.patch.object(discovery, "connect", side_effect=UnknownGroup.of("default")) as connect:
+        with mock.patch.object(discovery, "connect", side_effect=UnknownStore.of("default")) as connect:
             worker = Worker()
             until(lambda: connect.call_count > 2)
         until(lambda: vars(worker).get("jobs") == ["job"])
@@ -175,7 +175,7 @@ class TestCrashes:
         self, rig: DurableRig, monkeypatch: pytest.MonkeyPatch, *, has_crashed: bool
     ) -> None:
         monkeypatch.setattr(lifecycle, "REBUILD_S", 0.01)
-        worker, stopped = Worker(), [UnknownGroup.of("default")] * 4
+        worker, stopped = Worker(), [UnknownStore.of("default")] * 4
         if not has_crashed:  # the loop has committed nothing yet
             rig.writes.append(down)
             rig.reads += [down] * 5

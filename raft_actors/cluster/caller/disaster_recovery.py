@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from raft_actors.cluster.actors import ask_membership, peers_of
@@ -22,7 +22,7 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import directories_by_member
 from raft_actors.core.entries import Genesis
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Term
-from raft_actors.errors import PeerFailed, RecoveryRejected, UnknownGroup
+from raft_actors.errors import PeerFailed, RecoveryRejected, UnknownStore
 from raft_actors.network.actors import require_ray
 from raft_actors.network.names import check_group
 from raft_actors.peer.membership import Membership
@@ -63,7 +63,8 @@ class Holding:
 class RecoveryPlan:
     """The result of `plan_recovery`: what a recovery would start from. Creating a plan changes nothing."""
 
-    group: str
+    group: str = field(repr=False)
+    """The store's name."""
     member: MemberId
     node: RayNode
     holdings: tuple[Holding, ...]
@@ -161,7 +162,7 @@ def stop_without_quorum(group: str) -> None:
     `RecoveryRejected` if the group has one.
     """
     _reject_quorum(group, QUORUM_TIMEOUT_S)
-    with suppress(UnknownGroup, PeerFailed):  # failures recorded by the old cluster no longer matter
+    with suppress(UnknownStore, PeerFailed):  # failures recorded by the old cluster no longer matter
         stop_group(group, delete_data=False, flush=False)
 
 
@@ -213,7 +214,7 @@ def _node_of(member: MemberId, reports: Sequence[NodeReport], group: str, data_d
 def _holdings(group: str, reports: Sequence[NodeReport]) -> tuple[Holding, ...]:
     """Asks the running members for their status, and reads the other members' directories on their nodes."""
     running: dict[DirectoryId | None, PeerRow] = {}
-    with suppress(UnknownGroup):
+    with suppress(UnknownStore):
         rows = [row.peer for row in member_rows(group) if row.peer is not None and "last_index" in row.peer]
         running = {row["directory_id"]: row for row in rows}
     found: dict[DirectoryId | None, tuple[RayNode, FoundDirectory]] = {}
