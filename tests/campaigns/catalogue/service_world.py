@@ -24,7 +24,7 @@ from tests.campaigns.catalogue.row import config_of
 from tests.campaigns.catalogue.service import BEGIN_S, DOWN_S, OPERATION_S, PROGRESS_S, SPLIT_S, SPLITS, ServiceRow
 from tests.campaigns.catalogue.service_rows import SERVICE_ROWS
 from tests.campaigns.catalogue.sim_lab import options_of
-from tests.simulation.sim.checks import Violation
+from tests.simulation.group.checks import Violation
 from tests.simulation.sim.client import ClientProcess, Wanted
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
 from tests.simulation.sim.timeline import SECOND_US

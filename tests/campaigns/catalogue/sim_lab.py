@@ -27,8 +27,8 @@ from tests.campaigns.catalogue.all_rows import row_named
 from tests.campaigns.catalogue.lab import Lab
 from tests.campaigns.catalogue.ledger import Ledger
 from tests.campaigns.catalogue.row import Row
-from tests.simulation.sim.checks import Violation
-from tests.simulation.sim.member import Member
+from tests.simulation.group.checks import Violation
+from tests.simulation.sim.member import FaultyMember
 from tests.simulation.sim.options import RATE_ONE, Options
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
 from tests.simulation.sim.timeline import SECOND_US
@@ -173,7 +173,7 @@ class SimLab(Lab):
         return None if engine is None else (engine.state.current_term, engine.state.role is Role.LEADER)
 
     def applied_by(self, member: int) -> dict[int, bytes]:
-        server = self._at(member).server
+        server = self._at(member).application
         if server is None or server.machine is None:
             return {}
         ledger = server.machine.machine
@@ -215,7 +215,7 @@ class SimLab(Lab):
         snapshot = None if engine is None else engine.state.snapshot
         return 0 if snapshot is None else snapshot.last.index
 
-    def _at(self, member: int) -> Member:
+    def _at(self, member: int) -> FaultyMember:
         return self.world.members[MemberId(member + 1)]
 
     def _engine(self, member: int) -> PeerEngine | None:

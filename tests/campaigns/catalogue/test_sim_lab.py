@@ -12,7 +12,7 @@ from tests.campaigns.catalogue.lab import Lab
 from tests.campaigns.catalogue.row import Row
 from tests.campaigns.catalogue.rows_elections import re_election
 from tests.campaigns.catalogue.sim_lab import SimLab, play_row
-from tests.simulation.sim.checks import Violation
+from tests.simulation.group.checks import Violation
 from tests.simulation.sim.watch import Watch
 from tests.simulation.sim.world import WorldFailed
 

@@ -12,7 +12,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from raft_actors.archive.bucket import Listed
 from raft_actors.errors import BucketUnreachable
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 T = TypeVar("T")
 Objects: TypeAlias = dict[str, tuple[bytes, float]]

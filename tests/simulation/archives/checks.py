@@ -23,7 +23,7 @@ from raft_actors.errors import ArchiveDamaged
 from tests.simulation.archives.bucket import Inspection, Objects
 from tests.simulation.archives.history import History, history_at
 from tests.simulation.cluster.simulation import require
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 if TYPE_CHECKING:
     from tests.simulation.archives.world import Options

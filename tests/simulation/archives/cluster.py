@@ -53,8 +53,8 @@ from tests.simulation.archives.workload import RealWorkload, StepObserver
 from tests.simulation.cluster.processes import Process
 from tests.simulation.cluster.ray import Machine, SimulatedRay
 from tests.simulation.cluster.simulation import require
+from tests.simulation.group.checks.violation import Violation
 from tests.simulation.rig.disks import GROUP
-from tests.simulation.sim.checks.violation import Violation
 from tests.support import error_cases
 from tests.unit.cluster.options import options_of
 
@@ -382,8 +382,7 @@ class Cluster:
         word = f"{self.name}{self._word_count}"
         application = members.peers[member_id].application
         assert application is not None
-        assert application.store is not None
-        preface = [] if application.store.write_count else [encode_skip(self.now_us(), from_a_state=False)]
+        preface = [] if application.machine.write_count else [encode_skip(self.now_us(), from_a_state=False)]
         members.propose_all(member_id, [*preface, encode_write(word)])
         members.settle()
         return word

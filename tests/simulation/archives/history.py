@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.settings import decode_settings
 from raft_actors.archive.bucket import Bucket, complete
 from raft_actors.archive.points import Point
 from raft_actors.archive.reading import PointReader
@@ -15,8 +17,8 @@ from raft_actors.kv.config import Config, Limits
 from raft_actors.kv.protocol.commands import encode_append, encode_get
 from raft_actors.kv.protocol.results import decode_found
 from raft_actors.kv.protocol.values import decode
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.application_messages import Apply, Epoch
-from tests.simulation.rig.application import Application
 from tests.support.kv.store import to_encoded
 
 SETTINGS: Final = Config().settings()
@@ -43,19 +45,21 @@ def encode_write(word: str) -> bytes:
     return encode_append(_KEY, to_encoded(f"{word} "), limits=_LIMITS)
 
 
-def history_of(application: Application) -> History:
-    assert application.store is not None
-    found = decode_found(application.store.query(_GET))
+def history_of(store: KVMachine) -> History:
+    found = decode_found(store.query(_GET))
     return History() if found is None else History(decode(found.value), found.version)
 
 
 def replay(chunks: Sequence[bytes] | None, entries: Sequence[Entry]) -> History:
     """Returns what a snapshot and the entries behind it add up to."""
-    application = Application(SETTINGS, chunks)
-    application.host.attach(_EPOCH)
-    first_index = LogIndex(application.host.applied_index + 1)
-    application.host.apply(Apply(epoch=_EPOCH, first_index=first_index, entries=tuple(entries)))
-    return history_of(application)
+    settings = decode_settings(SETTINGS)
+    store = KVMachine.from_settings(settings.machine)
+    host = ApplicationHost(store, settings.sessions)
+    if chunks is not None:
+        host.restore(map(memoryview, chunks))
+    host.attach(_EPOCH)
+    host.apply(Apply(epoch=_EPOCH, first_index=LogIndex(host.applied_index + 1), entries=tuple(entries)))
+    return history_of(store)
 
 
 async def read_point(reader: PointReader) -> tuple[list[bytes], list[Entry]]:

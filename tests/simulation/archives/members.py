@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.application.flushes import Flushes
@@ -23,7 +24,6 @@ from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.peer.status import PeerState
 from raft_actors.peer.uploads import Uploads
 from raft_actors.protocol.application_messages import ArchiveState, ProposeAnswer, ReadAt
-from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.entries import decode_genesis, encode_configuration, encode_genesis
 from raft_actors.protocol.peer_messages import decode_join
 from raft_actors.storage.directory import exchange_archive_path, read_restorable_mark, write_restorable_mark
@@ -33,11 +33,12 @@ from raft_actors.storage.wal import FileStorage
 from tests.simulation.archives.bucket import URI
 from tests.simulation.archives.history import history_of
 from tests.simulation.cluster.processes import sleep
+from tests.simulation.group.member import Member
+from tests.simulation.group.peer import PeerProcess
 from tests.simulation.rig.disks import GROUP, SEGMENT_BYTES_MAX, KillableFiles
-from tests.simulation.rig.member import Member
-from tests.simulation.rig.network import Flight
+from tests.simulation.rig.network import Flight, Part
 from tests.simulation.rig.rig import Group
-from tests.simulation.rig.waiting import ManualClock
+from tests.simulation.rig.world import ManualClock
 
 if TYPE_CHECKING:
     from tests.simulation.archives.checks import Store
@@ -158,9 +159,9 @@ class MemberProcess:
             return group.change(self.member_id, request.change, request.made_for)
         for peer, _ in group.running():
             if peer.directory_id == request.to:
-                question_id = group.transfer(self.member_id, peer.member_id)
+                transfer = group.transfer(self.member_id, peer.member_id)
                 group.settle()
-                return group.peers[self.member_id].transfer_answers.get(question_id)
+                return transfer.answer
         return None
 
     def prepare_to_leave(self) -> None:
@@ -174,51 +175,66 @@ class MemberProcess:
 
 
 class Peer(Member):
-    """A member with the ports of the archive, and a task in the place of its upload thread."""
+    """A member whose peer uploads to the archive."""
 
     process: MemberProcess
+    peer: UploadingProcess | None
 
     def __init__(self, member_id: MemberId, group: Members) -> None:
-        super().__init__(member_id, group.network, group.log_event, group.checks)
+        super().__init__(group, member_id, group.clock)
         self.group = group
         self.flushes = Flushes()
+        self.is_pending = False
+
+    def _new_peer(self, storage: Storage) -> UploadingProcess:
+        return UploadingProcess(self, storage)
+
+
+class UploadingProcess(PeerProcess):
+    """A peer with the ports of the archive, and a task in the place of its upload thread."""
+
+    member: Peer
+
+    def __init__(self, member: Peer, storage: Storage) -> None:
+        self.group = member.group
         self._woken = asyncio.Event()
         self._uploading: asyncio.Task[None] | None = None
+        uri = None if member.process.archive is None else URI
+        super().__init__(member, storage, partial(PeerEngine, archive_uri=uri, is_pending=member.is_pending))
 
     def start_uploads(self) -> None:
-        self.flushes = Flushes()
-        if (archive := self.running().archive) is not None:
+        self.member.flushes = Flushes()
+        if (archive := self.engine.archive) is not None:
             self.report_archive(archive.report())
             self._uploading = self.group.cluster.spawn(self._upload())
 
-    def end(self) -> list[Flight]:
+    def end(self) -> None:
         if self._uploading is not None:
             self._uploading.cancel()
-        return super().end()
+        super().end()
 
     async def _upload(self) -> None:
-        engine, cluster = self.running(), self.group.cluster
+        engine, member, cluster = self.engine, self.member, self.group.cluster
         assert engine.archive is not None
-        assert self.storage is not None
-        options = self.process.archive
+        options = member.process.archive
         assert options is not None
-        bucket = cluster.connect(self)
+        bucket = cluster.connect(member)
         uploads = Uploads(
             engine,
             on_engine_thread=lambda job: job(),
             open_bucket=lambda: bucket,
             open_snapshot=self.storage.open_snapshot,
             supersede=engine.archive.supersede,
-            options=replace(options, earlier_starts=self.process.earlier_starts),
+            options=replace(options, earlier_starts=member.process.earlier_starts),
             wall_clock_us=cluster.now_us,
             rng=cluster.world.rng,
             limits=cluster.world.options.limits,
         )
         while True:
             self._woken.clear()
-            if self.is_pending and not engine.archive.is_pending and options.pending_id is not None:
-                write_restorable_mark(self.process.path, options.pending_id)
-                self.is_pending = False
+            if member.is_pending and not engine.archive.is_pending and options.pending_id is not None:
+                write_restorable_mark(member.process.path, options.pending_id)
+                member.is_pending = False
             due_ms = await uploads.step()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(None if due_ms is None else max(1, due_ms - engine.now_ms()) / 1000):
@@ -228,13 +244,14 @@ class Peer(Member):
         self.group.settle_soon()
 
     def save_ended(self, number: int, answer: SaveAnswer) -> None:
-        """The uploader polls for its snapshot."""
+        if number in self.saves:  # the uploader polls for its own snapshot
+            super().save_ended(number, answer)
 
     def wake_uploader(self) -> None:
         self._woken.set()
 
     def report_archive(self, archive: ArchiveState) -> None:
-        self.flushes.update(archive)
+        self.member.flushes.update(archive)
         if archive.rejection is None:
             self.group.note_serving()
 
@@ -243,11 +260,11 @@ class Peer(Member):
             super().proposal_ended(proposal_id, answer)
 
     def ask_is_restorable(self, to: MemberId, ended: Callable[[bool], None]) -> None:
-        group, asker = self.group, self.running()
+        group, asker = self.group, self.engine
 
         def arrive() -> None:
-            engine = None if group.isolated in (to, self.member_id) else group.members[to].engine
-            if self.engine is asker:
+            engine = None if group.isolated in (to, self.member.member_id) else group.members[to].engine
+            if self.member.peer is self:
                 ended(
                     engine is not None
                     and engine.archive is not None
@@ -258,7 +275,7 @@ class Peer(Member):
 
     def announce_superseded(self, to: MemberId, notice: SupersededNotice, ended: Callable[[bool], None]) -> None:
         def arrive() -> None:
-            engine = None if self.group.is_cut(self.member_id, to) else self.group.members[to].engine
+            engine = None if self.group.is_cut(self.member.member_id, to) else self.group.members[to].engine
             if engine is not None and engine.archive is not None:
                 engine.archive.supersede(notice.why)
             ended(engine is not None)
@@ -302,10 +319,11 @@ class Members(Group):
             self.has_path, self.is_deferred = archive is not None, archive is not None and generation is None
             self._must_become_restorable |= generation not in (None, self._generation)
             self._generation = generation
-        peer.process, peer.application, peer.archive_uri = process, None, None if archive is None else URI
+        peer.process, peer.application = process, None
         peer.is_pending = archive is not None and archive.pending_id not in (None, read_restorable_mark(process.path))
         self._begin(peer, process.storage)
-        peer.start_uploads()
+        assert peer.peer is not None
+        peer.peer.start_uploads()
         self.cluster.world.loop.call_later(0.05, self.elect_one)
 
     def remove(self, member_id: MemberId) -> None:
@@ -319,19 +337,18 @@ class Members(Group):
     def is_running(self) -> bool:
         return any(self.running())
 
-    def _invited(self, member: Member, flight: Flight) -> None:
-        super()._invited(member, flight)
-        assert flight.data is not None
-        actor = self.cluster.ray.actors.get(member.member_id)
+    def _arrive(self, flight: Flight) -> None:
+        """An invitation also reaches a process that the keeper has started on an empty directory."""
+        super()._arrive(flight)
+        if flight.method != "join" or flight.part is not Part.REQUEST:
+            return
+        actor = self.cluster.ray.actors.get(flight.dst)
         process = actor and actor.peer
         if process is not None and process.is_empty_directory(decode_join(flight.data).directory_id):
             process.join(self.genesis)
 
     def trace_flight(self, flight: Flight, what: str = "") -> None:
         """The trace leaves out messages between peers."""
-
-    def propose_all(self, member_id: MemberId, commands: Sequence[bytes]) -> None:
-        self._propose(self.members[member_id], join_batches([raw_batch(commands)]))
 
     def running(self) -> Iterator[tuple[Peer, PeerEngine]]:
         return ((peer, peer.engine) for peer in self.peers.values() if peer.engine is not None)
@@ -364,7 +381,7 @@ class Members(Group):
             self.drop(src=self.isolated)
             self.drop(dst=self.isolated)
         if (leader := self.leading()) is not None and leader.application is not None:
-            self.cluster.world.checks.applied(self.store, history_of(leader.application))
+            self.cluster.world.checks.applied(self.store, history_of(leader.application.machine))
 
     def settle_soon(self) -> None:
         if not self._is_settling_due:

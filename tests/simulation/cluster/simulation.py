@@ -14,7 +14,7 @@ from unittest import mock
 from ray.exceptions import RayActorError, RayError
 
 from tests.simulation.callers.stepped import VirtualLoop
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 T = TypeVar("T")
 

@@ -22,10 +22,12 @@ from raft_actors.core.messages import (
     TimeoutNow,
     TimeoutNowReply,
 )
-from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId, RpcId
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, EntryId, MemberId
 from raft_actors.protocol.application_messages import decode_slice
 from raft_actors.protocol.peer_messages import decode_envelope, decode_join
 from raft_actors.protocol.slices import SLICE_REQUEST
+from tests.simulation.group.member import Member
+from tests.simulation.group.world import Call
 
 RUN_SHOWN_MAX: Final = 8
 """The most entries of one term that a trace line lists individually."""
@@ -49,10 +51,8 @@ class Flight:
     part: Part
     data: bytes | None
     """None in a reply means that the call failed, because the callee rejected it or died."""
-    rpc_id: RpcId = RpcId(0)
-    """The id of the call to which this message belongs."""
-    caller_start: int = 0
-    """The caller's start count. A reply to a process that has ended is dropped."""
+    call: Call | None = None
+    """None in a notice."""
 
     def __str__(self) -> str:
         what = self.method
@@ -61,9 +61,7 @@ class Flight:
         elif self.method == "read_snapshot":
             what = _slice(self.part, self.data)
         elif self.method == "join":
-            what = (
-                f"Join, for {named(decode_join(self.data).directory_id)}" if self.part is Part.REQUEST else "join ended"
-            )
+            what = f"Join, for {named(decode_join(self.data).directory_id)}"
         elif self.part is not Part.NOTICE:
             what = describe(decode_envelope(self.data).message)
         return f"{self.src} -> {self.dst} {what}"
@@ -76,8 +74,20 @@ class Network:
         self.flights: list[Flight] = []
         self._cut: set[tuple[MemberId, MemberId]] = set()
 
-    def send(self, flight: Flight) -> None:
-        self.flights.append(flight)
+    def request(self, call: Call, content: bytes) -> None:
+        self._send(call.caller.member.member_id, call.callee, call.method, Part.REQUEST, content, call)
+
+    def reply(self, call: Call, content: bytes | None) -> None:
+        self._send(call.callee.member_id, call.caller.member, call.method, Part.REPLY, content, call)
+
+    def fail(self, call: Call, *, is_callee_dead: bool = False) -> None:
+        self.reply(call, None)
+
+    def notify(self, src: MemberId, callee: Member, method: str, content: bytes) -> None:
+        self._send(src, callee, method, Part.NOTICE, content, None)
+
+    def _send(self, src: MemberId, dst: Member, method: str, part: Part, data: bytes | None, call: Call | None) -> None:
+        self.flights.append(Flight(src=src, dst=dst.member_id, method=method, part=part, data=data, call=call))
 
     def cut(self, src: MemberId, dst: MemberId) -> None:
         """Holds all messages in this direction until `heal`."""

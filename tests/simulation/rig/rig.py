@@ -5,31 +5,46 @@
     group.propose(1, b"x")
     group.deliver_all()
 
-The checks of tests/simulation/sim/checks run after every event. Disk writes and apply calls complete at once, unless
+The checks of tests/simulation/group/checks run after every event. Disk writes and apply calls complete at once, unless
 the test holds them. Messages always wait for `deliver_all`, `deliver` or `drop`. These select messages by `src`, `dst`,
 `method` (such as "append_entries") and `part` ("request", "reply" or "notice").
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from itertools import product
+from typing import Generic, TypeVar
 
 from raft_actors.application.pipeline import LATE_MS
-from raft_actors.core.effects import Append, ChangeRejected, ChangeStarted, HardState, Record
+from raft_actors.core.effects import Append, ChangeRejected, ChangeStarted, HardState, Record, TransferEnded
 from raft_actors.core.entries import Entry
-from raft_actors.core.events import Change, ChangeRequested, TransferRequested
+from raft_actors.core.events import Change
 from raft_actors.core.types import LogIndex, MemberId, Role, Term
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.peer.snapshots import SaveAnswer
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import ProposeAnswer
+from raft_actors.protocol.application_messages import ProposeAnswer, ReadAnswer
 from raft_actors.protocol.batches import join_batches, raw_batch
 from raft_actors.protocol.client_messages import Answer, Attempt
-from tests.simulation.rig.member import Member
 from tests.simulation.rig.network import place
-from tests.simulation.rig.waiting import Read
 from tests.simulation.rig.world import SteppedGroup
+
+T = TypeVar("T")
+
+NEVER_MS = 10**12
+"""The deadline of a caller that waits for ever."""
+
+
+@dataclass(slots=True)
+class Pending(Generic[T]):
+    """A request, and its answer once there is one."""
+
+    answer: T | None = None
+
+    def end(self, answer: T) -> None:
+        self.answer = answer
 
 
 class Group(SteppedGroup):
@@ -56,66 +71,49 @@ class Group(SteppedGroup):
 
     def propose(self, number: int, command: bytes) -> ProposeAnswer:
         """Ask this member to put a command into the log, without a session."""
-        return self._propose(self._member(number), join_batches([raw_batch([command])]))
+        return self.propose_all(number, [command])
 
-    def submit(self, number: int, *attempts: Attempt) -> list[int]:
-        """Submits clients' attempts to this member's application. Returns their tickets, for `answer`."""
-        member = self._member(number)
-        tickets = [member.submit(attempt) for attempt in attempts]
-        assert member.application is not None
-        now_ms = tickets[-1] * LATE_MS  # every earlier round is late, so these attempts wait for none
-        while (proposal := member.application.host.next_proposal(now_ms=now_ms)) is not None:
-            self._propose(member, proposal.data, number=proposal.number)
-        member.application.take_answers()
-        return tickets
+    def propose_all(self, number: int, commands: Sequence[bytes]) -> ProposeAnswer:
+        """Like `propose`, for several commands in one entry."""
+        answers: list[ProposeAnswer] = []
+        data = join_batches([raw_batch(commands)])
+        self._event(self._member(number), lambda _: self.peer(number).propose(data, answers.append))
+        return answers[0]
 
-    def answer(self, number: int, ticket: int) -> Answer | None:
-        """What the attempt got, or None so far."""
-        application = self._member(number).application
-        assert application is not None
-        return application.answers.get(ticket)
+    def submit(self, number: int, *attempts: Attempt) -> list[Pending[Answer]]:
+        """Submits clients' attempts to this member's application."""
+        member, submitted = self._member(number), [Pending[Answer]() for _ in attempts]
+        application, host = member.application, member.host
+        assert application is not None, f"member {number} has no application"
+        assert host is not None, f"member {number} has no state"
+        for attempt, pending in zip(attempts, submitted, strict=True):
+            host.submit(ticket := application.ticket(pending.end), attempt, NEVER_MS)
+        now_ms = ticket * LATE_MS  # every earlier round is late, so these attempts wait for none
+        while (proposal := host.next_proposal(now_ms=now_ms)) is not None:
+            self._event(member, lambda _: self.peer(number).application_proposes(self._links[number], proposal))
+        application.deliver()
+        return submitted
 
-    def read(self, number: int) -> Read:
+    def read(self, number: int) -> Pending[ReadAnswer]:
         """Verify authority at this member (dissertation §6.4)."""
-        member = self._member(number)
-        self._read_count += 1
-        member.reads[self._read_count] = read = Read(must_see=self.checks.committed_count)
-        self._event(member, lambda engine: engine.read(self._read_count, application_messages.Read()))
+        read = Pending[ReadAnswer]()
+        self._event(self._member(number), lambda _: self.peer(number).read(application_messages.Read(), read.end))
         return read
-
-    def _propose(self, member: Member, data: bytes, *, number: int | None = None) -> ProposeAnswer:
-        """`number`: of the member's own application."""
-        proposal_id = member.next_proposal_id(number)
-        self._event(member, lambda engine: engine.propose(proposal_id, data))
-        return member.proposal_answer(proposal_id)
 
     # -- administration -----------------------------------------------------------------------------------------------
 
     def change(self, number: int, wanted: Change, made_for: int | None = None) -> ChangeStarted | ChangeRejected:
         """Requests a membership change, based on the current configuration or the one at index `made_for`."""
-        member = self._member(number)
-        if made_for is None:
-            made_for = member.running().state.configurations.in_force_index
-        event = ChangeRequested(
-            now_ms=self.clock.time_ms,
-            question_id=len(member.change_answers),
-            made_for=LogIndex(made_for),
-            change=wanted,
-        )
-        self._event(member, lambda engine: engine.handle(event))
-        return member.change_answers[event.question_id]
+        index = self.state(number).configurations.in_force_index if made_for is None else LogIndex(made_for)
+        answers: list[ChangeStarted | ChangeRejected] = []
+        self._event(self._member(number), lambda _: self.peer(number).ask_change(index, wanted, answers.append))
+        return answers[0]
 
-    def transfer(self, number: int, to: int | None) -> int:
-        """Requests a leadership transfer. Returns its key in the member's `transfer_answers`."""
-        member = self._member(number)
-        self._transfer_count += 1
-        event = TransferRequested(
-            now_ms=self.clock.time_ms,
-            question_id=self._transfer_count,
-            to=None if to is None else self._member(to).directory_id,
-        )
-        self._event(member, lambda engine: engine.handle(event))
-        return event.question_id
+    def transfer(self, number: int, to: int | None) -> Pending[TransferEnded]:
+        """Requests a leadership transfer."""
+        transfer, target = Pending[TransferEnded](), None if to is None else self._member(to).directory_id
+        self._event(self._member(number), lambda _: self.peer(number).ask_transfer(target, transfer.end))
+        return transfer
 
     # -- network ------------------------------------------------------------------------------------------------------
 
@@ -177,22 +175,20 @@ class Group(SteppedGroup):
 
     def hold_disk(self, number: int) -> None:
         """Writes of this member wait for `sync`."""
-        self._member(number).disk_held = True
+        self._held_disks.add(number)
 
     def sync(self, number: int, count: int | None = None) -> None:
         """The oldest writes that wait, all unless said otherwise, become durable as one group."""
-        assert self._member(number).waiting.writes, self._failure(f"member {number} writes nothing")
+        assert self.peer(number).log_writer.waiting, self._failure(f"member {number} writes nothing")
         self._sync(self._member(number), count)
 
     def mark(self, number: int) -> None:
         """This member is idle for long enough to mark its last write as synced."""
-        storage = self._member(number).storage
-        assert storage is not None, f"member {number} is down"
-        storage.mark_synced()
+        self.peer(number).storage.mark_synced()
 
     def release_disk(self, number: int) -> None:
         """Writes are durable at once again, those that wait too."""
-        self._member(number).disk_held = False
+        self._held_disks.discard(number)
         self._work()
 
     # -- processes ----------------------------------------------------------------------------------------------------
@@ -215,7 +211,8 @@ class Group(SteppedGroup):
         """A new process on the disk. It says hello to all others, and its application attaches."""
         member = self._member(number)
         assert member.engine is None, f"member {number} runs"
-        member.disk_held = member.application_held = False
+        self._held_disks.discard(number)
+        self._held_applications.discard(number)
         self._begin(member, self.disks.open(MemberId(number)))
 
     def empty(self, number: int) -> None:
@@ -223,8 +220,10 @@ class Group(SteppedGroup):
         member = self._member(number)
         assert member.engine is None, f"member {number} runs"
         assert member.empty is None, f"member {number} waits already"
-        member.disk_held = member.application_held = False
-        member.wait(self.disks.open(MemberId(number)))
+        self._held_disks.discard(number)
+        self._held_applications.discard(number)
+        member.start(self.disks.open(MemberId(number)), None)
+        assert member.empty is not None, f"the directory of member {number} is not empty"
         self.log_event(f"{number} is empty")
 
     def put_on_disk(self, number: int, *entries: Entry, term: int | None = None) -> None:
@@ -247,42 +246,38 @@ class Group(SteppedGroup):
 
     def crash_application(self, number: int) -> None:
         """Kills the application, which loses its state."""
-        member = self._member(number)
-        member.application = None
-        member.application_held = False
-        self._work()
+        self._member(number).application = None
+        self.release_application(number)
 
     def reverse_application_calls(self, number: int) -> None:
         """The calls that wait at a held application change their order."""
-        self._member(number).waiting.application_calls.reverse()
+        self._links[MemberId(number)].waiting.reverse()
 
     def hold_application(self, number: int) -> None:
         """Calls to the application wait."""
-        self._member(number).application_held = True
+        self._held_applications.add(number)
 
     def release_application(self, number: int) -> None:
         """Lets the application handle its calls again."""
-        self._member(number).application_held = False
+        self._held_applications.discard(number)
         self._work()
 
     # -- snapshots ----------------------------------------------------------------------------------------------------
 
     def save(self, number: int) -> SaveAnswer | None:
         """Requests a snapshot. Returns the answer, or None while a held disk or application delays it."""
-        member = self._member(number)
-        self._save_count += 1
-        save = self._save_count
-        self._event(member, lambda engine: engine.save_snapshot(save))
+        member, save = self._member(number), Pending[SaveAnswer]()
+        self._event(member, lambda _: self.peer(number).save_snapshot(save.end))
         self._event(member, PeerEngine.tick)
-        return member.save_answers.get(save)
+        return save.answer
 
     def hold_restore(self, number: int) -> None:
         """An application that continues from a snapshot does not attach again until `release_restore`."""
-        self._member(number).restore_held = True
+        self._held_restores.add(number)
 
     def release_restore(self, number: int) -> None:
         """Lets the restored application attach."""
-        self._member(number).restore_held = False
+        self._held_restores.discard(number)
         self.start_application(number)
 
     def snapshots(self, number: int) -> str:
@@ -305,11 +300,11 @@ class Group(SteppedGroup):
     def applied(self, number: int) -> list[bytes]:
         """The commands that its application has applied."""
         application = self._member(number).application
-        return [] if application is None else list(application.journal.commands)
+        return [] if application is None else list(application.machine.commands)
 
     def failure(self, number: int) -> str | None:
         """Returns why the member stopped itself, if it did."""
-        return self._member(number).failure
+        return self._failures.get(MemberId(number))
 
     def leader(self) -> int | None:
         """Returns the running leader with the highest term."""

@@ -16,12 +16,10 @@ def test_leadership_moves_in_one_exchange_without_a_timeout(size: int) -> None:
     group = Group(size)
     group.elect(1)
     group.propose(1, b"x")
-    number = group.transfer(1, 2)
+    transfer = group.transfer(1, 2)
     group.deliver_all()
     assert group.leader() == 2
-    assert group.members[1].transfer_answers[number] == TransferEnded(
-        question_id=number, done=True, why=TransferEnd.MOVED
-    )
+    assert transfer.answer == TransferEnded(question_id=1, done=True, why=TransferEnd.MOVED)
     group.propose(2, b"y")
     group.deliver_all()
     assert group.applied(2) == [b"x", b"y"]
@@ -31,9 +29,9 @@ def test_an_unanswered_transfer_is_abandoned_and_the_leader_accepts_commands_aga
     group = Group(3)
     group.elect(1)
     group.cut(1, 2)
-    number = group.transfer(1, 2)
+    transfer = group.transfer(1, 2)
     group.pass_time(700)
-    assert group.members[1].transfer_answers[number].why is TransferEnd.GIVEN_UP
+    assert transfer.answer.why is TransferEnd.GIVEN_UP
     group.propose(1, b"x")
     group.deliver_all()
     assert group.applied(1) == [b"x"]
@@ -45,10 +43,10 @@ def test_a_leader_removes_itself_and_the_others_continue() -> None:
     mine = group.members[1].directory_id
     assert mine is not None
     remove = RemoveMember(directory_id=mine)
-    assert group.change(2, remove) == ChangeRejected(question_id=0, reason=ChangeRejection.NOT_LEADER, leader=1)
-    assert group.change(1, remove) == ChangeRejected(question_id=0, reason=ChangeRejection.TERM_NOT_COMMITTED, leader=1)
+    assert group.change(2, remove) == ChangeRejected(question_id=1, reason=ChangeRejection.NOT_LEADER, leader=1)
+    assert group.change(1, remove) == ChangeRejected(question_id=1, reason=ChangeRejection.TERM_NOT_COMMITTED, leader=1)
     group.deliver_all()
-    assert group.change(1, remove) == ChangeStarted(question_id=1, index=2, term=1)
+    assert group.change(1, remove) == ChangeStarted(question_id=2, index=2, term=1)
     group.deliver_all()
     assert group.leader() is None
     group.elect(2)
@@ -98,9 +96,9 @@ def test_a_member_that_has_joined_ignores_another_invitation() -> None:
     group = added()
     group.pass_time(500)
     group.duplicate(method="join")
-    before = group.members[MemberId(4)].start
+    before = group.peer(4)
     group.isolate(4)
     group.pass_time(3000)
     group.heal()
     group.deliver_all()
-    assert group.members[MemberId(4)].start == before
+    assert group.peer(4) is before

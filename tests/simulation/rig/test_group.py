@@ -90,9 +90,9 @@ class TestEveryDisk:
     def test_the_leader_is_killed_and_nothing_acknowledged_is_lost(self, disks: Disks) -> None:
         group = Group(3, disks=disks)
         group.elect(1)
-        (ticket,) = group.submit(1, attempt(1, b"x"))
+        (submitted,) = group.submit(1, attempt(1, b"x"))
         group.deliver_all()
-        assert group.answer(1, ticket) == done(b"1", 1)
+        assert submitted.answer == done(b"1", 1)
         group.crash(1)
         group.run_until(lambda: group.leader() in (2, 3) and group.applied(group.leader() or 0) == [b"x"])
         group.restart(1)

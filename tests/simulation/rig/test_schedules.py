@@ -276,11 +276,11 @@ class Test10GapAndLateRegistration:
         """(c): its number comes in the very call that brings the entry, so neither can overtake the other."""
         group = Group(3)
         group.elect(1)
-        (ticket,) = group.submit(1, attempt(1, b"c1"))
-        assert group.answer(1, ticket) is None
+        (submitted,) = group.submit(1, attempt(1, b"c1"))
+        assert submitted.answer is None
         group.deliver_all()
         assert group.applied(1) == [b"c1"]
-        assert group.answer(1, ticket) == done(b"1", 1)
+        assert submitted.answer == done(b"1", 1)
 
 
 class Test22OnlyTheCommittingLeaderAnswers:
@@ -296,8 +296,8 @@ class Test22OnlyTheCommittingLeaderAnswers:
         group.deliver_all()
         group.heal()
         group.run_until(lambda: group.applied(1) == [b"c1"])
-        assert group.answer(1, first) == TERM_LOST
-        assert group.answer(2, second) == done(b"1", 3, term=2)
+        assert first.answer == TERM_LOST
+        assert second.answer == done(b"1", 3, term=2)
 
 
 class Test13BoundedDisturbances:

@@ -24,12 +24,12 @@ class Test2LateOpening:
         group.elect(1)
         (first,) = group.submit(1, attempt(1))
         group.deliver_all()
-        assert group.answer(1, first) == done(b"1", 1)
+        assert first.answer == done(b"1", 1)
         group.submit(1, attempt(1, by="d"))
         group.deliver_all()
         (late,) = group.submit(1, attempt(1, number=2))
         group.deliver_all()
-        assert group.answer(1, late) == SessionExpired(applied_index=3)
+        assert late.answer == SessionExpired(applied_index=3)
         assert group.applied(1) == [b"c1", b"d1"]
 
     def test_a_retry_at_another_server_is_applied_once(self) -> None:
@@ -41,7 +41,7 @@ class Test2LateOpening:
         group.elect(2)
         (retried,) = group.submit(2, attempt(1, number=2))
         group.deliver_all()
-        assert group.answer(2, retried) == done(b"1", 3, term=2)
+        assert retried.answer == done(b"1", 3, term=2)
         assert group.applied(2) == [b"c1"]
 
 
@@ -53,7 +53,7 @@ class Test3AckedBelow:
         group.submit(1, attempt(2, acked_below=2))
         (held,) = group.submit(1, attempt(1, number=2))
         group.deliver_all()
-        assert group.answer(1, held) == Retired()
+        assert held.answer == Retired()
         assert group.applied(1) == [b"c1", b"c2"]
 
     def test_an_abandoned_command_is_not_applied_after_a_later_one(self) -> None:
@@ -69,7 +69,7 @@ class Test3AckedBelow:
         group.deliver_all()
         (late,) = group.submit(2, attempt(2, number=2))
         group.deliver_all()
-        assert group.answer(2, late) == Retired()
+        assert late.answer == Retired()
         assert group.applied(2) == [b"c1", b"c3"]
 
 
@@ -94,14 +94,14 @@ class Test11WhichSessionsAreDropped:
         for number in (1, 2, 3):
             group.restart(number)
         group.elect(2)
-        (ticket,) = group.submit(2, attempt(2, opens=None))
+        (submitted,) = group.submit(2, attempt(2, opens=None))
         group.deliver_all()
-        assert group.answer(2, ticket) == done(b"2", 3, term=2)
+        assert submitted.answer == done(b"2", 3, term=2)
 
     def test_an_idle_hour_under_one_leader_expires_a_session(self) -> None:
         group = Group(1, sessions=SessionLimits(idle_ms_max=1000))
         group.elect(1)
         group.submit(1, attempt(1))
         group.pass_time(1000)
-        (ticket,) = group.submit(1, attempt(2, opens=None))
-        assert group.answer(1, ticket) == SessionExpired(applied_index=2)
+        (submitted,) = group.submit(1, attempt(2, opens=None))
+        assert submitted.answer == SessionExpired(applied_index=2)

@@ -5,35 +5,30 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
+from typing import Any
 
 from raft_actors.application.settings import ApplicationSettings, SessionLimits, encode_settings
 from raft_actors.config import RaftConfig
+from raft_actors.core.effects import Compact
 from raft_actors.core.entries import Configuration, Genesis
 from raft_actors.core.entries import Member as ConfiguredMember
-from raft_actors.core.events import HelloReceived, IncarnationEnded, RequestReceived
 from raft_actors.core.state import State
-from raft_actors.core.types import MemberId, Role
+from raft_actors.core.types import CoreSettings, MemberId, Role
 from raft_actors.errors import StorageFailed
+from raft_actors.kv.server.machine import KVMachine
 from raft_actors.peer.engine import PeerEngine
-from raft_actors.peer.state_hash import HASH_REPORT
-from raft_actors.protocol.application_messages import Epoch
+from raft_actors.protocol.application_messages import Epoch, Restore
 from raft_actors.protocol.entries import cluster_id_of
-from raft_actors.protocol.peer_messages import (
-    Hello,
-    PeerEnded,
-    decode_ended,
-    decode_envelope,
-    decode_hello,
-    decode_join,
-    encode_ended,
-    encode_hello,
-)
 from raft_actors.storage.interface import Storage
+from tests.simulation.group.application import Application
+from tests.simulation.group.checks import Checks
+from tests.simulation.group.member import Member
+from tests.simulation.group.peer import PeerProcess
+from tests.simulation.group.world import World
 from tests.simulation.rig.disks import GROUP, Disks, MemoryDisks
-from tests.simulation.rig.member import Member, reply_to
+from tests.simulation.rig.link import DirectLink
 from tests.simulation.rig.network import Flight, Network, Part, place
-from tests.simulation.rig.waiting import ManualClock
-from tests.simulation.sim.checks import Checks
+from tests.support.application.builders import Journal
 from tests.support.storage.faulty_files import MachineStopped
 
 STEP_MS = 10
@@ -41,11 +36,28 @@ TURNS_MAX = 20_000
 """The most messages in one `deliver_all`. More means that the members exchange messages forever."""
 
 
-class SteppedGroup:
+class ManualClock:
+    """A clock that only the rig advances."""
+
+    def __init__(self) -> None:
+        self.time_ms = 10_000
+
+    def now_ms(self) -> int:
+        return self.time_ms
+
+
+def machine_of(settings: bytes) -> Journal | KVMachine:
+    """Returns a `Journal` of the commands, or a store if the settings are those of one."""
+    return KVMachine.from_settings(settings) if settings else Journal()
+
+
+class SteppedGroup(World):
     """Members 1 to `size`, all but the `learners` voting, started on empty disks with the same genesis.
 
     `spare` further slots are unused until `empty` starts a process there.
     """
+
+    network: Network
 
     def __init__(
         self,
@@ -66,10 +78,16 @@ class SteppedGroup:
         self.checks = Checks()
         self.event_log: list[str] = [f"seed {seed}"]
         self._told: dict[MemberId, tuple[int, int]] = {}
-        self._read_count = self._save_count = 0
-        self._transfer_count = 0
+        self._beaten_ms: dict[MemberId, int] = {}
+        self._links: dict[MemberId, DirectLink] = {}
+        self._newest_peers: dict[MemberId, PeerProcess] = {}
+        """The latest process of each member, which may have ended."""
+        self._failures: dict[MemberId, str] = {}
+        self._held_disks: set[int] = set()
+        self._held_applications: set[int] = set()
+        self._held_restores: set[int] = set()
         places = map(MemberId, range(1, size + spare + 1))
-        self.members = {number: Member(number, self.network, self.log_event, self.checks) for number in places}
+        self.members = {number: Member(self, number, self.clock) for number in places}
         self._bootstrap({MemberId(number): number not in set(learners) for number in range(1, size + 1)}, sessions)
 
     def _bootstrap(self, listed: dict[MemberId, bool], sessions: SessionLimits | None) -> None:
@@ -91,6 +109,35 @@ class SteppedGroup:
         for number, storage in storages.items():
             self._begin(self.members[number], storage)
 
+    # -- what the members ask and tell --------------------------------------------------------------------------------
+
+    def config_of(self, number: MemberId) -> RaftConfig:
+        return self.config
+
+    def core_settings(self) -> CoreSettings:
+        return self.config.core()
+
+    def callee(self, process: PeerProcess, number: MemberId) -> Member:
+        return self.members[number]
+
+    def noted(self, peer: PeerProcess, kind: str, details: dict[str, Any]) -> None:
+        number = peer.member.member_id
+        if kind == "role":
+            follows = "" if details["leader"] in (None, number) else f" follows {details['leader']}"
+            self.log_event(f"{number} {details['role']} term={details['term']}{follows} ({details['why']})")
+        elif kind == "snapshot":
+            self.log_event(f"{number} has {details['how']} a snapshot of {details['index']}")
+        elif kind == "snapshot_failed":
+            self.log_event(f"{number} gave a snapshot up: {details['why']}")
+        elif kind == "state_replaced":
+            self.log_event(f"{number} goes on behind the snapshot of {details['index']}")
+        elif kind == "config":
+            self.log_event(f"{number} configuration of {details['index']} in force")
+
+    def failed(self, peer: PeerProcess, why: str) -> None:
+        self._failures[peer.member.member_id] = why
+        self.log_event(f"{peer.member.member_id} failed: {why}")
+
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def log_event(self, line: str) -> None:
@@ -100,7 +147,13 @@ class SteppedGroup:
     def _member(self, number: int) -> Member:
         return self.members[MemberId(number)]
 
-    def _event(self, member: Member, act: Callable[[PeerEngine], None]) -> None:
+    def peer(self, number: int) -> PeerProcess:
+        """The peer process of a member that runs."""
+        peer = self._member(number).peer
+        assert peer is not None, f"member {number} is down"
+        return peer
+
+    def _event(self, member: Member, act: Callable[[PeerEngine], object]) -> None:
         """Runs one event at a member, then the checks, and then all work that is not held."""
         try:
             act(member.running())
@@ -108,29 +161,26 @@ class SteppedGroup:
             self.checks.after_event(member)
         except AssertionError as broken:
             raise AssertionError(self._failure(str(broken))) from broken
-        if member.failure is not None and member.engine is not None:
-            failure = member.failure
+        if member.member_id in self._failures and member.peer is not None:
             self.crash(member.member_id)
-            member.failure = failure
         self._work()
 
     def _work(self) -> None:
-        for member in self.members.values():
-            while member.engine is not None and member.waiting.writes and not member.disk_held:
+        for number, member in self.members.items():
+            while member.peer and member.peer.log_writer.waiting and number not in self._held_disks:
                 self._sync(member)
-            while member.engine is not None and member.waiting.files and not member.disk_held:
-                self._event(member, member.do_filing())
-            while member.engine is not None and member.waiting.application_calls and not member.application_held:
-                notify = member.application_work()
-                if notify is not None:
-                    self._event(member, notify)
-            if member.engine is not None and member.reattaches and not member.application_held:
-                self.start_application(member.member_id)
+            while member.peer and member.peer.snapshot_writer.waiting and number not in self._held_disks:
+                member.peer.snapshot_writer.begin()
+                self._event(member, lambda engine, writer=member.peer.snapshot_writer: engine.filed(writer.complete()))
+            while member.peer and self._links[number].waiting and number not in self._held_applications:
+                self._event(member, lambda _, link=self._links[number]: link.deliver())
+            if member.peer and member.peer.link is None and number not in self._held_applications:
+                self.start_application(number)
 
     def _note_progress(self) -> None:
         for number, member in self.members.items():
             if member.engine is not None:
-                now = (member.engine.state.commit_index, member.applied_index())
+                now = (member.engine.state.commit_index, _applied_index(member))
                 commit, applied = self._told.get(number, (0, 0))
                 if now[0] > commit:
                     self.log_event(f"{number} commits {now[0]}")
@@ -152,32 +202,27 @@ class SteppedGroup:
     # -- processes -----------------------------------------------------------------------------------------------------
 
     def _begin(self, member: Member, storage: Storage) -> None:
-        member.begin(storage, self.genesis, self.config, self.clock, self.rng)
-        engine = member.running()
-        self.log_event(
-            f"{member.member_id} starts, term={engine.state.current_term} last={place(engine.state.log.last)}"
-        )
-        self.start_application(member.member_id)
-        hello = Hello(cluster_id=self.genesis.cluster_id, sender=member.member_id, incarnation=engine.state.incarnation)
-        if engine.state.incarnation.start_count > 1:
-            for other, there in self.members.items():
-                if other != member.member_id and there.directory_id is not None:
-                    self.network.send(
-                        Flight(
-                            src=member.member_id,
-                            dst=other,
-                            method="hello",
-                            part=Part.NOTICE,
-                            data=encode_hello(hello),
-                        )
-                    )
+        member.start(storage, self.genesis)
+        self._started(member)
+
+    def _started(self, member: Member) -> None:
+        """A new peer process runs: its application attaches, and after a restart it says hello."""
+        number, peer = member.member_id, self.peer(member.member_id)
+        state = peer.engine.state
+        self._newest_peers[number], self._links[number] = peer, DirectLink(peer)
+        self._failures.pop(number, None)
+        self.log_event(f"{number} starts, term={state.current_term} last={place(state.log.last)}")
+        self.start_application(number)
+        if state.incarnation.start_count > 1:
+            peer.say_hello(other for other, there in self.members.items() if other != number and there.directory_id)
 
     def _end(self, number: int, how: str) -> None:
         member = self._member(number)
         self.log_event(f"{number} {how}")
-        for request in member.end():
-            self.network.send(reply_to(request, None))
-        self._told[member.member_id] = (0, member.applied_index())
+        member.stop()
+        if member.application is not None:
+            member.application.detach()
+        self._told[member.member_id] = (0, _applied_index(member))
 
     def crash(self, number: int) -> None:
         """SIGKILL of the peer: what was not written is lost. Its application lives on, detached."""
@@ -186,25 +231,29 @@ class SteppedGroup:
 
     def report_end(self, number: int) -> None:
         """The application beside this peer says that its newest process has ended, be it true or not."""
-        incarnation = self._member(number).incarnation
-        assert incarnation is not None, f"member {number} never ran"
-        ended = PeerEnded(cluster_id=self.genesis.cluster_id, member_id=MemberId(number), incarnation=incarnation)
-        for other in self.members:
-            if other != number:
-                self.network.send(
-                    Flight(
-                        src=MemberId(number),
-                        dst=other,
-                        method="peer_ended",
-                        part=Part.NOTICE,
-                        data=encode_ended(ended),
-                    )
-                )
+        peer = self._newest_peers[MemberId(number)]
+        for other in self.members.values():
+            if other is not peer.member:
+                self.network.notify(peer.member.member_id, other, "peer_ended", peer.end_notice())
 
     def start_application(self, number: int) -> None:
-        """The application attaches to its peer, from where it stands."""
-        member = self._member(number)
-        self._event(member, member.attach(Epoch(self.rng.randbytes(16)), self.genesis.settings))
+        """The application attaches to its peer, from where it stands or from the snapshot that the peer names."""
+        member, epoch = self._member(number), Epoch(self.rng.randbytes(16))
+        member.application = application = member.application or Application(member, machine_of)
+        self.peer(number).link = link = self._links[member.member_id]
+
+        def attach(engine: PeerEngine) -> None:
+            answer = engine.attach(application.attach_request(epoch))
+            application.attached(answer)
+            if not isinstance(answer, Restore):
+                engine.tick()  # its entries follow behind the answer
+                return
+            application.restore(answer.settings, link.download(answer).state)
+            self.log_event(f"{number} restores its application from the snapshot of {answer.index}")
+            if number not in self._held_restores:
+                attach(engine)
+
+        self._event(member, attach)
 
     # -- network ------------------------------------------------------------------------------------------------------
 
@@ -237,78 +286,44 @@ class SteppedGroup:
     def _arrive(self, flight: Flight) -> None:
         self.network.take(flight)
         self.trace_flight(flight)
-        member = self._member(flight.dst)
-        if flight.part is Part.REPLY:
-            if member.engine is None or flight.caller_start != member.start:
-                return
-            if flight.method == "read_snapshot":
-                self._event(member, member.snapshots.fetched(flight.rpc_id, flight.data))
-            elif flight.method == "join":
-                member.engine.invitations.ended(flight.src)
-            else:
-                reply = None if flight.data is None else decode_envelope(flight.data)
-                self.checks.call_ended(member, flight.rpc_id)
-                self._event(member, lambda engine: engine.call_ended(flight.rpc_id, flight.src, reply))
-        elif flight.method == "join":
-            self._invited(member, flight)
-        elif member.engine is None:
-            if flight.part is Part.REQUEST:
-                self.network.send(reply_to(flight, None))
+        member, call = self._member(flight.dst), flight.call
+        if call is None:
+            if member.peer is not None:
+                self._event(member, lambda _: member.notified(flight.method, flight.data))
+        elif flight.part is Part.REPLY:
+            if call.caller is member.peer:  # else the caller has ended
+                self._event(member, lambda _: call.ended(flight.data))
+        elif member.peer is not None:
+            self._event(member, lambda _: member.arrives(call, flight.data))
         else:
-            assert flight.data is not None
-            if flight.method == "read_snapshot":
-                self.network.send(reply_to(flight, member.snapshots.read(flight.data)))
-                return
-            self._event(member, self._arrival(member, flight, flight.data))
-
-    def _invited(self, member: Member, flight: Flight) -> None:
-        """Accepts an invitation if it names this member's empty directory, as `Peer.join` does."""
-        assert flight.data is not None
-        join, storage = decode_join(flight.data), member.empty
-        runs = member.engine is not None or storage is not None
-        self.network.send(reply_to(flight, b"" if runs else None))
-        if storage is not None and join.directory_id == member.directory_id and join.genesis.group == GROUP:
-            member.empty = None
-            self._begin(member, storage)
-
-    def _arrival(self, member: Member, flight: Flight, data: bytes) -> Callable[[PeerEngine], None]:
-        now_ms = self.clock.time_ms
-        if flight.method == "hello":
-            hello = decode_hello(data)
-            event = HelloReceived(
-                now_ms=now_ms, cluster_id=hello.cluster_id, sender=hello.sender, incarnation=hello.incarnation
-            )
-            return lambda engine: engine.handle(event)
-        if flight.method == "peer_ended":
-            ended = decode_ended(data)
-            news = IncarnationEnded(
-                now_ms=now_ms, cluster_id=ended.cluster_id, member_id=ended.member_id, incarnation=ended.incarnation
-            )
-            return lambda engine: engine.handle(news)
-        if flight.method == "report_hashes":
-            return lambda engine: engine.hashes_reported(HASH_REPORT.decode(data))
-        envelope = decode_envelope(data)
-        request_id = member.next_request(flight, envelope)
-        request = RequestReceived(now_ms=now_ms, request_id=request_id, envelope=envelope)
-        return lambda engine: engine.handle(request)
+            member.arrives(call, flight.data)
+            if member.peer is not None:  # it has accepted an invitation
+                self._started(member)
 
     def _sync(self, member: Member, count: int | None = None) -> None:
+        """Makes the oldest `count` pieces of the log's work durable, by default all, and then tells the engine."""
+        writer, notifications = self.peer(member.member_id).log_writer, []
+        left = 0 if count is None else max(0, len(writer.waiting) - count)
         try:
-            notify = member.sync(count)
+            while len(writer.waiting) > left:
+                writer.begin(len(writer.waiting) - left)
+                work = writer.doing
+                notifications.append(writer.complete())
+                if isinstance(work, Compact):
+                    self.log_event(f"{member.member_id} compacts its log to {work.to}")
         except MachineStopped:
             self.crash(member.member_id)
         except StorageFailed as failure:
             self.log_event(f"{member.member_id} stops itself: {failure.message}")
             self.crash(member.member_id)
-        else:
-            for tell in notify:
-                if member.engine is not None:
-                    self._event(member, tell)
+        for tell in notifications:
+            if member.peer is not None:
+                self._event(member, lambda _, tell=tell: tell())
 
     def beat(self, number: int) -> None:
         """The heartbeat of this member is due."""
         member = self._member(number)
-        member.beaten_ms = self.clock.time_ms
+        self._beaten_ms[member.member_id] = self.clock.time_ms
         self._event(member, PeerEngine.heartbeat_due)
 
     # -- time ---------------------------------------------------------------------------------------------------------
@@ -334,6 +349,10 @@ class SteppedGroup:
         deadline = member.running().election_timer.deadline
         if deadline is not None and deadline.at_ms <= self.clock.time_ms:
             self._event(member, PeerEngine.election_due)
-        due = member.beaten_ms + self.config.heartbeat_interval_ms <= self.clock.time_ms
+        due = self._beaten_ms.get(member.member_id, 0) + self.config.heartbeat_interval_ms <= self.clock.time_ms
         if due and member.engine is not None and self.role(member.member_id) is not Role.FOLLOWER:
             self.beat(member.member_id)
+
+
+def _applied_index(member: Member) -> int:
+    return 0 if member.host is None else member.host.applied_index

@@ -20,9 +20,8 @@ from raft_actors.core.types import MemberId
 from raft_actors.errors import StorageError
 from raft_actors.peer.engine import PeerEngine
 from raft_actors.protocol.peer_messages import Hello, decode_envelope, decode_hello, encode_envelope, encode_hello
-from tests.simulation.rig.member import LATE_MS
 from tests.simulation.rig.network import RUN_SHOWN_MAX, Flight
-from tests.simulation.rig.rig import Group
+from tests.simulation.rig.rig import NEVER_MS, Group
 from tests.simulation.scenarios.change_commands import CHANGE_COMMANDS
 from tests.simulation.scenarios.disk_commands import DISK_COMMANDS
 from tests.simulation.scenarios.scene import Handler, Scene, each, options_of
@@ -115,9 +114,9 @@ def _foreign(scene: Scene, words: list[str]) -> None:
 
 
 def _of_another_cluster(flight: Flight) -> Flight:
-    assert flight.data is not None, "a call that failed says nothing of a cluster"
     if flight.method == "join":
         return flight  # it says of which cluster one shall be
+    assert flight.data is not None, "a call that failed says nothing of a cluster"
     if flight.method == "hello":
         hello: Hello = decode_hello(flight.data)
         return replace(flight, data=encode_hello(replace(hello, cluster_id=bytes(16))))
@@ -241,8 +240,8 @@ def _read(scene: Scene, words: list[str]) -> None:
 def _give_up(scene: Scene, words: list[str]) -> None:
     """`give-up 1`: times out all requests that wait at the application of 1."""
     application = scene.application(words[0])
-    application.host.expire(LATE_MS)
-    application.take_answers()
+    application.host.expire(NEVER_MS)
+    application.deliver()
 
 
 # -- processes --------------------------------------------------------------------------------------------------------
@@ -256,8 +255,7 @@ def _restart(scene: Scene, words: list[str]) -> None:
         except StorageError as rejection:
             scene.group.log_event(f"{word} does not start, {type(rejection).__name__}: {rejection}")
             continue
-        storage = scene.member(word).storage
-        assert storage is not None
+        storage = scene.group.peer(int(word)).storage
         if storage.recovered.torn_bytes:
             scene.group.log_event(f"{word} dropped a torn tail of {storage.recovered.torn_bytes} bytes")
 
@@ -273,7 +271,7 @@ def _miscompute(scene: Scene, words: list[str]) -> None:
     """`miscompute 1`: from now on the state machine of 1 computes something else than the others."""
     for word in words:
         host, machine = scene.application(word).host, _Wrong()
-        machine.commands = list(scene.application(word).journal.commands)
+        machine.commands = list(scene.application(word).machine.commands)
         replace_machine(host, machine)
         scene.group.checks.known_to_differ.add(MemberId(int(word)))
 

@@ -8,24 +8,26 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import pytest
 
 from raft_actors.application import host
-from raft_actors.application.settings import SessionLimits, Ticket
+from raft_actors.application.host import ApplicationHost
+from raft_actors.application.settings import SessionLimits
 from raft_actors.config import RaftConfig
+from raft_actors.core.effects import TransferEnded
 from raft_actors.core.types import MemberId
-from raft_actors.protocol.application_messages import ReadAt
+from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
 from raft_actors.protocol.client_messages import Attempt, Done, QueryDone
 from raft_actors.protocol.codec import split_fragments
 from raft_actors.storage.log_state import LogState
-from tests.simulation.rig.application import Application
+from tests.simulation.group.application import Application
+from tests.simulation.group.member import Member
+from tests.simulation.group.peer import PeerProcess
 from tests.simulation.rig.disks import Disks, FaultyDisks, MemoryDisks
-from tests.simulation.rig.member import LATE_MS, Member
 from tests.simulation.rig.network import Flight
-from tests.simulation.rig.rig import Group
-from tests.simulation.rig.waiting import Read
+from tests.simulation.rig.rig import NEVER_MS, Group, Pending
 from tests.support.storage.faulty_files import FaultyFiles
 
 HEARTBEAT_MS = 120
@@ -38,13 +40,13 @@ class Asked:
 
     label: str
     member: Member
-    application: Application | None
-    """The application at which the request waits. If that dies, there is no answer."""
-    start: int
-    """The peer's start count. A read ends when the peer restarts."""
-    ticket: int | None = None
-    """At the application; None: a read that the peer has not confirmed."""
-    read: Read | None = None
+    host: ApplicationHost | None
+    """The state at which the request waits. If the application dies or drops it, there is no answer."""
+    peer: PeerProcess | None
+    """A read ends with the peer that it was sent to."""
+    at_host: Pending[Any] | None = None
+    """None: a read that the peer has not confirmed."""
+    read: Pending[ReadAnswer] | None = None
 
 
 @dataclass(slots=True, kw_only=True)
@@ -58,7 +60,7 @@ class Scene:
     read_count: int = 0
     copies: dict[MemberId, tuple[FaultyFiles, LogState]] = field(default_factory=dict)
     """Disks that were copied, and what was known to be durable there."""
-    transfers: list[tuple[Member, int]] = field(default_factory=list)
+    transfers: list[tuple[int, Pending[TransferEnded]]] = field(default_factory=list)
     """The leadership transfers in progress."""
     _group: Group | None = None
 
@@ -106,31 +108,29 @@ class Scene:
     def submit(self, number: int, labels: list[str], attempts: list[Attempt]) -> None:
         """These attempts reach the application of a member at once."""
         member = self.group.members[MemberId(number)]
-        application = member.application
-        tickets = self.group.submit(number, *attempts)
-        for label, ticket in zip(labels, tickets, strict=True):
-            asked = Asked(label=label, member=member, application=application, start=member.start, ticket=ticket)
-            self.asked.append(asked)
+        host = member.host
+        for label, pending in zip(labels, self.group.submit(number, *attempts), strict=True):
+            self.asked.append(Asked(label=label, member=member, host=host, peer=member.peer, at_host=pending))
 
     def read(self, number: int) -> None:
         """Starts a linearizable read of all applied commands at this member."""
         member = self.group.members[MemberId(number)]
         self.read_count += 1
         label = f"read {self.read_count}"
-        asked = Asked(label=label, member=member, application=member.application, start=member.start)
+        asked = Asked(label=label, member=member, host=member.host, peer=member.peer)
         asked.read = self.group.read(number)
         self.asked.append(asked)
 
     def transfer(self, number: int, to: int | None) -> None:
         """Somebody asks a member to hand leadership over."""
-        self.transfers.append((self.group.members[MemberId(number)], self.group.transfer(number, to)))
+        self.transfers.append((number, self.group.transfer(number, to)))
 
     def log_ended(self) -> None:
         """Adds a trace line for each request that has ended."""
-        for member, transfer in list(self.transfers):
-            if transfer in member.transfer_answers:
-                self.transfers.remove((member, transfer))
-                self.group.log_event(f"transfer at {member.member_id}: {member.transfer_answers[transfer].why.value}")
+        for number, transfer in self.transfers:
+            if transfer.answer is not None:
+                self.group.log_event(f"transfer at {number}: {transfer.answer.why.value}")
+        self.transfers = [(number, transfer) for number, transfer in self.transfers if transfer.answer is None]
         waiting, self.asked = self.asked, []
         for asked in waiting:
             news = self._ended(asked)
@@ -140,31 +140,25 @@ class Scene:
                 self.group.log_event(f"{asked.label} at {asked.member.member_id}: {news}")
 
     def _ended(self, asked: Asked) -> str | None:
-        application = asked.member.application
-        if asked.read is not None and asked.ticket is None:
+        application, host = asked.member.application, asked.member.host
+        if asked.at_host is None:
+            assert asked.read is not None
             answer = asked.read.answer
             if answer is None:
-                gone = asked.member.start != asked.start or asked.member.engine is None
-                return "no answer, its peer is gone" if gone else None
-            if not isinstance(answer, ReadAt) or application is None:
+                return None if asked.member.peer is asked.peer else "no answer, its peer is gone"
+            if not isinstance(answer, ReadAt) or application is None or host is None:
                 return str(answer)
-            asked.application = application
-            application.ticket_count += 1
-            asked.ticket = application.ticket_count
-            application.host.read(Ticket(asked.ticket), [b""], answer.index, LATE_MS)
-            application.take_answers()
-        if application is None or application is not asked.application:
+            asked.host, asked.at_host = host, Pending()
+            host.read(application.ticket(asked.at_host.end), [b""], answer.index, NEVER_MS)
+            application.deliver()
+        if host is None or host is not asked.host:
             return "no answer, its application is gone"
-        assert asked.ticket is not None
-        if asked.read is None:
-            ended = application.answers.get(asked.ticket)
-            if isinstance(ended, Done):
-                return f"{_plain(ended.results)}, entry {ended.index} of term {ended.term}"
-            return None if ended is None else str(ended)
-        found = application.query_answers.get(asked.ticket)
-        if isinstance(found, QueryDone):
-            return f"{_plain(found.results).removeprefix(':') or 'nothing'}, as of {found.applied_index}"
-        return None if found is None else str(found)
+        ended = asked.at_host.answer
+        if isinstance(ended, Done):
+            return f"{_plain(ended.results)}, entry {ended.index} of term {ended.term}"
+        if isinstance(ended, QueryDone):
+            return f"{_plain(ended.results).removeprefix(':') or 'nothing'}, as of {ended.applied_index}"
+        return None if ended is None else str(ended)
 
     # -- disks that are copied ----------------------------------------------------------------------------------------
 

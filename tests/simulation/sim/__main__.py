@@ -40,6 +40,7 @@ CODE: Final = (
     "raft_actors",
     "kv",
     "analysis",
+    "tests/simulation/group",
     "tests/simulation/sim",
     "tests/simulation/rig",
     "tests/support/storage/faulty_files.py",

@@ -6,10 +6,11 @@ after which a majority of the voters would lack their disks, because no Raft gro
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from raft_actors.cluster.keeper.plan import End, Fill, LivenessTracker, Seen, lost_learners, lost_voters, next_steps
-from raft_actors.core.effects import ChangeRejection, TransferEnded
+from raft_actors.core.effects import ChangeRejected, ChangeStarted, TransferEnded
 from raft_actors.core.entries import Configuration
 from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import AddMember, Annotate, BeginMove, Change, Promote, RemoveMember, RemoveSlot
@@ -17,13 +18,13 @@ from raft_actors.core.membership import after_change
 from raft_actors.core.types import EMPTY_SLOT, DirectoryId, LogIndex, MemberId, Role
 from raft_actors.peer.membership import membership_of
 from raft_actors.peer.status import PeerState
-from tests.simulation.sim.checks import Violation
+from tests.simulation.group.checks import Violation
 from tests.simulation.sim.timeline import SECOND_US
 from tests.simulation.sim.trigger import Trigger
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
-    from tests.simulation.sim.peer import PeerProcess
+    from tests.simulation.sim.member import FaultyMember
+    from tests.simulation.sim.peer import TimedPeer
     from tests.simulation.sim.world import Simulation
 
 KEEPER: Final = 0.65
@@ -77,12 +78,12 @@ class Administrator:
         elif draw < KEEPER + TRANSFER:
             state = member.engine.state
             to = self._rng.choice([None, *(slot.directory_id for slot in state.configurations.in_force.served())])
-            self._call(member, self._transfer, to)
+            self._call(member, self.transfer, to)
         else:
             self._ask(member, self._any_change(member.engine.state.configurations.in_force))
         self._later()
 
-    def _choose_member(self) -> Member | None:
+    def _choose_member(self) -> FaultyMember | None:
         running = [member for member in self._world.members.values() if member.engine is not None]
         leaders = [member for member in running if member.engine and member.engine.state.role is Role.LEADER]
         asked = running if not leaders or self._rng.random() < OTHERS_ASKED else leaders
@@ -90,7 +91,7 @@ class Administrator:
 
     # -- what is wanted -----------------------------------------------------------------------------------------------
 
-    def next_keeper_change(self, leader: Member) -> Change | None:
+    def next_keeper_change(self, leader: FaultyMember) -> Change | None:
         """Returns the next change that the real keeper's planner wants, given the previous poll and the leader's view.
 
         The leader's view is used only if no newer configuration is committed, which a linearizable read would ensure.
@@ -134,7 +135,7 @@ class Administrator:
             seen[number] = Seen(state=state, directory_id=directory_id, for_s=for_s, answered=True, in_the_way=False)
         return seen
 
-    def _state_of(self, member: Member) -> PeerState | None:
+    def _state_of(self, member: FaultyMember) -> PeerState | None:
         if member.failed:
             return PeerState.FAILED
         if member.empty is not None or (self._options.strangers and member.peer is not None and member.never_listed):
@@ -194,7 +195,7 @@ class Administrator:
 
     # -- how it is asked for ------------------------------------------------------------------------------------------
 
-    def _ask(self, member: Member, change: Change | None) -> None:
+    def _ask(self, member: FaultyMember, change: Change | None) -> None:
         if change is None or member.engine is None:
             return
         made_for = member.engine.state.configurations.in_force_index
@@ -203,7 +204,7 @@ class Administrator:
         for _ in range(2 if self._rng.random() < TWICE else 1):
             self._call(member, self.change, made_for, change)
 
-    def _call(self, member: Member, act: Any, *arguments: Any) -> None:
+    def _call(self, member: FaultyMember, act: Any, *arguments: Any) -> None:
         delay_us = self._rng.randint(0, self._rng.choice(DELAY_US))
         self._world.timeline.after(delay_us, None, self._arrives, member.number, act, arguments)
 
@@ -216,22 +217,28 @@ class Administrator:
         else:
             act(peer, *arguments)
 
-    def change(self, peer: PeerProcess, made_for: LogIndex, change: Change) -> bool:
+    def change(self, peer: TimedPeer, made_for: LogIndex, change: Change) -> bool:
         """Delivers the request. Returns False, and does nothing, if the change would leave too few disks."""
         following = after_change(peer.engine.state.configurations.in_force, change)
         if isinstance(following, Configuration) and not self._world.has_disks(following):
             return False
-        peer.ask_change(made_for, change)
+        peer.ask_change(made_for, change, partial(self._change_ended, peer.member, made_for, change))
         return True
 
-    def _transfer(self, peer: PeerProcess, to: DirectoryId | None) -> None:
-        peer.ask_transfer(to)
+    def transfer(self, peer: TimedPeer, to: DirectoryId | None) -> None:
+        """Delivers a request for a leadership transfer."""
+        peer.ask_transfer(to, partial(self._transfer_ended, peer.member))
 
     # -- what came of it ----------------------------------------------------------------------------------------------
 
-    def started(self, member: Member, change: Change) -> None:
-        """A leader has appended this."""
-        count = self._world.watch.count
+    def _change_ended(
+        self, member: FaultyMember, made_for: LogIndex, change: Change, answer: ChangeStarted | ChangeRejected
+    ) -> None:
+        self._world.log_event(member.name, f"{change} made for {made_for}: {answer}")
+        count = self._world.count
+        if isinstance(answer, ChangeRejected):
+            count(f"change rejected: {answer.reason.value}")
+            return
         match change:
             case AddMember(member=added):
                 count("place added" if added.is_empty else "directory seated")
@@ -248,15 +255,11 @@ class Administrator:
             case Annotate():
                 count("annotations changed")
 
-    def rejected(self, reason: ChangeRejection) -> None:
-        """A peer rejected a change."""
-        self._world.watch.count(f"change rejected: {reason.value}")
-
-    def transferred(self, answer: TransferEnded) -> None:
-        """A transfer has ended."""
+    def _transfer_ended(self, member: FaultyMember, answer: TransferEnded) -> None:
+        self._world.log_event(member.name, f"transfer {answer.why.value}")
         self._world.watch.count(f"transfer {answer.why.value}")
 
-    def configured(self, process: PeerProcess, details: dict[str, object]) -> None:
+    def configured(self, process: TimedPeer, details: dict[str, object]) -> None:
         """Another configuration is in force at this peer."""
         index = details["index"]
         assert isinstance(index, int), f"{index!r} is no index"
@@ -269,7 +272,7 @@ def _add_slot(number: MemberId) -> Change:
     return AddMember(member=ConfiguredMember(member_id=number, directory_id=EMPTY_SLOT, voter=False))
 
 
-def _add_learner(member: Member) -> list[Change]:
+def _add_learner(member: FaultyMember) -> list[Change]:
     if member.directory_id is None:
         return []
     return [AddMember(member=ConfiguredMember(member_id=member.number, directory_id=member.directory_id, voter=False))]

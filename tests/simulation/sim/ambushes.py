@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from tests.simulation.sim.steps import Step
+from tests.simulation.group.steps import Step
 from tests.simulation.sim.trigger import Trigger
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
+    from tests.simulation.sim.member import FaultyMember
     from tests.simulation.sim.world import Simulation
 
 
@@ -22,16 +22,16 @@ class Ambushes:
 
     def __init__(self, world: Simulation) -> None:
         self._world = world
-        self._strike: tuple[Step, Callable[[Member], None]] | None = None
+        self._strike: tuple[Step, Callable[[FaultyMember], None]] | None = None
         """The fault for the next member that reaches this step."""
-        self._outrun: list[tuple[Member, Trigger]] = []
+        self._outrun: list[tuple[FaultyMember, Trigger]] = []
         """The isolated members, each with the action that reconnects it."""
 
-    def wait_for(self, step: Step, strike: Callable[[Member], None]) -> None:
+    def wait_for(self, step: Step, strike: Callable[[FaultyMember], None]) -> None:
         """Arms a fault for this step, in place of any earlier one."""
         self._strike = (step, strike)
 
-    def until_outrun(self, member: Member, trigger: Trigger) -> None:
+    def until_outrun(self, member: FaultyMember, trigger: Trigger) -> None:
         """Runs `trigger` once another member has compacted entries that `member` lacks."""
         self._outrun.append((member, trigger))
 
@@ -40,7 +40,7 @@ class Ambushes:
         """Whether a member is being outrun."""
         return any(not trigger.is_over for _, trigger in self._outrun)
 
-    def stepped(self, step: Step, member: Member) -> None:
+    def stepped(self, step: Step, member: FaultyMember) -> None:
         """A member has taken this step."""
         if self._world.resting:
             return
@@ -52,7 +52,7 @@ class Ambushes:
         if step is Step.COMPACTED and self._outrun:
             self._compacted(member)
 
-    def _compacted(self, member: Member) -> None:
+    def _compacted(self, member: FaultyMember) -> None:
         assert member.engine is not None, "a compaction of a member that is down"
         base = member.engine.state.log.base.index
         for other, trigger in list(self._outrun):

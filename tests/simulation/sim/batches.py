@@ -34,7 +34,7 @@ class Copies:
 class Call:
     """One call of a client that is not answered yet."""
 
-    __slots__ = ("commands", "deadline_ms", "fail", "reply")
+    __slots__ = ("commands", "deadline_ms", "fail", "has_ticket", "reply")
 
     def __init__(
         self,
@@ -48,3 +48,5 @@ class Call:
         self.reply = reply
         self.fail = fail
         self.commands = commands
+        self.has_ticket = False
+        """Whether the call has reached the host."""

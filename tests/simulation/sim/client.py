@@ -28,8 +28,8 @@ from raft_actors.kv.protocol.commands import (
 from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 from raft_actors.kv.protocol.results import Page, decode_found, decode_number, decode_page, range_of
 from raft_actors.protocol.batches import ClientId
+from tests.simulation.group.checks.clients import written
 from tests.simulation.sim.batches import Copies
-from tests.simulation.sim.checks.clients import written
 from tests.simulation.sim.concurrent_callers import ConcurrentCallers
 from tests.simulation.sim.consumer import Consumer
 from tests.simulation.sim.keys import PREFIX, before
@@ -37,7 +37,7 @@ from tests.simulation.sim.lease_holder import LeaseHolder
 from tests.simulation.sim.timeline import Process, SkewedClock
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
+    from tests.simulation.sim.member import FaultyMember
     from tests.simulation.sim.world import Simulation
 
 LIMITS: Final = Limits()
@@ -101,7 +101,7 @@ class ClientProcess(Process):
         self.engine = ClientEngine(world.options.client, world.rng, lambda: ClientId(world.rng.randbytes(16)))
         self._known = tuple(member.member_id for member in world.genesis.configuration.members)
         self.engine.know(self._known)
-        self.handles: dict[MemberId, Member] = {}
+        self.handles: dict[MemberId, FaultyMember] = {}
         """Stale handles of replaced machines, by slot."""
         self.under_way: dict[int, Wanted] = {}
         self._versions: dict[str, int] = {}
@@ -259,7 +259,7 @@ class ClientProcess(Process):
         world, server = self.world, self.world.callee(self, call.member_id)
         if call.batch is not None:
             world.watch.batch_sent(call.batch)
-        if server.server is None and world.rng.random() < 0.3:
+        if server.application is None and world.rng.random() < 0.3:
             self.engine.not_sent(call.number, now_ms)  # Ray knows already that it is gone
             return
         self._open_calls[call.number] = call
@@ -275,7 +275,7 @@ class ClientProcess(Process):
             server.client_calls(method, data, copies, reply, fail)
 
         def fail() -> None:
-            world.timeline.after(world.dead_call_us(), self, self._answered, number, None)
+            world.timeline.after(world.network.dead_call_us(), self, self._answered, number, None)
 
         world.network.send(Message(self.name, place, method, REQUEST), None, arrives, call.data, self._fail(number))
 

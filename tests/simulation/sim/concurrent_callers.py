@@ -1,6 +1,6 @@
 """A simulator workload: bursts of commands that contend for locks, barriers, queue items and tokens.
 
-tests/support/model/commands.py generates the commands, and checks/primitives.py checks their results.
+tests/support/model/commands.py generates the commands, and the checks judge their results.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A simulator workload: a client puts, claims and acknowledges queue items. checks/queues.py checks the results."""
+"""A simulator workload: a client puts, claims and acknowledges queue items. The checks judge the results."""
 
 from __future__ import annotations
 

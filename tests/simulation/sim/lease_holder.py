@@ -1,4 +1,4 @@
-"""A simulator workload: a client acquires, renews and writes with leases. checks/leases.py checks the results."""
+"""A simulator workload: a client acquires, renews and writes with leases. The checks judge the results."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raft_actors.kv.protocol.encoded import Encoded
 from raft_actors.kv.protocol.leases import encode_enter, encode_fenced, encode_for_lease, encode_grant, encode_renew
 from raft_actors.kv.protocol.requests import RENEWED_PER_TTL
 from raft_actors.kv.protocol.results import decode_ended, decode_position, decode_version
-from tests.simulation.sim.checks import Violation
+from tests.simulation.group.checks import Violation
 from tests.support.kv.waiters import entry
 
 if TYPE_CHECKING:

@@ -9,13 +9,13 @@ from raft_actors.application.machine import BatchMachine, create_machine
 from raft_actors.kv.server.machine import KVMachine
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
+    from tests.simulation.sim.member import FaultyMember
 
 
 class WatchedMachine:
     """The wrapper. It also records the index at which each command was first applied."""
 
-    def __init__(self, settings: bytes, member: Member) -> None:
+    def __init__(self, settings: bytes, member: FaultyMember) -> None:
         self.machine = create_machine(member.world.machine, settings)
         self.ran_at: dict[bytes, int] = {}
         self.query = self.machine.query

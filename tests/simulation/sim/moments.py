@@ -14,7 +14,7 @@ from raft_actors.core.types import Role
 from tests.simulation.sim.trigger import FAULT_EVENTS, FAULT_US, Trigger
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
+    from tests.simulation.sim.member import FaultyMember
     from tests.simulation.sim.world import Simulation
 
 STRANDED_TIMEOUTS: Final = (1.0, 5.0)
@@ -91,15 +91,15 @@ class Moments:
         """Whether nobody leads, or one that is alone and has no successor yet."""
         return self._leader() is None or any(not trigger.is_over for trigger in self._until_another_leads)
 
-    def _leaders(self) -> list[Member]:
+    def _leaders(self) -> list[FaultyMember]:
         members = self._world.everybody()
         return [member for member in members if member.engine and member.engine.state.role is Role.LEADER]
 
-    def _leader(self) -> Member | None:
+    def _leader(self) -> FaultyMember | None:
         leaders = self._leaders()
         return self._rng.choice(leaders) if leaders else None
 
 
-def _is_writing(leader: Member) -> bool:
+def _is_writing(leader: FaultyMember) -> bool:
     state = leader.engine.state if leader.engine else None
     return state is not None and state.commit_index < state.log.last.index

@@ -9,16 +9,16 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 from raft_actors.faults.model.rules import Node, Rule
+from tests.simulation.group.steps import Step
 from tests.simulation.sim.ambushes import Ambushes
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.moments import Moments
-from tests.simulation.sim.steps import Step
 from tests.simulation.sim.timeline import Process
 from tests.simulation.sim.trigger import Trigger
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
-    from tests.simulation.sim.peer import PeerProcess
+    from tests.simulation.sim.member import FaultyMember
+    from tests.simulation.sim.peer import TimedPeer
     from tests.simulation.sim.world import Simulation
 
 OUTRUN_US: Final = 8_000_000
@@ -65,7 +65,7 @@ class Nemesis(Moments):
         if not self._world.resting:
             fault()
 
-    def _member(self) -> Member:
+    def _member(self) -> FaultyMember:
         return self._rng.choice(self._world.targets() or list(self._world.members.values()))
 
     # -- network ------------------------------------------------------------------------------------------------------
@@ -87,7 +87,7 @@ class Nemesis(Moments):
         """Isolates a random member."""
         self._isolate(self._member())
 
-    def _isolate(self, member: Member) -> None:
+    def _isolate(self, member: FaultyMember) -> None:
         self._note("isolate", str(member.member_id))
         self._end_later(self._world.plan.isolate(int(member.member_id), held=self._holds()))
 
@@ -205,26 +205,26 @@ class Nemesis(Moments):
         """Requests a snapshot from a random member."""
         self._save(self._member())
 
-    def _save(self, member: Member | None) -> None:
+    def _save(self, member: FaultyMember | None) -> None:
         if member is not None and member.peer is not None and not member.peer.paused:
             member.peer.save_snapshot()
 
-    def _kill(self, member: Member) -> None:
+    def _kill(self, member: FaultyMember) -> None:
         member.end_peer("is killed")
         self._after_a_while(member.start_peer)
 
     def report_end_falsely(self) -> None:
         """The server beside a leader says that its process is gone, and it is not."""
         leader = self._leader()
-        if leader is not None and leader.peer is not None and leader.server is not None:
+        if leader is not None and leader.peer is not None and leader.application is not None:
             self._note("said to have ended", str(leader.member_id))
-            leader.server.report_end(leader.peer.engine.state)
+            leader.application.report_end(leader.peer)
 
     def kill_server(self) -> None:
         """SIGKILL of an application."""
         self._kill_server(self._member())
 
-    def _kill_server(self, member: Member) -> None:
+    def _kill_server(self, member: FaultyMember) -> None:
         member.end_server("is killed")
         self._after_a_while(member.start_server)
 
@@ -237,7 +237,7 @@ class Nemesis(Moments):
         for member in self._world.everybody():
             self._cut_power(member)
 
-    def _cut_power(self, member: Member) -> None:
+    def _cut_power(self, member: FaultyMember) -> None:
         member.end_server("loses its power")
         member.end_peer("loses its power", power_cut=True)
         self._after_a_while(member.start_peer)
@@ -249,17 +249,17 @@ class Nemesis(Moments):
 
     def pause_server(self) -> None:
         """Pauses an application."""
-        self._pause(self._member().server)
+        self._pause(self._member().application)
 
     def pause_servers(self) -> None:
         """Pauses all applications at once: their peers continue, and no renewal reaches the log."""
         for member in self._world.members.values():
-            self._pause(member.server)
+            self._pause(member.application)
 
     def pause_holder(self) -> None:
         """Pauses a leader's application, which may hold a read lease; perhaps its peer is killed meanwhile."""
         if (leader := self._leader()) is not None:
-            self._pause(leader.server)
+            self._pause(leader.application)
             if self._rng.random() < 0.5:
                 self._kill(leader)
 
@@ -323,11 +323,11 @@ class Nemesis(Moments):
             self._after_a_while(self._resume, old)
             self._after_a_while(self._end_old, member, old)
 
-    def _end_old(self, member: Member, old: PeerProcess) -> None:
+    def _end_old(self, member: FaultyMember, old: TimedPeer) -> None:
         if member.old is old:
             member.end_peer("ends at last")
 
-    def replace(self, old: Member) -> None:
+    def replace(self, old: FaultyMember) -> None:
         """Replaces the machine, which may keep sending messages for a while."""
         self._world.watch.count("machine replaced")
         if old.peer is not None:

@@ -8,12 +8,18 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from typing import Final, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from raft_actors.core.types import MemberId
 from raft_actors.faults.model.plan import Plan
-from raft_actors.faults.model.rules import UNTOLD_MS, Message
-from tests.simulation.sim.options import Range
+from raft_actors.faults.model.rules import UNTOLD_MS, Message, Part
+from tests.simulation.group.world import Call
+from tests.simulation.sim.options import Options
 from tests.simulation.sim.timeline import Process, Timeline
+
+if TYPE_CHECKING:
+    from tests.simulation.sim.member import FaultyMember
 
 _UNTOLD_US: Final = (UNTOLD_MS[0] * 1000, UNTOLD_MS[1] * 1000)
 
@@ -23,13 +29,33 @@ Arrive: TypeAlias = Callable[[object], object]
 class Network:
     """Carries messages as a plan says."""
 
-    def __init__(self, timeline: Timeline, rng: random.Random, plan: Plan, latency_us: Range) -> None:
+    def __init__(self, timeline: Timeline, rng: random.Random, plan: Plan, options: Options) -> None:
         self.plan = plan
         self._timeline = timeline
         self._rng = rng
-        self._least_us, most_us = latency_us
+        self._least_us, most_us = options.network_us
         self._span_us = most_us - self._least_us
+        self._dead_call_ms = options.dead_call_ms
         self._held: list[tuple[Message, tuple[int, ...], Process | None, Arrive, object]] = []
+
+    def request(self, call: Call, content: Any) -> None:
+        call.caller.open_calls[call] = self._timeline.now_us
+        message = Message(call.caller.member.member_id, call.callee.member_id, call.method, Part.REQUEST)
+        self.send(message, None, partial(call.callee.arrives, call), content, partial(self._fail_after, call))
+
+    def reply(self, call: Call, content: Any) -> None:
+        message = Message(call.callee.member_id, call.caller.member.member_id, call.method, Part.REPLY)
+        self.send(message, call.caller, partial(_end, call), content, partial(self._fail_after, call))
+
+    def fail(self, call: Call, *, is_callee_dead: bool = False) -> None:
+        self._fail_after(call, self.dead_call_us() if is_callee_dead else self.latency_us())
+
+    def _fail_after(self, call: Call, delay_us: int) -> None:
+        self._timeline.after(delay_us, call.caller, _end, call, None)
+
+    def notify(self, src: MemberId | str, callee: FaultyMember, method: str, content: Any) -> None:
+        message = Message(src, callee.member_id, method, Part.REQUEST)
+        self.send(message, None, partial(callee.notified, method), content, None)
 
     def send(
         self,
@@ -61,6 +87,10 @@ class Network:
         """How long a message takes where nothing is wrong."""
         return self._least_us + int(self._rng.random() * self._span_us)
 
+    def dead_call_us(self) -> int:
+        """How long it takes until a call to a dead process fails."""
+        return self._rng.randint(*self._dead_call_ms) * 1000
+
     def let_go(self) -> None:
         """Releases the held messages that the current rules no longer hold."""
         held, self._held = self._held, []
@@ -71,3 +101,8 @@ class Network:
             else:
                 for delay_ms in delays_ms:
                     self._timeline.after(delay_ms * 1000 + self.latency_us(), process, arrive, content)
+
+
+def _end(call: Call, content: Any) -> None:
+    if call.caller.open_calls.pop(call, None) is not None:
+        call.ended(content)

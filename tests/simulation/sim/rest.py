@@ -13,9 +13,9 @@ from raft_actors.analysis.checker.history import Outcome
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import Role
 from raft_actors.kv.protocol.queues import decode_queue, encode_queue_query
-from tests.simulation.sim.checks import Violation
+from tests.simulation.group.checks import Violation
 from tests.simulation.sim.consumer import NAME
-from tests.simulation.sim.member import Member
+from tests.simulation.sim.member import FaultyMember
 from tests.simulation.sim.timeline import SECOND_US
 
 if TYPE_CHECKING:
@@ -148,14 +148,14 @@ class Rest:
     def _lacking_end(self) -> str | None:
         """Every transfer of leadership ends, one way or the other (dissertation §3.10)."""
         for member in self._world.everybody():
-            if member.peer is not None and member.peer.transfers_open:
+            if member.peer is not None and member.peer.questions:
                 return f"member {member.name} still hands leadership over"
         return None
 
     def _lacking_end_of_leases(self) -> str | None:
         """Nobody renews any more, and nobody writes: all leases end by time alone."""
         for member in self._world.whole_members():
-            watched = None if member.server is None else member.server.machine
+            watched = None if member.application is None else member.application.machine
             if watched is None:
                 return f"member {member.name} has no state"
             due_ms = getattr(watched.machine, "next_due_ms", None)
@@ -165,7 +165,7 @@ class Rest:
 
     def _items(self) -> set[bytes]:
         """What the queue has, as one member says: all have the same."""
-        server = self._world.whole_members()[0].server
+        server = self._world.whole_members()[0].application
         assert server is not None, "it has just been seen"
         state = decode_queue(server.machine.query(encode_queue_query(NAME)))
         assert len(state.items) == state.waiting, "nobody claims any more, and there are no dead letters"
@@ -193,9 +193,9 @@ class Rest:
         before_us = self._world.timeline.now_us - self._world.options.config.rpc_deadline_ms * 1000
         whole = {member.member_id: member.peer for member in self._world.whole_members()}
         for member_id, peer in whole.items():
-            for to, made_us in () if peer is None else peer.open_calls.values():
-                if to in whole and made_us < before_us:
-                    return f"a call of member {member_id} to {to} hangs"
+            for call, made_us in () if peer is None else peer.open_calls.items():
+                if call.rpc_id is not None and call.callee.number in whole and made_us < before_us:
+                    return f"a call of member {member_id} to {call.callee.number} hangs"
         return self._lacking_rest()
 
     def _be_quiet(self) -> None:
@@ -207,11 +207,11 @@ class Rest:
 
     # -- members ------------------------------------------------------------------------------------------------------
 
-    def _the_leader(self) -> Member | None:
+    def _the_leader(self) -> FaultyMember | None:
         self._world.bury_zombies()
         return None if self._lacking_leader() is not None else self._leads()
 
-    def _leads(self) -> Member:
+    def _leads(self) -> FaultyMember:
         return next(
             member
             for member in self._world.whole_members()
@@ -277,9 +277,9 @@ class Rest:
         able = [member for member in self._world.whole_members() if member.directory_id != mine and _votes(member)]
         if not able:
             return None
-        if leader.peer is not None and not leader.peer.transfers_open:
+        if leader.peer is not None and not leader.peer.questions:
             self._moved_before = self._world.watch.counts["transfer moved"]
-            leader.peer.ask_transfer(self._world.rng.choice(able).directory_id)
+            self._world.administrator.transfer(leader.peer, self._world.rng.choice(able).directory_id)
         return "leadership is not handed over"
 
     def _demand(self, op: str, keys: Sequence[str]) -> None:
@@ -320,6 +320,6 @@ class Rest:
         self._until(lacking)
 
 
-def _votes(member: Member) -> bool:
+def _votes(member: FaultyMember) -> bool:
     configuration = member.world.checks.newest_configuration
     return member.directory_id is not None and configuration.is_voter(member.directory_id)

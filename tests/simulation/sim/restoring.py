@@ -1,17 +1,19 @@
-"""Simulates how an application restores a snapshot: it reads the slices from its peer, and then builds a new host.
+"""Schedules an application's restore of a snapshot: each slice crosses the socket, and may be lost or late.
 
 An interrupted restore starts over.
 """
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
 from raft_actors.protocol.application_messages import Restore
-from raft_actors.protocol.slices import Slice, SliceRequest, checked
+from raft_actors.protocol.slices import Slice
+from tests.simulation.group.application import Download
+from tests.simulation.group.steps import Step
 from tests.simulation.sim.link import Link
-from tests.simulation.sim.steps import Step
 
 if TYPE_CHECKING:
     from tests.simulation.sim.server import ServerProcess
@@ -27,37 +29,24 @@ class Restoring:
         self._world = server.member.world
         self._asked = 0
         """The number of the latest slice request."""
-        self._news: Restore | None = None
-        """The snapshot that is being read."""
-        self._asker = DirectoryId(bytes(DIRECTORY_ID_BYTES))
-        self._behind = 0
-        self._state: list[memoryview] = []
+        self._download: Download | None = None
 
     def begin(self, link: Link, news: Restore) -> None:
         """The peer says which snapshot to continue from."""
-        self._news, self._behind, self._state = news, 0, []
-        self._asker = DirectoryId(self._world.rng.randbytes(DIRECTORY_ID_BYTES))
+        asker = DirectoryId(self._world.rng.randbytes(DIRECTORY_ID_BYTES))
+        self._download = Download(news, asker, self._world.options.config.snapshot_slice_bytes_max)
         self._ask(link, by_reference=True)
 
     def stop(self) -> None:
         """The link is gone; there will be another one, and perhaps another snapshot."""
-        self._news, self._state = None, []
+        self._download = None
         self._asked += 1
 
     def _ask(self, link: Link, *, by_reference: bool) -> None:
-        news = self._news
-        assert news is not None, "nothing is being read"
+        assert self._download is not None, "nothing is being read"
         self._asked += 1
-        request = SliceRequest(
-            cluster_id=news.cluster_id,
-            asker=self._asker,
-            term=news.term,
-            index=news.index,
-            offset=self._behind,
-            bytes_max=self._world.options.config.snapshot_slice_bytes_max,
-            by_reference=by_reference,
-        )
-        link.to_peer(link.peer.transfers.application_reads, link, self._asked, request)
+        request = replace(self._download.request, by_reference=by_reference)
+        link.to_peer(link.peer.application_reads_slice, link, self._asked, request)
         self._world.timeline.after(SLICE_TIMEOUT_US, self._server, self._is_late, link, self._asked)
 
     def _is_late(self, link: Link, asked: int) -> None:
@@ -69,7 +58,7 @@ class Restoring:
         if link is not self._server.link or asked != self._asked:
             return
         if found is None:
-            self._world.watch.count("snapshot gone while an application read it")
+            self._world.count("snapshot gone while an application read it")
             link.close()
         elif by_reference and self._world.loses_a_reference():
             self._ask(link, by_reference=False)
@@ -77,11 +66,10 @@ class Restoring:
             self._take(link, *found)
 
     def _take(self, link: Link, slice_: Slice, data: bytes) -> None:
-        assert slice_.offset == self._behind, f"asked for byte {self._behind}, got {slice_.offset}"
-        self._state += checked(slice_, memoryview(data))
-        self._behind = slice_.end_offset
+        assert self._download is not None, "nothing is being read"
+        is_last = self._download.take(slice_, data)
         self._world.snapshot_step(Step.RESTORING, self._server.member)
-        if not slice_.ends:
+        if not is_last:
             self._ask(link, by_reference=True)
             return
         self._asked += 1
@@ -90,9 +78,7 @@ class Restoring:
     def _restore(self, link: Link, asked: int) -> None:
         if link is not self._server.link or asked != self._asked:
             return
-        news = self._news
-        assert news is not None, "nothing was read"
-        machine, host = self._server.fresh_host(news.settings)
-        host.restore(self._state)
+        assert self._download is not None, "nothing was read"
+        self._server.restore(self._download.settings, self._download.state)
         self.stop()
-        self._server.restored(link, machine, host)
+        self._server.attach(link)

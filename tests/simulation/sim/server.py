@@ -1,25 +1,24 @@
-"""A simulated application process: the real `ApplicationHost`, with scheduled events in place of asyncio and Ray.
+"""An application process on the simulator's timeline: connects to its peer by a `Link`, and serves the clients.
 
-This file repeats the few decisions of raft_actors/application/actor.py: when to attach, which state to keep, and which
-reads share one request for a read index. restoring.py restores snapshots.
+This file repeats a few decisions of raft_actors/application/actor.py: when to attach, and which reads share one request
+for a read index. restoring.py restores snapshots.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.host import ApplicationStopped
 from raft_actors.application.pipeline import LATE_MS
-from raft_actors.application.settings import Ticket, decode_settings
-from raft_actors.core.state import State
+from raft_actors.application.settings import Ticket
 from raft_actors.core.types import LogIndex
-from raft_actors.faults.model.rules import Message, Part
 from raft_actors.kv.protocol.commands import encode_skip
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.peer.feed import ApplyCall
 from raft_actors.protocol import application_messages
-from raft_actors.protocol.application_messages import AttachAnswer, ClusterId, Epoch, Restore
+from raft_actors.protocol.application_messages import AttachAnswer, Epoch, Restore
 from raft_actors.protocol.batches import decode_batch
 from raft_actors.protocol.client_messages import (
     ANSWER,
@@ -31,7 +30,7 @@ from raft_actors.protocol.client_messages import (
     decode_query,
     decode_submit,
 )
-from tests.simulation.rig.application import SliceGiver
+from tests.simulation.group.application import Application
 from tests.simulation.sim.batches import Call, Reply
 from tests.simulation.sim.link import Link
 from tests.simulation.sim.machine import WatchedMachine
@@ -39,8 +38,9 @@ from tests.simulation.sim.restoring import Restoring
 from tests.simulation.sim.timeline import Process
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
-    from tests.simulation.sim.peer import PeerProcess
+    from tests.simulation.sim.member import FaultyMember
+    from tests.simulation.sim.peer import TimedPeer
+    from tests.simulation.sim.world import Simulation
 
 ATTACH_RETRY_US: Final = (50_000, 1_000_000)
 PEER_TIMEOUT_US: Final = 2_000_000
@@ -50,30 +50,25 @@ BEGAN_US: Final = 1_800_000_000_000_000
 NO_STATE: Final = Unknown(why="this member has no state yet")
 
 
-class ServerProcess(Process):
+class ServerProcess(Application, Process):
     """One run of an application's process."""
 
-    def __init__(self, member: Member) -> None:
-        super().__init__(f"s{member.member_id}")
-        self.member = member
-        self.host: ApplicationHost | None = None
-        self.machine: WatchedMachine | None = None
+    member: FaultyMember
+    _world: Simulation
+
+    def __init__(self, member: FaultyMember) -> None:
+        Process.__init__(self, f"s{member.member_id}")
+        super().__init__(member, partial(WatchedMachine, member=member), member.world.options.host)
         self.calls: dict[Call, None] = {}
         """Calls of clients that are not answered."""
-        self._world = member.world
         self._timeline = member.world.timeline
-        self._cluster_id: ClusterId | None = None
         self._link: Link | None = None
-        self._watched: PeerProcess | None = None
+        self._watched: TimedPeer | None = None
         """The peer process to which this server last attached."""
-        self._epoch: Epoch | None = None
         self._answered = False
         """The peer answered to this epoch's attach."""
-        self.slices = SliceGiver()
         self.restoring = Restoring(self)
         self._retry_us = ATTACH_RETRY_US[0]
-        self._tickets = 0
-        self._waiting: dict[Ticket, Call] = {}
         self._numbers = 0
         self._reads_under_way: list[Callable[[application_messages.ReadAnswer | None], object]] | None = None
         self._read_number = 0
@@ -92,26 +87,18 @@ class ServerProcess(Process):
             return
         self._link = link = Link(self._world, peer, self)
         peer.links.append(link)
-        self._attach(link)
+        self.attach(link)
 
-    def _attach(self, link: Link) -> None:
-        self._epoch = Epoch(self._world.rng.randbytes(16))
+    def attach(self, link: Link) -> None:
+        """Asks the peer for a new attachment."""
         self._answered = False
-        self.slices = SliceGiver()  # jobs are numbered again by each process of the peer
-        host = self.host
-        request = application_messages.Attach(
-            epoch=self._epoch,
-            cluster_id=self._cluster_id,
-            applied_index=host.applied_index if host is not None else LogIndex(0),
-            checkpoints=host.checkpoints() if host is not None else (),
-            provenance=host.provenance if host is not None else None,
-        )
+        request = self.attach_request(Epoch(self._world.rng.randbytes(16)))
         link.to_peer(link.peer.application_attaches, link, request)
         self._timeline.after(PEER_TIMEOUT_US, self, self._attach_is_late, link, self._epoch)
 
     def _attach_again(self, link: Link) -> None:
         if link is self._link:
-            self._attach(link)
+            self.attach(link)
 
     def _attach_is_late(self, link: Link, epoch: Epoch) -> None:
         if link is self._link and epoch is self._epoch and not self._answered:
@@ -128,23 +115,21 @@ class ServerProcess(Process):
         self._link = None
         self.restoring.stop()
         if self.host is not None and self.host.stopped is None and self.host.epoch is not None:
-            self.host.detach()
-            self._deliver()
+            self.detach()
         self._read_index_known(None)
         self._later()
 
-    def process_ended(self, peer: PeerProcess) -> None:
+    def process_ended(self, peer: TimedPeer) -> None:
         """A process of the peer beside us is gone: the other peers are told (application/peer_link.py)."""
         if peer is self._watched:
             self._watched = None
-            self._timeline.after(self._world.socket_us(), self, self.report_end, peer.engine.state)
+            self._timeline.after(self._world.socket_us(), self, self.report_end, peer)
 
-    def report_end(self, state: State) -> None:
-        """Say that this start of our peer has ended, be it true or not."""
-        for member in state.configurations.others(state.member_id):
-            callee = self._world.members[member.member_id]
-            message = Message(self.name, callee.member_id, "peer_ended", Part.REQUEST)
-            self._world.network.send(message, None, callee.notify, lambda peer: peer.hear_end(state), None)
+    def report_end(self, peer: TimedPeer) -> None:
+        """Says that this process of our peer has ended, be it true or not."""
+        state = peer.engine.state
+        for other in state.configurations.others(state.member_id):
+            self._world.network.notify(self.name, self._world.members[other.member_id], "peer_ended", peer.end_notice())
 
     def end(self) -> None:
         """The process is gone: its callers learn so, and its peer."""
@@ -170,91 +155,45 @@ class ServerProcess(Process):
             return
         self._answered = True
         if isinstance(answer, application_messages.NotReady):
-            self._world.watch.count("server waited for the read lease of another")
+            self._world.count("server waited for the read lease of another")
             self._timeline.after(ATTACH_RETRY_US[0], self, self._attach_again, link)
             return
-        self._cluster_id = answer.cluster_id
+        self.attached(answer)
         if isinstance(answer, Restore):
-            self._drop_host()
             self.restoring.begin(link, answer)
-            return
-        assert self._epoch is not None, "attached without having asked"
-        self._watched = link.peer
-        if self.host is None or answer.first_index != self.host.applied_index + 1:
-            self._drop_host()
-            self.machine, self.host = self.fresh_host(answer.settings)
-        self.host.attach(self._epoch)
-        self._retry_us = ATTACH_RETRY_US[0]
-        self._deliver()
-
-    def _drop_host(self) -> None:
-        if self.host is not None:
-            self.host.detach()
-            self._deliver()
-        self.machine = self.host = None
-
-    def fresh_host(self, settings: bytes) -> tuple[WatchedMachine, ApplicationHost]:
-        """Returns a new, empty state machine and its host."""
-        decoded = decode_settings(settings)
-        machine = WatchedMachine(decoded.machine, self.member)
-        return machine, ApplicationHost(machine, decoded.sessions, self._world.options.host)
-
-    def restored(self, link: Link, machine: WatchedMachine, host: ApplicationHost) -> None:
-        """Continue from a snapshot: attach again, with its state."""
-        self.machine, self.host = machine, host
-        self._world.restored(self.member)
-        self._attach(link)
+        else:
+            self._watched = link.peer
+            self._retry_us = ATTACH_RETRY_US[0]
 
     def peer_asks_slice(self, link: Link, asked: application_messages.AskSlice) -> None:
         """The peer takes a snapshot of our state."""
-        if link is not self._link or self.host is None:
-            return
-        given = self.slices.give(self.host, asked)
-        link.to_peer(link.peer.transfers.given, link, asked, given)
+        if link is self._link and self.host is not None:
+            link.to_peer(link.peer.transfers.given, asked, self.give_slice(asked))
 
     def peer_applies(self, link: Link, call: ApplyCall) -> None:
         """Committed entries, from the peer beside us."""
         if link is not self._link:
             return
-        codec, host = self._world.options.codec, self.host
-        request = application_messages.decode_apply(
-            b"".join(application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals))
-        )
-        answer: application_messages.ApplyAnswer = application_messages.WrongEpoch()
-        if host is not None:
-            try:
-                answer = host.apply(request)
-            except ApplicationStopped:
-                assert host.stopped is not None, "stopped without saying why"
-                answer = host.stopped
-            self._pump_proposals()
-            self._deliver()
-            self._world.after_apply(self.member)
-        if codec:
-            answer = application_messages.APPLY_ANSWER.decode(application_messages.APPLY_ANSWER.encode(answer))
+        answer = self.apply(call)
+        if self.host is not None:
+            self._world.checks.after_event(self.member)
         link.to_peer(link.peer.application_applied, link, call.call_id, answer)
         if isinstance(answer, application_messages.WrongEpoch):
             link.close()
-
-    def peer_lost_term(self, news: application_messages.TermLost) -> None:
-        """The peer beside us no longer leads."""
-        if self.host is not None:
-            self.host.term_lost(news)
-            self._pump_proposals()
-            self._deliver()
 
     def peer_rejects(self, link: Link, number: int, rejection: application_messages.ProposeRejection) -> None:
         """The peer did not append a proposal."""
         if link is self._link and self.host is not None:
             self.host.proposal_rejected(number, rejection)
-            self._pump_proposals()
-            self._deliver()
+            self._host_changed()
 
-    def _pump_proposals(self) -> None:
+    def _host_changed(self) -> None:
+        """Sends the host's new proposals, and then its answers."""
         host, link = self.host, self._link
         if host is not None and link is not None:
             while (proposal := host.next_proposal(self._preface(), now_ms=self.member.clock.now_ms())) is not None:
                 link.to_peer(link.peer.application_proposes, link, proposal)
+        self.deliver()
 
     def _preface(self) -> bytes | None:
         """Returns the command that precedes a new store's first write, as in kv/server/actor.py."""
@@ -274,13 +213,12 @@ class ServerProcess(Process):
         ticket = self._ticket(call)
         try:
             if self.host is None:
-                self._end(ticket, application_messages.NotLeader(leader=None))
+                self._reject(ticket, application_messages.NotLeader(leader=None))
             else:
                 self.host.submit(ticket, attempt, deadline_ms)
         except ApplicationStopped:
-            self._end(ticket, application_messages.NotLeader(leader=None))
-        self._pump_proposals()
-        self._deliver()
+            self._reject(ticket, application_messages.NotLeader(leader=None))
+        self._host_changed()
         self._expire_later(deadline_ms)
 
     def query(self, data: bytes, reply: Reply, fail: Callable[[], object]) -> None:
@@ -293,7 +231,7 @@ class ServerProcess(Process):
             self._query(call, request.requests, LogIndex(0))
             return
         if request.consistency == "lease" and (index := self._leased_index()) is not None:
-            self._world.watch.count("read answered under a read lease")
+            self._world.count("read answered under a read lease")
             self._query(call, request.requests, index)
             return
 
@@ -341,19 +279,19 @@ class ServerProcess(Process):
         link.to_peer(link.peer.application_reads, link, self._numbers, request)
 
     def _read_index_is_late(self, call: Call) -> None:
-        if call in self.calls and call not in self._waiting.values():
+        if call in self.calls and not call.has_ticket:
             self._answer(call, Unknown(why="the peer did not answer"))
 
     def _query(self, call: Call, requests: list[bytes], index: LogIndex) -> None:
         ticket = self._ticket(call)
         try:
             if self.host is None:
-                self._end(ticket, NO_STATE)
+                self._reject(ticket, NO_STATE)
             else:
                 self.host.read(ticket, requests, index, call.deadline_ms)
         except ApplicationStopped:
-            self._end(ticket, NO_STATE)
-        self._deliver()
+            self._reject(ticket, NO_STATE)
+        self.deliver()
         self._expire_later(call.deadline_ms)
 
     def _read_index(self, known: Callable[[application_messages.ReadAnswer | None], object]) -> None:
@@ -398,22 +336,14 @@ class ServerProcess(Process):
     # -- inside -------------------------------------------------------------------------------------------------------
 
     def _ticket(self, call: Call) -> Ticket:
-        self._tickets += 1
-        ticket = Ticket(self._tickets)
         self.calls[call] = None
-        self._waiting[ticket] = call
-        return ticket
+        call.has_ticket = True
+        return self.ticket(partial(self._end, call))
 
-    def _deliver(self) -> None:
-        """Hand the answers that the host has collected to those who wait."""
-        if self.host is None:
-            return
-        for answers in self.host.take_answers():
-            for ticket, answer in answers:
-                self._end(ticket, answer)
+    def _reject(self, ticket: Ticket, answer: Answer | QueryAnswer) -> None:
+        self._waiting.pop(ticket)(answer)
 
-    def _end(self, ticket: Ticket, answer: Answer | QueryAnswer) -> None:
-        call = self._waiting.pop(ticket)  # a second answer is a KeyError
+    def _end(self, call: Call, answer: Answer | QueryAnswer) -> None:
         self._world.watch.batch_answered(len(call.commands), answer)
         if type(answer) is Done and self._link is not None:
             directory_id = self._link.peer.engine.state.directory_id
@@ -437,8 +367,7 @@ class ServerProcess(Process):
         self._expiring = False
         if self.host is not None:
             self.host.expire(self.member.clock.now_ms())
-            self._pump_proposals()
-            self._deliver()
+            self._host_changed()
         if self.calls:
             nearest_ms = min(call.deadline_ms for call in self.calls)
             self._expire_later(max(nearest_ms, self.member.clock.now_ms()))

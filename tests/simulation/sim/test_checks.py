@@ -1,4 +1,4 @@
-"""Tests that the simulator's checks (checks/) detect violations of the rules on terms, logs, commits and disks.
+"""Tests that the safety checks (../group/checks) detect violations of the rules on terms, logs, commits and disks.
 
 Each test starts from a valid state, corrupts one thing, and expects a violation of one rule with `breaks`. The first
 test makes sure that every rule has such a test in this folder.
@@ -18,8 +18,8 @@ from raft_actors.core.effects import Append, HardState, Record, Truncate
 from raft_actors.core.entries import Command, Entry
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, Role, Term
 from raft_actors.storage.log_state import LogState
+from tests.simulation.group.checks import Checks, checks
 from tests.simulation.rig.rig import Group
-from tests.simulation.sim.checks import Checks, checks
 from tests.support.core.builders import configuration, log_of
 from tests.support.core.builders import entry as log_entry
 from tests.support.simulation.broken_worlds import (
@@ -37,7 +37,7 @@ from tests.support.simulation.broken_worlds import (
 
 def test_every_rule_is_broken_by_some_test() -> None:
     here = Path(__file__).parent
-    rules = first_arguments("Violation", (here / "checks").glob("*.py"))
+    rules = first_arguments("Violation", (here.parent / "group" / "checks").glob("*.py"))
     assert len(rules) > 30
     assert rules - first_arguments("breaks", here.glob("test_*.py")) == set()
 
@@ -295,6 +295,15 @@ class TestCommits:
         group.deliver_all()
         with breaks("who committed it answers"):
             group.checks.done(2, 1, group.state(1).directory_id, "application 1")
+
+    def test_detects_a_read_index_before_a_committed_entry(self) -> None:
+        group = group_at_rest()
+        read = group.read(1)
+        for waiting in group.state(1).leading.reads:
+            object.__setattr__(waiting, "read_index", 0)
+        with breaks("no stale read"):
+            group.deliver_all()
+        assert read.answer is None
 
 
 class TestDisks:

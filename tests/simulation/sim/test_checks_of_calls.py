@@ -28,9 +28,9 @@ from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, RpcId
 from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
 from raft_actors.peer.window import CallKind, _OpenCall
 from raft_actors.protocol.peer_messages import decode_envelope
+from tests.simulation.group.checks import bounds, checks
 from tests.simulation.rig.network import Flight
 from tests.simulation.rig.rig import Group
-from tests.simulation.sim.checks import bounds, checks
 from tests.support.core.builders import append, append_reply
 from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, second_entry
 
@@ -66,7 +66,7 @@ class TestCalls:
         flight = under_way(group, dst=2)
         assert flight.data is not None
         with breaks("calls in flight"):
-            group.checks.called(member(group, 1), flight.rpc_id, decode_envelope(flight.data))
+            group.checks.called(member(group, 1), flight.call.rpc_id, decode_envelope(flight.data))
 
     def test_detects_a_repeated_call_id_after_its_slot_was_freed(self) -> None:
         group = group_at_rest()
@@ -78,7 +78,7 @@ class TestCalls:
         group.deliver(method="hello", dst=1)
         assert group.under_way(dst=2, part="request") > 0
         with breaks("calls in flight"):
-            group.checks.called(member(group, 1), flight.rpc_id, decode_envelope(flight.data))
+            group.checks.called(member(group, 1), flight.call.rpc_id, decode_envelope(flight.data))
 
     def test_detects_a_window_slot_without_a_call(self) -> None:
         group = group_at_rest()
@@ -101,14 +101,14 @@ class TestCalls:
         group.restart(2)
         window = member(group, 1).running().window
         assert window.open_to(MemberId(2)) == 2
-        window.ended(under_way(group, dst=2).rpc_id)
+        window.ended(under_way(group, dst=2).call.rpc_id)
         with breaks("calls in flight"):
             run_checks(group, 1)
 
     def test_detects_a_slot_kept_after_its_call_has_ended(self) -> None:
         group = group_at_rest()
         second_entry(group)
-        group.checks.call_ended(member(group, 1), under_way(group, dst=2).rpc_id)
+        group.checks.call_ended(member(group, 1), under_way(group, dst=2).call.rpc_id)
         with breaks("calls in flight"):
             run_checks(group, 1)
 

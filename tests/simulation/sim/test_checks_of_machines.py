@@ -18,9 +18,9 @@ from raft_actors.application.settings import HostLimits, SessionLimits, Ticket
 from raft_actors.core.types import LogIndex, MemberId
 from raft_actors.kv.errors import VERSION_MISMATCH
 from raft_actors.kv.protocol.results import encode_number, encode_rejection
+from tests.simulation.group.checks import Checks, bounds, clients, machines
+from tests.simulation.group.checks.clients import NOTHING
 from tests.simulation.rig.rig import Group
-from tests.simulation.sim.checks import Checks, bounds, clients, machines
-from tests.simulation.sim.checks.clients import NOTHING
 from tests.simulation.sim.timeline import Timeline
 from tests.simulation.sim.world import Simulation, WorldFailed
 from tests.support.application.builders import apply, attached_host, attempt, batch, entry, submit
@@ -61,7 +61,7 @@ class TestMachines:
         group = group_at_rest()
         application = member(group, 2).application
         assert application is not None
-        application.journal.commands.append(b"never in the log")
+        application.machine.commands.append(b"never in the log")
         second_entry(group)
         group.deliver_all()
         with breaks("state machine safety"):
@@ -432,7 +432,7 @@ class TestFinalState:
         [
             lambda application: setattr(application.host, "applied_index", 0),
             lambda application: setattr(application.host._state_hash, "value", bytes(16)),
-            lambda application: application.journal.commands.append(b"never in the log"),
+            lambda application: application.machine.commands.append(b"never in the log"),
         ],
         ids=["applied", "a state hash", "a snapshot"],
     )

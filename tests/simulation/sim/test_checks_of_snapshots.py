@@ -16,7 +16,6 @@ from raft_actors.core.messages import InstallSnapshot, InstallSnapshotReply
 from raft_actors.core.persistence import envelope
 from raft_actors.core.types import EntryId, LogIndex, MemberId, RequestId, Term
 from raft_actors.storage.log_state import LogState
-from tests.simulation.rig.application import Application
 from tests.simulation.rig.rig import Group
 from tests.support.core.builders import configuration
 from tests.support.simulation.broken_worlds import breaks, group_at_rest, member, run_checks, run_final_checks
@@ -38,7 +37,7 @@ def group_with_snapshots() -> Group:
 
 def snapshot_of(group: Group) -> tuple[SnapshotMeta, list[bytes]]:
     """Returns the metadata and the chunks of member 1's newest snapshot."""
-    storage = member(group, 1).storage
+    storage = group.peer(1).storage
     assert storage is not None
     source = storage.open_snapshot(LogIndex(5))
     return source.meta, list(source.chunks())
@@ -220,8 +219,7 @@ def test_detects_a_restore_with_a_wrong_state_hash() -> None:
     group = group_with_snapshots()
     _, fragments = snapshot_of(group)
     two = member(group, 2)
-    two.application = Application(group.genesis.settings, fragments)
-    group.checks.restored(two)
+    two.application.restore(group.genesis.settings, map(memoryview, fragments))
     two.application.host._state_hash.restore(bytes(16))
     with breaks("state machine safety"):
         group.checks.restored(two)

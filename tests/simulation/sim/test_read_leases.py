@@ -12,8 +12,8 @@ from dataclasses import replace
 import pytest
 
 from raft_actors.core.types import Role
-from raft_actors.protocol.application_messages import AskReadLease, Epoch
-from tests.simulation.sim.checks.read_leases import ReadLeases
+from raft_actors.protocol.application_messages import AskReadLease, Epoch, NotLeader
+from tests.simulation.group.checks.read_leases import ReadLeases
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.options import CALM, draw
 from tests.simulation.sim.timeline import SECOND_US
@@ -58,7 +58,7 @@ class Store:
             [*(int(member.member_id) for member in others), self.writer.name],
         )
         for member in others:
-            member.peer.hear_end(self.leader.engine.state)
+            member.notified("peer_ended", self.leader.peer.end_notice())
         self.until(lambda: any(member.engine.state.role is Role.LEADER for member in others))
         successor = next(member for member in others if member.engine.state.role is Role.LEADER)
         successor.peer.propose(b"", lambda _: None)
@@ -120,16 +120,17 @@ def test_a_successor_of_the_server_attaches_only_when_the_lease_has_ended() -> N
 
 
 def test_only_the_attached_server_gets_a_lease() -> None:
-    engine = Store(lease_reads=0.0).leader.engine
-    engine.read(10**6, AskReadLease(epoch=Epoch(bytes(16))))
-    assert engine.state.holder is None
+    peer, answers = Store(lease_reads=0.0).leader.peer, []
+    peer.read(AskReadLease(epoch=Epoch(bytes(16))), answers.append)
+    assert answers == [NotLeader(leader=None)]
+    assert peer.engine.state.holder is None
 
 
 def test_no_follower_runs_ahead_of_a_paused_holder() -> None:
     """Otherwise a watcher at a follower would see a write that the holder misses in its next lease read."""
     store = Store()
     leader, before = store.leader, store.leader.engine.state.commit_index
-    leader.server.paused = True
+    leader.application.paused = True
     leader.peer.propose(b"", lambda _: None)
     store.until(lambda: any(member.host.applied_index > before for member in store.world.members.values()))
     assert leader.host.read_lease.index_at(leader.clock.now_ms()) is None

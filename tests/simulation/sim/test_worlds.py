@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.simulation.sim.checks import Violation
+from tests.simulation.group.checks import Violation
 from tests.simulation.sim.collector import each_world
 from tests.simulation.sim.nemesis import Nemesis
 from tests.simulation.sim.options import FAULTS, FILE_FAULTS, draw
@@ -25,24 +25,6 @@ from tests.simulation.sim.world import Simulation, WorldFailed
 from tests.support.model.store import CASES
 
 EVENTS = 400
-SOURCES = (
-    "watch",
-    "administrator",
-    "lease_holder",
-    "nemesis",
-    "member",
-    "peer",
-    "server",
-    "disk_daemon",
-    "snapshot_writer",
-    "transfers",
-    "world",
-    "client",
-    "rest",
-    "consumer",
-    "concurrent_callers",
-)
-"""The modules that increment coverage counters."""
 
 
 @pytest.mark.slow
@@ -125,7 +107,7 @@ def test_a_permanently_stopped_machine_does_not_restart() -> None:
     machine.bury()
     machine.start_peer()
     machine.start_server()
-    assert (machine.peer, machine.server) == (None, None)
+    assert (machine.peer, machine.application) == (None, None)
 
 
 def test_every_kind_of_fault_has_its_method_and_is_drawn_by_some_seed() -> None:
@@ -140,8 +122,8 @@ def test_every_size_is_drawn() -> None:
 
 def test_every_required_coverage_counter_is_incremented_somewhere() -> None:
     """A counter that nobody raises would fail a campaign of hours at its end."""
-    here = Path(__file__).parent
-    sources = "".join((here / f"{name}.py").read_text() for name in SOURCES)
+    paths = [path for folder in ("group", "sim") for path in (Path(__file__).parents[1] / folder).glob("*.py")]
+    sources = "".join(path.read_text() for path in paths if not path.name.startswith("test_"))
     named = {name for name in MUST_BE_SEEN if not name.startswith(("change rejected: ", "transfer "))}
     counted = {
         text for quoted in re.findall(r"count\(([^()]*)\)", sources) for text in re.findall(r'"([^"]+)"', quoted)

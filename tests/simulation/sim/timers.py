@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from raft_actors.core.types import Role
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.peer import PeerProcess
+    from tests.simulation.sim.peer import TimedPeer
 
 TICK_SOON_US: Final = 20_000
 """Shorter than the real interval, so that more happens in a simulation."""
@@ -16,7 +16,7 @@ TICK_SOON_US: Final = 20_000
 class Timers:
     """The timers of one peer process."""
 
-    def __init__(self, process: PeerProcess) -> None:
+    def __init__(self, process: TimedPeer) -> None:
         self._process = process
         self._member = process.member
         self._timeline = process.member.world.timeline
@@ -76,5 +76,5 @@ class Timers:
     def _tick(self, at_us: int) -> None:
         if at_us == self._tick_us:
             self._tick_at(self._member.world.options.tick_us)
-            self._process.transfers.sweep()
+            self._process.snapshot_reader.sweep()
             self._process.engine.tick()

@@ -23,13 +23,12 @@ from raft_actors.core.messages import (
 )
 from raft_actors.core.state import State
 from raft_actors.core.types import EntryId, LogIndex, Role, Term
-from raft_actors.protocol.application_messages import ReadAnswer, ReadAt
 from raft_actors.protocol.batches import SessionExpired, WindowExceeded
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
 from tests.support.model.store import CASES
 
 if TYPE_CHECKING:
-    from tests.simulation.sim.member import Member
+    from tests.simulation.sim.member import FaultyMember
 
 MUST_BE_SEEN: Final = (
     "log time stood still without a server",
@@ -172,10 +171,6 @@ class Watch:
 
     # -- the rest -----------------------------------------------------------------------------------------------------
 
-    def held_for_write(self) -> None:
-        """A message left because a write is durable now."""
-        self.count("message held for its write")
-
     def wrote(self, records: Sequence[Record]) -> None:
         """A write group became durable."""
         if any(type(record) is Truncate for record in records):
@@ -202,16 +197,11 @@ class Watch:
         if len(state.configurations.in_force.voters()) == 1:
             self.count("single-member commit")
 
-    def read_ended(self, answer: ReadAnswer) -> None:
-        """A peer answers a read."""
-        if not isinstance(answer, ReadAt):
-            self.count("read rejected")
-
     def read_round_shared(self) -> None:
         """Several reads of one server were confirmed by one round."""
         self.count("read shared a round")
 
-    def role_changed(self, member: Member, details: dict[str, Any]) -> None:
+    def role_changed(self, member: FaultyMember, details: dict[str, Any]) -> None:
         """A peer takes a role."""
         if details["role"] == "pre_candidate" and not member.is_listed:
             self.count("a removed directory campaigned")

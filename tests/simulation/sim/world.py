@@ -1,8 +1,8 @@
 """The Raft simulator: runs a group, its clients, network and disks in one thread. One run is called a "world".
 
 A run injects faults for a given number of events (nemesis.py), then heals everything and requires progress (rest.py).
-The safety checks (checks/) run after every event. Options, delays, faults and operations all come from one seed, so the
-seed replays a failure.
+The safety checks (../group/checks) run after every event. Options, delays, faults and operations all come from one
+seed, so the seed replays a failure.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import random
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final
 
 from raft_actors.analysis.checker.history import UNSEEN, Mismatch, Op, Outcome
 from raft_actors.application import host
@@ -22,27 +22,28 @@ from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration, Genesis
 from raft_actors.core.entries import Member as ConfiguredMember
 from raft_actors.core.events import Event
-from raft_actors.core.types import DirectoryId, MemberId
+from raft_actors.core.types import CoreSettings, DirectoryId, MemberId
 from raft_actors.faults.model.plan import Plan
 from raft_actors.kv.config import Config
 from raft_actors.kv.protocol.commands import ConditionKind
 from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.entries import cluster_id_of
+from tests.simulation.group.checks import Checks, Violation
+from tests.simulation.group.steps import Step
+from tests.simulation.group.world import World
 from tests.simulation.rig.disks import GROUP, Disks, FaultyDisks, MemoryDisks
 from tests.simulation.sim.administrator import Administrator
-from tests.simulation.sim.checks import Checks, Violation
 from tests.simulation.sim.client import ClientProcess, Heard, Wanted, request_of
 from tests.simulation.sim.disks import Disk
 from tests.simulation.sim.keys import Keys
 from tests.simulation.sim.lease_holder import LIMITS
-from tests.simulation.sim.member import Member
+from tests.simulation.sim.member import FaultyMember
 from tests.simulation.sim.moments import NEVER
 from tests.simulation.sim.nemesis import Nemesis
 from tests.simulation.sim.network import Network
 from tests.simulation.sim.options import Options, draw
-from tests.simulation.sim.peer import PeerProcess
+from tests.simulation.sim.peer import TimedPeer
 from tests.simulation.sim.rest import STILL_HAPPENINGS, Rest
-from tests.simulation.sim.steps import Step
 from tests.simulation.sim.timeline import SECOND_US, Timeline
 from tests.simulation.sim.traces import KEPT, Trace
 from tests.simulation.sim.watch import Watch
@@ -85,7 +86,7 @@ class WorldFailed(AssertionError):
         )
 
 
-class Simulation:
+class Simulation(World):
     """One world. `run` plays it to its end, and raises `WorldFailed`."""
 
     def __init__(
@@ -105,13 +106,14 @@ class Simulation:
         self.event_log = Trace(kept)
         self.watch = Watch()
         self.checks = Checks()
+        self.uses_codec = self.options.codec
         self.commands: RandomCommands | None = None
         """Generates the commands for `ConcurrentCallers`."""
         if self.options.contended:
             self.checks.primitives.model.shared.counts = self.watch.counts
             self.commands = RandomCommands(self.rng, self.checks.primitives.model)
         self.plan = Plan()
-        self.network = Network(self.timeline, self.rng, self.plan, self.options.network_us)
+        self.network = Network(self.timeline, self.rng, self.plan, self.options)
         self.event_count = 0
         """Events of the core, `core.step` calls that came from outside of it."""
         self.events_wanted = 0
@@ -145,9 +147,9 @@ class Simulation:
             configuration=Configuration(members=members),
             settings=settings,
         )
-        self.members = {number: Member(self, number, places[number], begins=True) for number in numbers}
+        self.members = {number: FaultyMember(self, number, places[number], begins=True) for number in numbers}
         """The current machine of each slot."""
-        self.zombies: list[Member] = []
+        self.zombies: list[FaultyMember] = []
         """The machines that have been replaced."""
         self.clients: list[ClientProcess] = []
         self._obey_options()
@@ -155,7 +157,7 @@ class Simulation:
             member.start_peer(storages[number])
             member.start_server()
         for number in map(MemberId, range(self.options.members + 1, self.options.places + 1)):
-            self.members[number] = spare = Member(self, number, Disk(self._disks, number, self.rng), begins=False)
+            self.members[number] = spare = FaultyMember(self, number, Disk(self._disks, number, self.rng), begins=False)
             spare.start_peer()
             spare.start_server()
         self.clients += [ClientProcess(self, self.next_client_name()) for _ in range(self.options.clients)]
@@ -230,7 +232,7 @@ class Simulation:
                 self.timeline.resume(client)
         for member in self.everybody():
             member.stalled = False
-            for process in (member.peer, member.server):
+            for process in (member.peer, member.application):
                 if process is not None and process.paused:
                     self.timeline.resume(process)
             if member.old is not None:
@@ -246,7 +248,7 @@ class Simulation:
         """Adds a line to the trace."""
         self.event_log.add((self.timeline.now_us, who, what))
 
-    def after_event(self, process: PeerProcess, event: Event) -> None:
+    def after_event(self, process: TimedPeer, event: Event) -> None:
         """A peer has handled an event, and all that followed from it inside."""
         self.event_count += 1
         if self.event_count == self._halt_at:
@@ -260,40 +262,52 @@ class Simulation:
         if self.event_count >= self.nemesis.due_event:
             self.nemesis.poll()
 
-    def after_apply(self, member: Member) -> None:
-        """An application has applied entries."""
-        self.checks.after_event(member)
+    def noted(self, peer: TimedPeer, kind: str, details: dict[str, Any]) -> None:
+        if kind == "role":
+            self.watch.role_changed(peer.member, details)
+            self.log_event(peer.name, f"{details['role']} term={details['term']} ({details['why']})")
+            if details["role"] == "leader":
+                if peer.engine.state.read_leases_end_ms > peer.member.clock.now_ms():
+                    self.count("new leader outwaited a read lease")
+                self.nemesis.leader_elected()
+        elif kind == "config":
+            self.administrator.configured(peer, details)
+        elif kind in ("snapshot", "snapshot_failed", "state_replaced"):
+            self.watch.snapshot(kind, details)
+            self.log_event(peer.name, f"{kind} {details}")
 
-    def restored(self, member: Member) -> None:
-        """An application continues from a snapshot."""
-        self.watch.count("application restored from a snapshot")
-        self.checks.restored(member)
+    def failed(self, peer: TimedPeer, why: str) -> None:
+        raise Violation("no member fails", f"member {peer.name}: {why}")
+
+    def count(self, what: str) -> None:
+        self.watch.count(what)
+
+    def core_settings(self) -> CoreSettings:
+        return replace(self.options.config.core(), promotion_lag_max=self.options.promotion_lag_max)
 
     def config_of(self, number: MemberId) -> RaftConfig:
         """Returns the member's config, which may differ from the group's in the snapshot threshold."""
         config = self.options.config
         return replace(config, snapshot_log_bytes=1 << 29) if number in self.options.hoarders else config
 
-    def snapshot_step(self, step: Step, member: Member) -> None:
-        """A snapshot is a step further at this member."""
+    def snapshot_step(self, step: Step, member: FaultyMember) -> None:
         self.nemesis.ambushes.stepped(step, member)
 
     def loses_a_reference(self) -> bool:
-        """Whether the bytes of a slice, which came through an object store, are not there any more."""
         probability = self.options.lost_reference
         return probability > 0 and not self.resting and self.rng.random() < probability
 
     # -- who is there -------------------------------------------------------------------------------------------------
 
-    def everybody(self) -> list[Member]:
+    def everybody(self) -> list[FaultyMember]:
         """Returns all machines, including replaced ones."""
         return [*self.members.values(), *self.zombies]
 
-    def targets(self) -> list[Member]:
+    def targets(self) -> list[FaultyMember]:
         """Returns the machines that a fault may hit: all but those that wait for an invitation."""
         return [member for member in self.everybody() if not member.idle]
 
-    def whole_members(self) -> list[Member]:
+    def whole_members(self) -> list[FaultyMember]:
         """Members of the newest committed configuration that have their disks."""
         listed = {slot.directory_id for slot in self.checks.newest_configuration.served()}
         return [member for member in self.members.values() if member.directory_id in listed and not member.damaged]
@@ -304,13 +318,13 @@ class Simulation:
         voters = configuration.voters()
         return sum(voter.directory_id in there for voter in voters) >= majority(len(voters))
 
-    def may_lose_a_disk(self, member: Member) -> bool:
+    def may_lose_a_disk(self, member: FaultyMember) -> bool:
         """Whether every configuration that could come into force would still have a majority with their disks."""
         return member.directory_id is not None and all(
             self.has_disks(each, without=member.directory_id) for each in self.checks.possible_configurations()
         )
 
-    def replace_machine(self, old: Member) -> Member:
+    def replace_machine(self, old: FaultyMember) -> FaultyMember:
         """Puts a machine with an empty disk into the slot.
 
         The old one is not told, and some callers keep its handle.
@@ -320,7 +334,7 @@ class Simulation:
         generation = sum(zombie.number == number for zombie in self.zombies) + 1
         member_id = MemberId(GENERATION * generation + number)
         disk = Disk(self._disks, member_id, self.rng)
-        fresh = Member(self, member_id, disk, begins=self.options.strangers, number=number)
+        fresh = FaultyMember(self, member_id, disk, begins=self.options.strangers, number=number)
         self.members[number] = fresh
         self.zombies.append(old)
         for process in (*(member.peer for member in self.everybody()), *self.clients):
@@ -339,8 +353,7 @@ class Simulation:
             if zombie.directory_id in listed:
                 zombie.bury()
 
-    def callee(self, process: PeerProcess | ClientProcess, number: MemberId) -> Member:
-        """Returns the machine that this process reaches when it calls the slot."""
+    def callee(self, process: TimedPeer | ClientProcess, number: MemberId) -> FaultyMember:
         kept = process.handles.get(number)
         if kept is not None and kept.peer is None:
             del process.handles[number]  # Ray says that it died; the name is looked up again
@@ -425,7 +438,3 @@ class Simulation:
             least, most = self.options.work_us
             delay_us += least + int(self.rng.random() * (most - least))
         return delay_us
-
-    def dead_call_us(self) -> int:
-        """Returns the delay until a call to a dead process fails."""
-        return self.rng.randint(*self.options.dead_call_ms) * 1000

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import pytest
 
 from raft_actors.core.types import MemberId
-from tests.simulation.rig.member import Member
+from tests.simulation.group.checks import Violation
+from tests.simulation.group.member import Member
 from tests.simulation.rig.rig import Group
-from tests.simulation.sim.checks import Violation
 from tests.support.core.builders import directory
 
 D1, D2, D3, D4 = (directory(number) for number in (1, 2, 3, 4))

@@ -25,10 +25,10 @@ from raft_actors.core.messages import (
 from raft_actors.core.types import DirectoryId, EntryId, MemberId, RequestId, RpcId
 from raft_actors.peer.engine import PENDING_CALLS_MAX
 from raft_actors.peer.window import CallKind, kind_of
-from tests.simulation.sim.checks.disks import Disk, Disks
-from tests.simulation.sim.checks.peers import Peer
-from tests.simulation.sim.checks.tree import Tree
-from tests.simulation.sim.checks.violation import Violation, name_of
+from tests.simulation.group.checks.disks import Disk, Disks
+from tests.simulation.group.checks.peers import Peer
+from tests.simulation.group.checks.tree import Tree
+from tests.simulation.group.checks.violation import Violation, name_of
 
 
 class _Open:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from raft_actors.core.entries import Configuration, Entry
 from raft_actors.core.types import DirectoryId
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 
 class Node:

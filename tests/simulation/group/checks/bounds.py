@@ -18,7 +18,7 @@ from raft_actors.peer.engine import PENDING_CALLS_MAX, PeerEngine
 from raft_actors.peer.feed import CALLS_MAX
 from raft_actors.peer.snapshot_job import SLICES_AHEAD_MAX
 from raft_actors.peer.window import CallKind
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 OWN_PROPOSALS_MAX = (CALLS_MAX + 1) * len(WriteClass) * HostLimits().proposals_in_flight_max
 """Of answered calls too, until the answer is here."""

@@ -17,8 +17,8 @@ from raft_actors.core.effects import Append, HardState, Record, Reset, Truncate
 from raft_actors.core.entries import Entry, SnapshotMeta
 from raft_actors.core.types import DirectoryId, EntryId, Term
 from raft_actors.storage.log_state import LogState
-from tests.simulation.sim.checks.tree import Node, Tree
-from tests.simulation.sim.checks.violation import Violation, name_of
+from tests.simulation.group.checks.tree import Node, Tree
+from tests.simulation.group.checks.violation import Violation, name_of
 
 
 class Image(Protocol):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import Protocol
 
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 
 class Consumer(Protocol):

@@ -3,7 +3,7 @@
 The checks keep their own record of all logs, disks and calls, so they do not rely on the product's bookkeeping.
 """
 
-from tests.simulation.sim.checks.checks import Checks
-from tests.simulation.sim.checks.violation import SimMember, Violation
+from tests.simulation.group.checks.checks import Checks
+from tests.simulation.group.checks.violation import SimMember, Violation
 
 __all__ = ["Checks", "SimMember", "Violation"]

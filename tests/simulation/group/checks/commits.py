@@ -14,9 +14,9 @@ from dataclasses import dataclass
 from raft_actors.core.configuration import majority
 from raft_actors.core.entries import Configuration
 from raft_actors.core.types import DirectoryId, EntryId
-from tests.simulation.sim.checks.disks import Disks
-from tests.simulation.sim.checks.tree import Node, Tree
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.disks import Disks
+from tests.simulation.group.checks.tree import Node, Tree
+from tests.simulation.group.checks.violation import Violation
 
 
 @dataclass(slots=True)

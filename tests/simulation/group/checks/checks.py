@@ -16,20 +16,20 @@ from raft_actors.core.messages import Envelope
 from raft_actors.core.types import DirectoryId, LogIndex, MemberId, RequestId, Role, RpcId
 from raft_actors.errors import OperationError
 from raft_actors.storage.log_state import LogState
-from tests.simulation.sim.checks import bounds
-from tests.simulation.sim.checks.calls import Calls
-from tests.simulation.sim.checks.clients import Clients
-from tests.simulation.sim.checks.commits import Commits
-from tests.simulation.sim.checks.disks import Disks, Image
-from tests.simulation.sim.checks.leases import Leases
-from tests.simulation.sim.checks.machines import Machines
-from tests.simulation.sim.checks.peers import Peers
-from tests.simulation.sim.checks.primitives import Primitives
-from tests.simulation.sim.checks.queues import Queues
-from tests.simulation.sim.checks.read_leases import ReadLeases
-from tests.simulation.sim.checks.snapshots import Snapshots
-from tests.simulation.sim.checks.tree import Node, Tree
-from tests.simulation.sim.checks.violation import SimMember, Violation, name_of
+from tests.simulation.group.checks import bounds
+from tests.simulation.group.checks.calls import Calls
+from tests.simulation.group.checks.clients import Clients
+from tests.simulation.group.checks.commits import Commits
+from tests.simulation.group.checks.disks import Disks, Image
+from tests.simulation.group.checks.leases import Leases
+from tests.simulation.group.checks.machines import Machines
+from tests.simulation.group.checks.peers import Peers
+from tests.simulation.group.checks.primitives import Primitives
+from tests.simulation.group.checks.queues import Queues
+from tests.simulation.group.checks.read_leases import ReadLeases
+from tests.simulation.group.checks.snapshots import Snapshots
+from tests.simulation.group.checks.tree import Node, Tree
+from tests.simulation.group.checks.violation import SimMember, Violation, name_of
 
 CHECK_EVERY = 32
 """The expensive checks of a member run once in this many of its events."""
@@ -158,6 +158,11 @@ class Checks:
     def answered(self, member: SimMember, request_id: RequestId, envelope: Envelope | None) -> None:
         """Reports a reply. None means that the call fails without an answer."""
         self._calls.answered(self._peers.running[member.member_id], request_id, envelope)
+
+    def read_confirmed(self, member: SimMember, index: int, committed: int) -> None:
+        """Reports a read index. `committed` is what `committed_count` was when the read arrived (dissertation §6.4)."""
+        if index < committed:
+            raise Violation("no stale read", f"member {member.member_id} reads at {index}; {committed} was committed")
 
     @property
     def newest_configuration(self) -> Configuration:

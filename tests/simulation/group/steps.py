@@ -1,4 +1,4 @@
-"""The steps of taking, sending and restoring a snapshot, at which the simulator can inject a fault (ambushes.py)."""
+"""The steps of taking, sending and restoring a snapshot, at which a fault can be injected (sim/ambushes.py)."""
 
 from __future__ import annotations
 

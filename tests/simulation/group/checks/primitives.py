@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 from tests.support.model.store import Disagreement, Model
 
 Query = Callable[[bytes], bytes]

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from raft_actors.application.host import ApplicationHost
 from raft_actors.application.reads import ReadLease
 from raft_actors.clock import Clock
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 
 class _Holder(NamedTuple):

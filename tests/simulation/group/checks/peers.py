@@ -15,10 +15,10 @@ from raft_actors.core.log import Log
 from raft_actors.core.state import Leading, State, Transfer
 from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, Role
 from raft_actors.peer.engine import PeerEngine
-from tests.simulation.sim.checks.commits import Commits
-from tests.simulation.sim.checks.disks import Disks
-from tests.simulation.sim.checks.tree import Node, Tree
-from tests.simulation.sim.checks.violation import Violation, name_of
+from tests.simulation.group.checks.commits import Commits
+from tests.simulation.group.checks.disks import Disks
+from tests.simulation.group.checks.tree import Node, Tree
+from tests.simulation.group.checks.violation import Violation, name_of
 
 ENTRIES_CHECKED = 16
 """How many of the newest entries `check_state` examines."""

@@ -16,9 +16,9 @@ from raft_actors.analysis.checker.search import Judgement, Verdict, judge
 from raft_actors.kv.errors import VersionMismatch
 from raft_actors.kv.protocol.commands import Opcode
 from raft_actors.kv.protocol.results import decode_committed, decode_version
-from tests.simulation.sim.checks.commits import Commits
-from tests.simulation.sim.checks.machines import Machines
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.commits import Commits
+from tests.simulation.group.checks.machines import Machines
+from tests.simulation.group.checks.violation import Violation
 
 NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 STEPS_MAX = 2_000_000

@@ -12,10 +12,10 @@ from hashlib import blake2b
 from raft_actors.core.entries import SnapshotMeta
 from raft_actors.core.types import EntryId, LogIndex, Term
 from raft_actors.protocol.codec import FieldReader
-from tests.simulation.sim.checks.commits import Commits
-from tests.simulation.sim.checks.machines import Machines
-from tests.simulation.sim.checks.tree import Node, Tree
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.commits import Commits
+from tests.simulation.group.checks.machines import Machines
+from tests.simulation.group.checks.tree import Node, Tree
+from tests.simulation.group.checks.violation import Violation
 
 
 class Snapshots:

@@ -12,9 +12,9 @@ from collections.abc import Iterable
 from raft_actors.application.host import ApplicationHost
 from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId, MemberId
 from raft_actors.protocol.application_messages import Provenance
-from tests.simulation.sim.checks import bounds
-from tests.simulation.sim.checks.commits import Commits
-from tests.simulation.sim.checks.violation import SimMember, Violation
+from tests.simulation.group.checks import bounds
+from tests.simulation.group.checks.commits import Commits
+from tests.simulation.group.checks.violation import SimMember, Violation
 
 NOBODY = Provenance(computed_by=DirectoryId(bytes(DIRECTORY_ID_BYTES)), agreed=None)
 """A fixed provenance, so that the snapshots of different members can be compared."""

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from raft_actors.core.types import MemberId
-from tests.simulation.sim.checks.violation import Violation
+from tests.simulation.group.checks.violation import Violation
 
 
 class Holder(Protocol):

@@ -1,0 +1,69 @@
+"""The part of a simulated peer that takes membership changes and leadership transfers, and checks their answers.
+
+Each request must be answered exactly once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from raft_actors.core.effects import Answer, ChangeRejected, ChangeStarted, TransferEnded
+from raft_actors.core.events import Change, ChangeRequested, Promote, TransferRequested
+from raft_actors.core.types import DirectoryId, LogIndex
+from raft_actors.peer.engine import PeerEngine
+from tests.simulation.group.checks import Violation
+from tests.simulation.group.world import World
+
+RULE = "answered is what was asked"
+
+
+class Administration:
+    """A mixin of `PeerProcess`."""
+
+    world: World
+    engine: PeerEngine
+
+    def __init__(self) -> None:
+        self.questions: dict[int, Callable[[Any], object]] = {}
+        """The callback of each open request. Only a transfer stays open between two events."""
+        self._question_count = 0
+
+    def ask_change(
+        self, made_for: LogIndex, change: Change, known: Callable[[ChangeStarted | ChangeRejected], object]
+    ) -> None:
+        """Requests a membership change. `known` is called before this returns."""
+        state = self.engine.state
+        found = state.configurations.in_force_index
+
+        def check(answer: ChangeStarted | ChangeRejected) -> None:
+            known(answer)
+            if isinstance(answer, ChangeRejected):
+                return
+            if made_for != found:
+                raise Violation(RULE, f"{change} was made for {made_for}, {found} was in force")
+            if answer.index != (in_force := state.configurations.in_force_index):
+                raise Violation(RULE, f"{change} stands at {answer.index}, {in_force} is in force")
+            if isinstance(change, Promote):
+                index = state.commit_index - state.settings.promotion_lag_max
+                self.world.checks.promoted(change.directory_id, state.current_term, index)
+
+        if self._ask(partial(ChangeRequested, made_for=made_for, change=change), check) in self.questions:
+            raise Violation(RULE, f"{change} was not answered")
+
+    def ask_transfer(self, to: DirectoryId | None, known: Callable[[TransferEnded], object]) -> None:
+        """Requests a leadership transfer."""
+        self._ask(partial(TransferRequested, to=to), known)
+
+    def _ask(self, question: Callable[..., Any], known: Callable[[Any], object]) -> int:
+        self._question_count = question_id = self._question_count + 1
+        self.questions[question_id] = known
+        self.engine.ask(question_id, question)
+        return question_id
+
+    def answered(self, answer: Answer) -> None:
+        """Receives the engine's answer to a change or a transfer."""
+        if answer.question_id not in self.questions:
+            raise Violation(RULE, f"question {answer.question_id} was not asked, or is answered again: {answer}")
+        self.questions.pop(answer.question_id)(answer)

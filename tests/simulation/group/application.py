@@ -1,0 +1,172 @@
+"""A simulated application process: the real `ApplicationHost`, called directly instead of by asyncio and a socket.
+
+This file repeats a few decisions of raft_actors/application/actor.py: which state to keep at an attachment, and how to
+restore and serve a snapshot. The world carries the messages between the application and its peer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+from raft_actors.application.host import ApplicationHost, ApplicationStopped
+from raft_actors.application.settings import HostLimits, Ticket, decode_settings
+from raft_actors.core.types import DirectoryId, LogIndex
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol import application_messages
+from raft_actors.protocol.application_messages import AskSlice, Attached, ClusterId, Epoch, Restore, SliceRejected
+from raft_actors.protocol.slices import Slice, SliceRequest, StateSlicer, checked
+from tests.simulation.group.transfers import Found
+
+if TYPE_CHECKING:
+    from tests.simulation.group.member import Member
+
+
+class Application:
+    """One run of an application's process. It has no state before its first attachment."""
+
+    def __init__(self, member: Member, make_machine: Callable[[bytes], Any], limits: HostLimits | None = None) -> None:
+        """`make_machine` makes an empty state machine from the machine's settings."""
+        self.member = member
+        self.machine: Any = None
+        self.host: ApplicationHost | None = None
+        self._world = member.world
+        self._make_machine = make_machine
+        self._limits = limits or HostLimits()
+        self._cluster_id: ClusterId | None = None
+        self._epoch: Epoch | None = None
+        self._tickets = 0
+        self._waiting: dict[Ticket, Callable[[Any], object]] = {}
+        self._job = 0
+        self._slicer: StateSlicer | None = None
+
+    # -- attaching ----------------------------------------------------------------------------------------------------
+
+    def attach_request(self, epoch: Epoch) -> application_messages.Attach:
+        """Returns the request with which this application attaches under a new epoch."""
+        self._epoch = epoch
+        self._job, self._slicer = 0, None  # each process of the peer numbers its jobs again
+        host = self.host
+        request = application_messages.Attach(
+            epoch=epoch,
+            cluster_id=self._cluster_id,
+            applied_index=host.applied_index if host is not None else LogIndex(0),
+            checkpoints=host.checkpoints() if host is not None else (),
+            provenance=host.provenance if host is not None else None,
+        )
+        return self._world.carried(application_messages.ATTACH, request)
+
+    def attached(self, answer: Attached | Restore) -> None:
+        """Takes up the new epoch, or drops the state if the peer demands a restore."""
+        answer = self._world.carried(application_messages.ATTACH_ANSWER, answer)
+        self._cluster_id = answer.cluster_id
+        if isinstance(answer, Restore):
+            self.detach()
+            self.machine = self.host = None
+            return
+        assert self._epoch is not None, "attached without having asked"
+        host = self.host or self._new_host(answer.settings)
+        assert answer.first_index == host.applied_index + 1, f"applied {host.applied_index}, and was told {answer}"
+        host.attach(self._epoch)
+        self.deliver()
+
+    def detach(self) -> None:
+        """Ends the attachment, and answers the callers that depended on it."""
+        if self.host is not None:
+            self.host.detach()
+            self.deliver()
+
+    def restore(self, settings: bytes, state: Iterable[memoryview]) -> None:
+        """Continues from a snapshot. The application must then attach again."""
+        self._new_host(settings).restore(state)
+        self._world.count("application restored from a snapshot")
+        self._world.checks.restored(self.member)
+
+    def _new_host(self, settings: bytes) -> ApplicationHost:
+        decoded = decode_settings(settings)
+        self.machine = self._make_machine(decoded.machine)
+        self.host = ApplicationHost(self.machine, decoded.sessions, self._limits)
+        return self.host
+
+    # -- the peer's messages ------------------------------------------------------------------------------------------
+
+    def apply(self, call: ApplyCall) -> application_messages.ApplyAnswer:
+        """Applies committed entries."""
+        frames = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
+        answer: application_messages.ApplyAnswer = application_messages.WrongEpoch()
+        if (host := self.host) is not None:
+            try:
+                answer = host.apply(application_messages.decode_apply(b"".join(frames)))
+            except ApplicationStopped:
+                assert host.stopped is not None, "stopped without saying why"
+                answer = host.stopped
+            self._host_changed()
+        return self._world.carried(application_messages.APPLY_ANSWER, answer)
+
+    def term_lost(self, news: application_messages.TermLost) -> None:
+        """The peer no longer leads."""
+        if self.host is not None:
+            self.host.term_lost(self._world.carried(application_messages.TERM_LOST, news))
+            self._host_changed()
+
+    def give_slice(self, asked: AskSlice) -> Found | SliceRejected:
+        """Returns a slice of the state, for one snapshot job at a time. A job's first request captures the state."""
+        asked = self._world.carried(application_messages.ASK_SLICE, asked)
+        assert self.host is not None, "an application without state is asked for a snapshot"
+        if asked.offset == 0 and asked.job > self._job:
+            try:
+                self._slicer = StateSlicer(self.host.applied, self.host.snapshot(asked.provenance))
+            except ApplicationStopped as stopped:
+                return SliceRejected(job=asked.job, why=str(stopped))
+            self._job = asked.job
+        if asked.job != self._job or self._slicer is None:
+            return SliceRejected(job=asked.job, why="this application has no such state under way")
+        found = self._slicer.again(asked.offset, asked.bytes_max)
+        if found is None and asked.offset == self._slicer.offset:
+            found = self._slicer.read(asked.bytes_max)
+        return found or SliceRejected(job=asked.job, why=f"the slice at {asked.offset} was given before")
+
+    def _host_changed(self) -> None:
+        self.deliver()
+
+    # -- callers ------------------------------------------------------------------------------------------------------
+
+    def ticket(self, known: Callable[[Any], object]) -> Ticket:
+        """Returns a new ticket for a call to the host. `known` gets its answer."""
+        self._tickets += 1
+        ticket = Ticket(self._tickets)
+        self._waiting[ticket] = known
+        return ticket
+
+    def deliver(self) -> None:
+        """Hands the host's new answers to the callers. A second answer raises `KeyError`."""
+        if self.host is not None:
+            for answers in self.host.take_answers():
+                for ticket, answer in answers:
+                    self._waiting.pop(ticket)(answer)
+
+
+class Download:
+    """An application's reading of the snapshot that its peer has named, slice by slice."""
+
+    def __init__(self, news: Restore, asker: DirectoryId, bytes_max: int) -> None:
+        self.settings = news.settings
+        self.state: list[memoryview] = []
+        self.request = SliceRequest(
+            cluster_id=news.cluster_id,
+            asker=asker,
+            term=news.term,
+            index=news.index,
+            offset=0,
+            bytes_max=bytes_max,
+            by_reference=True,
+        )
+        """Asks for the next slice."""
+
+    def take(self, slice_: Slice, data: bytes) -> bool:
+        """Adds the slice that `request` asked for. Returns whether it was the last."""
+        assert slice_.offset == self.request.offset, f"asked for byte {self.request.offset}, got {slice_.offset}"
+        self.state += checked(slice_, memoryview(data))
+        self.request = replace(self.request, offset=slice_.end_offset)
+        return slice_.ends

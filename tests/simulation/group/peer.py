@@ -1,0 +1,323 @@
+"""A simulated peer process: the real `PeerEngine`, whose `Ports` only queue work for the world to run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol
+
+from raft_actors.application.proposals import Proposal
+from raft_actors.core.effects import Compact, Persist
+from raft_actors.core.events import HelloReceived, IncarnationEnded, RequestReceived
+from raft_actors.core.messages import Envelope
+from raft_actors.core.state import State
+from raft_actors.core.types import DirectoryId, EntryId, LogIndex, MemberId, RequestId, RpcId, WriteClass
+from raft_actors.peer.effect_runner import METHODS
+from raft_actors.peer.engine import PeerEngine
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.peer.snapshot_files import FileOrder, SnapshotSliceReader
+from raft_actors.peer.snapshots import SaveAnswer
+from raft_actors.peer.state_hash import HASH_REPORT, HashReport
+from raft_actors.protocol import peer_messages
+from raft_actors.protocol.application_messages import (
+    AskSlice,
+    ProposeAnswer,
+    ProposeRejection,
+    ReadAnswer,
+    ReadAt,
+    ReadRequest,
+    Started,
+    TermLost,
+)
+from raft_actors.protocol.slices import SliceRequest
+from raft_actors.storage.interface import Storage
+from tests.simulation.group.administration import Administration
+from tests.simulation.group.transfers import Found, Transfers
+from tests.simulation.group.world import Call
+from tests.simulation.group.writers import LogWriter, SnapshotWriter
+
+if TYPE_CHECKING:
+    from tests.simulation.group.member import Member
+
+
+class ApplicationLink(Protocol):
+    """Carries a peer's messages to its application."""
+
+    def apply(self, call: ApplyCall) -> None: ...
+    def term_lost(self, news: TermLost) -> None: ...
+    def ask_slice(self, asked: AskSlice) -> None: ...
+    def proposal_rejected(self, number: int, rejection: ProposeRejection) -> None: ...
+    def close(self) -> None: ...
+
+
+@dataclass(slots=True)
+class Asked:
+    """A request of another peer that is not answered yet."""
+
+    call: Call
+    received_ms: int
+    request: Envelope
+    own_last: EntryId
+    """The receiver's last entry when the request arrived."""
+
+
+class PeerProcess(Administration):
+    """One run of a peer's process. Implements the engine's `Ports`.
+
+    A proposal, read or snapshot request names a callback for its answer. A second answer raises `KeyError`.
+    """
+
+    def __init__(
+        self,
+        member: Member,
+        storage: Storage,
+        make_engine: Callable[..., PeerEngine] = PeerEngine,
+        make_log_writer: Callable[[Any], LogWriter] = LogWriter,
+        make_snapshot_writer: Callable[[Any], SnapshotWriter] = SnapshotWriter,
+    ) -> None:
+        super().__init__()
+        self.member = member
+        self.world = world = member.world
+        self.storage = storage
+        self.link: ApplicationLink | None = None
+        """To the application that is attached."""
+        self.log_writer = make_log_writer(self)
+        self.snapshot_writer = make_snapshot_writer(self)
+        self.snapshot_reader = SnapshotSliceReader(storage.open_snapshot, member.clock.now_ms)
+        self.transfers = Transfers(self)
+        self.asked: dict[RequestId, Asked] = {}
+        self.saves: dict[int, Callable[[SaveAnswer], object]] = {}
+        self._proposals: dict[int, Callable[[ProposeAnswer], object]] = {}
+        self._reads: dict[int, tuple[Callable[[ReadAnswer | None], object], int]] = {}
+        """The callback of each open read, and the number of entries that were committed when the read arrived."""
+        self._numbers = 0
+        found = storage.recovered
+        state = State.restore(
+            settings=world.core_settings(),
+            member_id=member.number,
+            incarnation=found.incarnation,
+            genesis=world.genesis,
+            hard_state=found.hard_state,
+            entries=found.entries,
+            base=found.base,
+            snapshot=found.snapshot,
+        )
+        self.engine = make_engine(
+            state=state,
+            genesis=world.genesis,
+            config=world.config_of(member.number),
+            clock=member.clock,
+            rng=world.rng,
+            ports=self,
+            log_bytes=storage.log_bytes,
+        )
+
+    def end(self) -> None:
+        """Fails the calls that wait for this dead process, and tells the checks which disk work was unfinished."""
+        for asked in self.asked.values():
+            self.world.network.fail(asked.call, is_callee_dead=True)
+        self.world.checks.stopped(self.member, self.log_writer.writing)
+        if (naming := self.snapshot_writer.naming) is not None:
+            self.world.checks.maybe_named(self.engine.state.directory_id, naming)
+
+    def _next_number(self) -> int:
+        self._numbers += 1
+        return self._numbers
+
+    # -- disk ---------------------------------------------------------------------------------------------------------
+
+    def write(self, persist: Persist) -> None:
+        self.log_writer.put(persist)
+
+    def compact(self, to: LogIndex) -> None:
+        self.log_writer.put(Compact(to=to))
+
+    def file(self, order: FileOrder) -> None:
+        self.snapshot_writer.put(order)
+
+    def read_slice(self, request: SliceRequest) -> Found | None:
+        """Returns a slice of one of this peer's snapshots, or None if that snapshot is gone."""
+        return self.snapshot_reader.read(request, request.bytes_max)
+
+    # -- calls between peers ------------------------------------------------------------------------------------------
+
+    def call(self, rpc_id: RpcId, envelope: Envelope) -> None:
+        world, to = self.world, envelope.to
+        world.checks.called(self.member, rpc_id, envelope)
+        ended = partial(self._call_ended, rpc_id, to)
+        call = Call(self, world.callee(self, to), METHODS[type(envelope.message)], ended, rpc_id)
+        world.network.request(call, world.encoded(peer_messages.encode_envelope, envelope))
+
+    def _call_ended(self, rpc_id: RpcId, to: MemberId, content: Any) -> None:
+        self.world.checks.call_ended(self.member, rpc_id)
+        self.engine.call_ended(rpc_id, to, content and self.world.decoded(peer_messages.decode_envelope, content))
+
+    def invite(self, to: MemberId, directory_id: DirectoryId) -> None:
+        call = Call(self, self.world.callee(self, to), "join", lambda _: self.engine.invitations.ended(to))
+        join = peer_messages.Join(directory_id=directory_id, genesis=self.engine.genesis)
+        self.world.network.request(call, peer_messages.encode_join(join))
+
+    def ask_peer(self, to: MemberId, job: int, request: SliceRequest) -> None:
+        self.transfers.ask_peer(to, job, request)
+
+    def receive(self, call: Call, content: Any) -> None:
+        """Handles another peer's request."""
+        world = self.world
+        if call.method == "join":  # this peer belongs to the group already
+            world.network.fail(call)
+        elif call.method == "read_snapshot":
+            self.transfers.serve(call, content)
+        else:
+            envelope = world.decoded(peer_messages.decode_envelope, content)
+            request_id, now_ms = RequestId(self._next_number()), self.member.clock.now_ms()
+            world.checks.received(self.member, request_id, envelope)
+            self.asked[request_id] = Asked(call, now_ms, envelope, self.engine.state.log.last)
+            self.engine.handle(RequestReceived(now_ms=now_ms, request_id=request_id, envelope=envelope))
+
+    def answer(self, request_id: RequestId, envelope: Envelope | None) -> None:
+        self.world.checks.answered(self.member, request_id, envelope)
+        self._reply(self.asked.pop(request_id), envelope)
+
+    def _reply(self, asked: Asked, envelope: Envelope | None) -> None:
+        if envelope is None:
+            self.world.network.fail(asked.call)
+        else:
+            self.world.network.reply(asked.call, self.world.encoded(peer_messages.encode_envelope, envelope))
+
+    # -- one-way messages ---------------------------------------------------------------------------------------------
+
+    def report_hashes(self, to: MemberId, report: HashReport) -> None:
+        if report.agreed:
+            self.world.count("state hash agreed")
+        self._notify(to, "report_hashes", self.world.encoded(HASH_REPORT.encode, report))
+
+    def say_hello(self, others: Iterable[MemberId]) -> None:
+        """Tells these members that this process has started."""
+        state = self.engine.state
+        hello = peer_messages.Hello(cluster_id=state.cluster_id, sender=state.member_id, incarnation=state.incarnation)
+        for other in others:
+            self._notify(other, "hello", self.world.encoded(peer_messages.encode_hello, hello))
+
+    def _notify(self, to: MemberId, method: str, content: Any) -> None:
+        self.world.network.notify(self.member.member_id, self.world.callee(self, to), method, content)
+
+    def end_notice(self) -> Any:
+        """Returns the "peer_ended" message, with which the application says that this process is gone."""
+        state = self.engine.state
+        ended = peer_messages.PeerEnded(
+            cluster_id=state.cluster_id, member_id=state.member_id, incarnation=state.incarnation
+        )
+        return self.world.encoded(peer_messages.encode_ended, ended)
+
+    def notified(self, method: str, content: Any) -> None:
+        """Handles a one-way message."""
+        decoded, now_ms = self.world.decoded, self.member.clock.now_ms()
+        if method == "report_hashes":
+            self.engine.hashes_reported(decoded(HASH_REPORT.decode, content))
+        elif method == "hello":
+            hello = decoded(peer_messages.decode_hello, content)
+            self.engine.handle(
+                HelloReceived(
+                    now_ms=now_ms, cluster_id=hello.cluster_id, sender=hello.sender, incarnation=hello.incarnation
+                )
+            )
+        else:
+            ended = decoded(peer_messages.decode_ended, content)
+            self.engine.handle(
+                IncarnationEnded(
+                    now_ms=now_ms, cluster_id=ended.cluster_id, member_id=ended.member_id, incarnation=ended.incarnation
+                )
+            )
+
+    # -- to the application -------------------------------------------------------------------------------------------
+
+    def apply(self, call: ApplyCall) -> None:
+        if self.link is not None:
+            self.link.apply(call)
+
+    def term_lost(self, news: TermLost) -> None:
+        if self.link is not None:
+            self.link.term_lost(news)
+
+    def ask_application(self, asked: AskSlice) -> None:
+        self.transfers.ask_application(asked)
+
+    def cut_application(self) -> None:
+        self.world.count("application cut off behind a compaction")
+        link, self.link = self.link, None
+        if link is not None:
+            link.close()
+
+    # -- proposals, reads and snapshot requests -----------------------------------------------------------------------
+
+    def propose(
+        self, data: bytes, known: Callable[[ProposeAnswer], object], write_class: WriteClass = WriteClass.ORDINARY
+    ) -> None:
+        """Proposes an entry. `known` is called before this returns."""
+        proposal_id = self._next_number()
+        self._proposals[proposal_id] = known
+        self.engine.propose(proposal_id, data, write_class)
+
+    def application_proposes(self, link: ApplicationLink, proposal: Proposal) -> None:
+        """Proposes the application's batches, and handles the answer as the product's `Runtime` does."""
+
+        def known(answer: ProposeAnswer) -> None:
+            if not isinstance(answer, Started):
+                link.proposal_rejected(proposal.number, answer)
+            elif self.link is link:
+                self.engine.feed.appended(answer.index, proposal.number)
+
+        self.propose(proposal.data, known, proposal.write_class)
+
+    def proposal_ended(self, proposal_id: int, answer: ProposeAnswer) -> None:
+        self._proposals.pop(proposal_id)(answer)
+
+    def read(self, request: ReadRequest, known: Callable[[ReadAnswer | None], object]) -> int | None:
+        """Requests a read index or a read lease. Returns the read's id, or None if it was answered at once."""
+        read_id = self._next_number()
+        self._reads[read_id] = known, self.world.checks.committed_count
+        self.engine.read(read_id, request)
+        return read_id if read_id in self._reads else None
+
+    def abandon_read(self, read_id: int) -> None:
+        """Answers the read with None, unless it has ended."""
+        if read_id in self._reads:
+            self.engine.abandon_read(read_id)
+            if (waiting := self._reads.pop(read_id, None)) is not None:
+                waiting[0](None)
+
+    def read_ended(self, read_id: int, answer: ReadAnswer) -> None:
+        known, committed = self._reads.pop(read_id)
+        if isinstance(answer, ReadAt):
+            self.world.count("read confirmed")
+            self.world.checks.read_confirmed(self.member, answer.index, committed)
+        else:
+            self.world.count("read rejected")
+        known(answer)
+
+    def save_snapshot(self, known: Callable[[SaveAnswer], object] = lambda _: None) -> None:
+        """Requests a snapshot."""
+        number = self._next_number()
+        self.saves[number] = known
+        self.engine.save_snapshot(number)
+
+    def save_ended(self, number: int, answer: SaveAnswer) -> None:
+        self.saves.pop(number)(answer)
+
+    # -- the rest -----------------------------------------------------------------------------------------------------
+
+    def tick_soon(self) -> None:
+        """Does nothing: the world decides when the engine ticks."""
+
+    def timers_changed(self, *, is_redrawn: bool = False) -> None:
+        """Does nothing: the world reads the engine's timers."""
+
+    def others_changed(self, others: tuple[MemberId, ...]) -> None:
+        """Does nothing: every member can call every slot."""
+
+    def note(self, kind: str, details: dict[str, object]) -> None:
+        self.world.noted(self, kind, details)
+
+    def failed(self, why: str) -> None:
+        self.world.failed(self, why)

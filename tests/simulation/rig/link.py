@@ -1,0 +1,50 @@
+"""The rig's link between a peer and its application: the peer's messages wait in a list, and answers arrive at once."""
+
+from __future__ import annotations
+
+from raft_actors.core.types import DIRECTORY_ID_BYTES, DirectoryId
+from raft_actors.peer.feed import ApplyCall
+from raft_actors.protocol.application_messages import AskSlice, ProposeRejection, Restore, TermLost
+from tests.simulation.group.application import Download
+from tests.simulation.group.peer import PeerProcess
+
+RESTORE_BYTES = 100
+"""The slice size for a restore, small enough that a snapshot has several slices."""
+
+
+class DirectLink:
+    """Implements `ApplicationLink` for one peer process. A message goes to the application that runs at its turn."""
+
+    def __init__(self, peer: PeerProcess) -> None:
+        self.waiting: list[ApplyCall | TermLost | AskSlice] = []
+        self.apply = self.term_lost = self.ask_slice = self.waiting.append
+        self._peer = peer
+        self._member = peer.member
+
+    def proposal_rejected(self, number: int, rejection: ProposeRejection) -> None:
+        if self._member.host is not None:
+            self._member.host.proposal_rejected(number, rejection)
+
+    def close(self) -> None:
+        if self._member.application is not None:
+            self._member.application.detach()
+
+    def deliver(self) -> None:
+        """Has the application handle the oldest message, and the peer its answer."""
+        application = self._member.application
+        match self.waiting.pop(0):
+            case ApplyCall() as call:
+                self._peer.engine.applied(call.call_id, None if application is None else application.apply(call))
+            case TermLost() as news if application is not None:
+                application.term_lost(news)
+            case AskSlice() as asked if application is not None:
+                self._peer.transfers.given(asked, application.give_slice(asked))
+
+    def download(self, news: Restore) -> Download:
+        """Reads the whole snapshot that the peer has named."""
+        download = Download(news, DirectoryId(bytes(DIRECTORY_ID_BYTES)), RESTORE_BYTES)
+        while True:
+            found = self._peer.read_slice(download.request)
+            assert found is not None, f"the peer lacks the snapshot that it named: {news}"
+            if download.take(*found):
+                return download
