@@ -16,7 +16,8 @@ Example:
 
 Begin with `help(kv.start)` and `help(kv.Client)`. The main names, grouped by purpose:
 
-- Run a store: `start`, `connect`, `status`, `membership`, `shutdown`; `Config` and `Limits` are its settings.
+- Run a store: `start`, `connect`, `status`, `membership`, `shutdown`. Its settings are `Config`, `Limits`,
+  `ArchiveConfig` and `RestoreConfig`.
 - Persist an actor's state: `durable` and `Table`. Its methods can use `once`, `stale`, `exclusive`, `resumable`,
   `atomic` and `enqueue`. Access the state from outside the actor with `list_durable`, `read_durable` and
   `delete_durable`.
@@ -68,6 +69,8 @@ _MOVED = {
 # These names are imported on first use, so that `raft_actors.kv.server.machine` loads without Ray.
 if TYPE_CHECKING:
     from raft_actors.client.timeouts import USE_DEFAULT as USE_DEFAULT
+    from raft_actors.cluster.caller.start_configs import ArchiveConfig as ArchiveConfig
+    from raft_actors.cluster.caller.start_configs import RestoreConfig as RestoreConfig
     from raft_actors.errors import ConfigError as ConfigError
     from raft_actors.errors import NoQuorum as NoQuorum
     from raft_actors.errors import OperationError as OperationError

@@ -14,7 +14,7 @@ The public names, by purpose:
 
 - The store: `kv`.
 - Replicate your own class: write a `StateMachine`. `start` and `connect` return a `Group` that runs its commands.
-- Tune and change a group: `RaftConfig`, `SessionLimits`, `Members`.
+- Tune and change a group: `RaftConfig`, `SessionLimits`, `ArchiveConfig`, `RestoreConfig`, `Members`.
 - Test under failures: `faults` cuts links and kills processes, and `analysis` reads the recorded run.
 - Handle failures: `RaftActorsError` is the base of all errors, and says whether a retry can help.
 """
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from raft_actors.cluster.caller.lifecycle import Progress as Progress
     from raft_actors.cluster.caller.membership import MemberRow as MemberRow
     from raft_actors.cluster.caller.membership import Members as Members
+    from raft_actors.cluster.caller.start_configs import ArchiveConfig as ArchiveConfig
+    from raft_actors.cluster.caller.start_configs import RestoreConfig as RestoreConfig
     from raft_actors.cluster.caller.status import MemberStatus as MemberStatus
     from raft_actors.cluster.nodes import RayNode as RayNode
     from raft_actors.cluster.options import Began as Began

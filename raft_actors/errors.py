@@ -159,7 +159,7 @@ class ArchiveRejected(RequestRejected):
 class ArchiveInUse(ArchiveRejected):
     """A running cluster owns the archive. `owner` is that cluster's owner number, and `about` describes the cluster.
 
-    What to do: Shut down the store on that cluster, or pass `take_over=True`.
+    What to do: Shut down the store on that cluster, or pass `archive=kv.ArchiveConfig(take_over=True)`.
     """
 
 

@@ -33,17 +33,17 @@ PAGE_OF_PACKAGE = {
     testing: "testing",
     optuna: "optuna",
 }
-SETTINGS = (kv.Config, kv.Limits, raft_actors.RaftConfig, raft_actors.SessionLimits)
+SETTINGS = (kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig, raft_actors.RaftConfig, raft_actors.SessionLimits)
 WRAPPERS = ("Asked[", "Steps[", "-> Arguments", "awaited(", "submitted(")
 
 
 def public_names() -> dict[str, object]:
-    """A name that `kv` shares with `kv.errors` or `kv.types` has its entry under the shorter path."""
+    """What `kv` shares with another package has one entry, under `kv`."""
     return {
         f"{package.__name__}.{name}": getattr(package, name)
         for package in PAGE_OF_PACKAGE
         for name in package.__all__
-        if not (package in (kv.errors, kv.types) and name in kv.__all__)
+        if package is kv or name not in kv.__all__ or getattr(package, name) is not getattr(kv, name)
     }
 
 

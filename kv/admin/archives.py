@@ -42,7 +42,7 @@ class ArchivePoint:
     """A restore point: a state of the store that can be restored."""
 
     name: str
-    """The name to pass as `restore_point`."""
+    """The name to pass as `RestoreConfig.point`."""
     owner: int
     """The number of the owner that wrote the restore point."""
     index: int
@@ -56,7 +56,7 @@ class ArchivePoint:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ArchiveSpan:
-    """A span of time. Any time in the span, including both ends, can be passed as `restore_point`."""
+    """A span of time. Any time in the span, including both ends, can be passed as `RestoreConfig.point`."""
 
     owner: int
     """The number of the owner at that time."""

@@ -30,6 +30,8 @@ from raft_actors.cluster.caller.disaster_recovery import RecoveryPlan, carry_out
 from raft_actors.cluster.caller.disaster_recovery import plan_recovery as plan_of
 from raft_actors.cluster.caller.first_write import start_and_write
 from raft_actors.cluster.caller.lifecycle import Progress, ignore_progress
+from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
+from raft_actors.cluster.caller.start_configs import ArchiveConfig, to_options
 from raft_actors.cluster.deadline import start_limit_s
 from raft_actors.cluster.options import NEWEST, GroupOptions
 from raft_actors.core.types import MemberId
@@ -112,6 +114,7 @@ def save_snapshot(
     return replace(saved, path=path)
 
 
+@accepts_old_arguments(("upload_every_s", "take_over"))
 def restore_snapshot(
     path: str,
     name: str = "default",
@@ -120,8 +123,7 @@ def restore_snapshot(
     data_dir: str | None = None,
     storage_path: str | os.PathLike[str] | None = None,
     storage_options: Mapping[str, str] | None = None,
-    upload_every_s: float | None = None,
-    take_over: bool = False,
+    archive: ArchiveConfig | None = None,
     placement: Sequence[Mapping[str, str]] | None = None,
     config: Config | None = None,
     record_dir: str | None = None,
@@ -148,10 +150,10 @@ def restore_snapshot(
         data_dir: Root of the data directories, as in `kv.start`.
         storage_path: Where the new store keeps its archive, as in `kv.start`. The file's state becomes the newest
             restore point in that archive.
-        storage_options: The `endpoint` and `region` of the bucket that `path` or `storage_path` names.
-        upload_every_s: Seconds between two uploads. The default is the archive's setting, or 5 for a new archive.
-        take_over: Whether to acquire the archive at `storage_path` even if a running store owns it, or if it holds a
-            different store than the file does.
+        storage_options: The `endpoint` and `region` of the bucket that `path` names. They also apply to the bucket of
+            `storage_path`, unless `archive` has options of its own.
+        archive: The archive's settings, as in `kv.start`. Its `take_over` acquires the archive even if a running store
+            owns it, or if it holds a different store than the file does.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             their addresses.
         config: The settings, except for size and session limits and the quota, which come from the file.
@@ -179,10 +181,10 @@ def restore_snapshot(
     """
     stand_ins.reject_in_crash_test("kv.admin.restore_snapshot")
     check_group(name)
-    archive_is_in_a_bucket = storage_path is not None and local_path(os.fspath(storage_path)) is None
-    archive = archive_options(
-        storage_path, storage_options if archive_is_in_a_bucket else None, upload_every_s, runtime_env
-    )
+    given = to_options(archive=archive)
+    if given["storage_options"] is None and storage_path is not None and local_path(os.fspath(storage_path)) is None:
+        given["storage_options"] = storage_options
+    own_archive = archive_options(storage_path, given["storage_options"], given, runtime_env)
     with open_backup(path, storage_options) as reader, head_timeout(silence_s=start_limit_s(start_timeout_s)):
         wanted = _config_with_saved_limits(config, reader)
         verified(reader.verify())
@@ -194,8 +196,8 @@ def restore_snapshot(
             placement=placement,
             record_dir=record_dir,
             runtime_env=runtime_env,
-            archive=archive,
-            take_over=take_over,
+            take_over=given["take_over"],
+            archive=own_archive,
         )
         restore_group(reader, options, on_bytes=progress)
     client = _started(options, allow_pickle, start_timeout_s, "restored", on_progress)
@@ -264,15 +266,14 @@ def plan_recovery(name: str, member: int, *, data_dir: str | None = None) -> Rec
     return plan_of(name, MemberId(member), running["data_dir"] if running else data_root(data_dir))
 
 
+@accepts_old_arguments(("storage_options", "upload_every_s", "take_over"))
 def recover(
     plan: RecoveryPlan,
     *,
     force_new_cluster: bool,
     data_dir: str | None = None,
     storage_path: str | os.PathLike[str] | None = None,
-    storage_options: Mapping[str, str] | None = None,
-    upload_every_s: float | None = None,
-    take_over: bool = False,
+    archive: ArchiveConfig | None = None,
     config: Config | None = None,
     allow_pickle: bool = True,
     start_timeout_s: float | UseDefault | None = USE_DEFAULT,
@@ -289,10 +290,9 @@ def recover(
         force_new_cluster: Must be True, to accept the losses that `plan.risks()` lists.
         data_dir: Root of the data directories; used only if no part of the store is running.
         storage_path: Where the store keeps its archive; used only if no part of the store is running.
-        storage_options: The bucket's `endpoint` and `region`; used only if no part of the store is running.
-        upload_every_s: Seconds between two uploads; used only if no part of the store is running.
-        take_over: Whether to acquire the store's archive even if another cluster has acquired it in the meantime, or if
-            the archive holds writes that the member lacks. Those writes are then lost.
+        archive: The archive's settings, as in `kv.start`. Its `take_over` acquires the store's archive even if another
+            cluster has acquired it in the meantime, or if the archive holds writes that the member lacks. Those writes
+            are then lost. The other fields are used only if no part of the store is running.
         config: The settings; used only if no part of the store is running.
         allow_pickle: Whether the client may pickle and unpickle values.
         start_timeout_s: Seconds that the start may take, as in `kv.start`.
@@ -316,16 +316,17 @@ def recover(
             "recover creates a new cluster from one member's data, and writes that only the other members hold are "
             "lost: if those members are gone permanently, pass force_new_cluster=True (--force-new-cluster)"
         )
+    given = to_options(storage_path=storage_path, archive=archive, config=config)
+    take_over = given.pop("take_over")
     with head_timeout(silence_s=start_limit_s(start_timeout_s)):
         running = _running(plan.group)
         if running:
             options = with_spread(options_of_running(running, group=plan.group, **A_STORE))
-            given = {"storage_path": storage_path, "storage_options": storage_options, "upload_every_s": upload_every_s}
-            if unused := [name for name, value in {**given, "config": config}.items() if value is not None]:
+            if unused := [name for name, value in given.items() if value is not None]:
                 LOG.warning("store=%s keeps its running options, so %s had no effect", plan.group, " and ".join(unused))
         else:
-            archive = archive_options(storage_path, storage_options, upload_every_s)
-            options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=archive)
+            own_archive = archive_options(storage_path, given["storage_options"], given)
+            options = store_options(plan.group, config or Config(), members=1, data_dir=data_dir, archive=own_archive)
         on_progress(f"creating a new cluster from member {plan.member}")
         genesis = carry_out(plan, replace(options, take_over=take_over))
     count = len(genesis.configuration.members)

@@ -122,7 +122,8 @@ def restore(common: Common, file: str, **options: Any) -> None:
             with _disk(path), open(path, "wb") as archive:
                 shutil.copyfileobj(stdin(), archive)
         stack.enter_context(common.connected())
-        size_bytes = _restore(common, path, start_arguments(common, options))
+        of_both_buckets = {"storage_options": options.pop("storage_options")}  # the file's, and the archive's
+        size_bytes = _restore(common, path, start_arguments(common, options) | of_both_buckets)
         say(f"Store {common.name!r} is restored, with {size_bytes:,} bytes of state, and accepts requests.")
         _wait_for_members(common)
         found = kv.status(common.name)

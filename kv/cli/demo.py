@@ -196,7 +196,8 @@ def run_demo(
                 "remains."
             )
             lose(name, data_dir)
-            store = stack.enter_context(start(storage_path=folder, take_over=True))  # skips the 30 s wait for the owner
+            at_once = kv.ArchiveConfig(take_over=True)  # skips the 30 s wait for the owner
+            store = stack.enter_context(start(storage_path=folder, archive=at_once))
         say("Reading all data back.")
         faults = [*faults_of(store, words, workers), *jobs.faults(), *tickets.faults()]
         store.close()

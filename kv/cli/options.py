@@ -20,6 +20,7 @@ import ray
 
 from raft_actors import kv
 from raft_actors.client.timeouts import USE_DEFAULT
+from raft_actors.cluster.caller.start_configs import to_configs
 from raft_actors.cluster.options import MEMBERS_MAX
 from raft_actors.kv.cli.ray_connection import connect_to_ray, disconnect_from_ray
 from raft_actors.kv.cli.render import FORMATS, rows_text
@@ -310,14 +311,16 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def archive_arguments(given: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the archive's arguments for `kv.admin.recover`."""
-    return {name: given[name] for name in ("storage_path", "storage_options", "upload_every_s", "take_over")}
+    return to_configs(
+        **{name: given[name] for name in ("storage_path", "storage_options", "upload_every_s", "take_over")}
+    )
 
 
 def start_arguments(common: Common, given: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the arguments for `kv.start` and `kv.admin.restore_snapshot`. An option keeps its name."""
+    """Returns the arguments for `kv.start` and `kv.admin.restore_snapshot`."""
     record_dir = given["record_dir"]
     return {
-        **{name: value for name, value in given.items() if name != "allow_unsafe_data_dir"},
+        **to_configs(**{name: value for name, value in given.items() if name != "allow_unsafe_data_dir"}),
         "record_dir": os.path.abspath(record_dir) if record_dir else None,
         "config": kv.Config(allow_unsafe_data_dir=True) if given["allow_unsafe_data_dir"] else None,
         "start_timeout_s": common.timeout or USE_DEFAULT,

@@ -203,7 +203,7 @@ def path_owned(uri: str, owner: Owner) -> ArchiveInUse:
     """Returns the error for a path whose owner is still running."""
     return ArchiveInUse(
         f"the archive at {uri} belongs to {owner}, which is running: shut that store down, choose another "
-        "storage_path or name, or take the archive over with take_over=True",
+        "storage_path or name, or take the archive over with archive=kv.ArchiveConfig(take_over=True)",
         owner=owner.generation.number,
         about=dict(owner.about),
     )

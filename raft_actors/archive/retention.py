@@ -83,8 +83,8 @@ def retention_warning(
     return (
         f"the history in the archive at {found.uri} has exceeded retain_bytes_max={settings.retain_bytes_max} or "
         f"{limits.retained_segments_max:,} uploads, so its oldest part is reduced to one restore point per hour, and "
-        f"not every time within retain_s={settings.retain_s:g} can be restored: call start with a higher "
-        "retain_bytes_max or upload_every_s, or with a lower retain_s"
+        f"not every time within retain_s={settings.retain_s:g} can be restored: call start with an ArchiveConfig "
+        "that has a higher retain_bytes_max or upload_every_s, or with a lower retain_s"
     )
 
 

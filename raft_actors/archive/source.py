@@ -77,7 +77,7 @@ async def joins(bucket: Bucket, found: Survey, source: Source, cluster_id: bytes
     raise ArchiveDamaged(
         f"the archive at {found.uri} has entries that this leader lacks: if this error persists, the members' "
         "data is older than the archive, so shut the store down with flush=False and start it with "
-        "restore_point='newest'",
+        "restore=kv.RestoreConfig(point='newest')",
         name=None,
         point=None,
     )

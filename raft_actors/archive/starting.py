@@ -193,7 +193,7 @@ def decide(
         raise ArchiveRejected(
             f"{found.uri} holds the archive of another store than the one in the members' data directories: choose "
             "another storage_path, remove the local data to restore that archive, or replace the archive with "
-            "take_over=True",
+            "archive=kv.ArchiveConfig(take_over=True)",
             name=None,
         )
     if found.generation is not None and number > 0 and (why := _outdated(found, found.generation, data, number)):
@@ -203,8 +203,8 @@ def decide(
         raise ArchiveRejected(
             f"the archive at {found.uri} may have been written from a clone of the members' data directories, because "
             "no readable directory has a record of its last upload: to continue from the archive and quarantine the "
-            "local data, start with restore_point='newest'; to keep the local data, choose another storage_path, or "
-            "delete that archive first",
+            "local data, start with restore=kv.RestoreConfig(point='newest'); to keep the local data, choose "
+            "another storage_path, or delete that archive first",
             name=None,
         )
     return StartPlan(
@@ -245,7 +245,7 @@ def _reject_a_loss(found: Survey, origin: Origin) -> None:
     if record is None or (origin.last is not None and record.generation.number < found.generation.number):
         raise ArchiveRejected(
             f"{found.uri} holds the archive of {'a later generation of this store' if record else 'another store'}: "
-            "choose another storage_path, or replace that archive with take_over=True",
+            "choose another storage_path, or replace that archive with archive=kv.ArchiveConfig(take_over=True)",
             name=None,
         )
     if origin.last is None:
@@ -255,7 +255,7 @@ def _reject_a_loss(found: Survey, origin: Origin) -> None:
         raise RecoveryRejected(
             f"the member's log, which ends at index {origin.last.index}, lacks flushed writes that the archive at "
             f"{found.uri} has up to index {found.required_index}: start the store with its storage_path to restore "
-            "that archive, or discard those writes with take_over=True"
+            "that archive, or discard those writes with archive=kv.ArchiveConfig(take_over=True)"
         )
 
 

@@ -203,10 +203,10 @@ class Survey:
             "no other point is left: put the object back, or delete the archive to start empty"
             if best is None
             else f"put the object back, or choose the point {best.name}, which ends at index {best.last.index} of "
-            f"owner {best.generation.number}, with restore_point= (--restore-point)"
+            f"owner {best.generation.number}, with restore=kv.RestoreConfig(point=...) (--restore-point)"
         )
         if best is not None and best.name in self.own.rollbacks:
-            advice += " and, this once, restore_again=True (--again)"
+            advice += " and, this once, again=True (--again)"
         return ArchiveDamaged(
             f"the archive at {self.uri} cannot be restored, because {' and '.join(map(str, flaws))}; {advice}",
             name=flaws[0].name,

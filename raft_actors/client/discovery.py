@@ -111,9 +111,9 @@ def check_version(group: str, version: str) -> None:
             "programs that use the store, and end its durable actors with ray.kill, because they keep their release; "
             f"(2) with {version}, run {shell_command(group, 'shutdown')}; (3) install {__version__} for all programs "
             "that use the store; (4) repeat the store's usual start, with the same name, data_dir, storage_path and "
-            "other options, but without restore_point, and add must_exist=True (--must-exist); (5) create the durable "
-            "actors again, with the same namespace and name or the same key=; an actor with neither begins empty. To "
-            "skip releases or to go back, see the page Upgrade in the manual"
+            "other options, but without a restore point, and add must_exist=True (--must-exist); (5) create the "
+            "durable actors again, with the same namespace and name or the same key=; an actor with neither begins "
+            "empty. To skip releases or to go back, see the page Upgrade in the manual"
         )
 
 

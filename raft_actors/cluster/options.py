@@ -17,7 +17,6 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
-from datetime import datetime
 from enum import Enum, auto
 from typing import Any, Final, Literal, TypeAlias, TypedDict, cast
 
@@ -39,8 +38,6 @@ LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9_.-]*[A-Za-z0-9])?")
 NEWEST: Final = "newest"
 """The `restore_point` that selects the newest state in the archive."""
 
-RestorePoint: TypeAlias = str | datetime | float
-"""The name of a restore point, or a time given as a `datetime`, an ISO 8601 string, or seconds since 1970."""
 Began: TypeAlias = Literal["created", "restored", "resumed", "recovered", "running"]
 """How a start obtained the group: "created" empty, "restored" from an archive, "resumed" from the data on the nodes,
 "recovered" after the running group had lost its majority, so that its last unflushed writes may be lost, or "running"
@@ -155,7 +152,7 @@ class Lifetime(Enum):
 
 
 def _option(default: Any, lifetime: Lifetime, check: Check | None = None) -> Any:
-    """Declares a parameter that `kv.start` and `raft_actors.start` both have under the field's name."""
+    """Declares an option of both `start` functions: a parameter of this name, or a field in caller/start_configs.py."""
     return field(default=default, metadata={"is_parameter": True, "lifetime": lifetime, "check": check})
 
 
@@ -242,17 +239,17 @@ class GroupOptions:
         if archive is None and self.take_over:
             raise ConfigError("take_over applies only to an archive: give its storage_path too, or leave take_over out")
         if archive is None and source is None and self.restore_point is not None:
-            raise ConfigError("restore_point applies only to an archive: give its storage_path, or restore_from")
+            raise ConfigError("a restore point needs an archive: give its storage_path, or RestoreConfig.source")
         if self.restore_again and self.own_point is None:
             raise ConfigError(
-                "restore_again (--again) applies only to a restore_point of the store's own storage_path: give such a "
-                "point without restore_from, or leave restore_again out"
+                "RestoreConfig.again (--again) applies only to a restore point of the store's own storage_path: give "
+                "such a point without a source, or leave again out"
             )
         self.reject_restore_from_own_archive()
         if (archive or source) and not self.uses_files:
             raise ConfigError(
-                "storage_path and restore_from work only with the default file storage, because a restore writes the "
-                "members' own files: leave storage out"
+                "storage_path and RestoreConfig.source work only with the default file storage, because a restore "
+                "writes the members' own files: leave storage out"
             )
 
     def reject_restore_from_own_archive(self, resolve: Callable[[str], str] = str) -> None:
@@ -264,8 +261,8 @@ class GroupOptions:
             and resolve(source.storage_path) in map(resolve, (archive.storage_path, archive.uri(self.group)))
         ):
             raise ConfigError(
-                f"restore_from and storage_path name the same place ({source.storage_path}), so this store would "
-                "write to the archive that it should only read: give it a storage_path of its own, or none"
+                f"RestoreConfig.source and storage_path name the same place ({source.storage_path}), so this store "
+                "would write to the archive that it should only read: give it a storage_path of its own, or none"
             )
 
     @property
@@ -326,7 +323,7 @@ PARAMETERS: Final = (
     *(each.name for each in fields(GroupOptions) if "is_parameter" in each.metadata),
     *ARCHIVE_PARAMETERS,
 )
-"""The parameters that `kv.start` and `raft_actors.start` share."""
+"""The options that `kv.start` and `raft_actors.start` share, with `archive` and `restore` as their fields."""
 
 
 # -- comparing a start's options with those of an existing group ------------------------------------------------------

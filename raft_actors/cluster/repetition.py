@@ -40,24 +40,24 @@ def require_same_origin(options: GroupOptions, origin: str | None) -> None:
     wanted = requested_origin(options)
     if origin is not None and wanted not in (None, origin):
         raise ConfigError(
-            f"store {options.group!r} was created from {origin}, and restore_from never replaces data, so {wanted} "
-            f"was not restored: {_how_to_restore(options)}",
-            differences=[f"restore_from: given {wanted}, stored {origin}"],
+            f"store {options.group!r} was created from {origin}, and RestoreConfig.source never replaces data, so "
+            f"{wanted} was not restored: {_how_to_restore(options)}",
+            differences=[f"RestoreConfig.source: given {wanted}, stored {origin}"],
         )
 
 
 def unread_source(options: GroupOptions) -> str:
     """Returns the warning that `restore_from` had no effect. A restore test that reused old data proves nothing."""
     return (
-        f"the store exists already and keeps its data, so restore_from ({requested_origin(options)}) was not read: "
-        f"{_how_to_restore(options)}"
+        f"the store exists already and keeps its data, so RestoreConfig.source ({requested_origin(options)}) was not "
+        f"read: {_how_to_restore(options)}"
     )
 
 
 def _how_to_restore(options: GroupOptions) -> str:
     archive = "" if options.archive is None else ", delete its own archive with kv.admin.delete_archive"
     return (
-        "restore under another name; or, to discard this store, start it without restore_from and restore_point, call "
+        "restore under another name; or, to discard this store, start it without a RestoreConfig, call "
         f"kv.shutdown({options.group!r}, delete_data=True){archive}, and repeat this start"
     )
 
@@ -65,22 +65,23 @@ def _how_to_restore(options: GroupOptions) -> str:
 def repeated_point(options: GroupOptions) -> str:
     """Returns the warning that `restore_point` had no effect."""
     return (
-        f"the store has already gone back to restore_point={options.own_point!r}, so it continues from its newest "
-        f"state: to go back once more, {_how_to_go_back(options)}"
+        f"the store has already gone back to the restore point {options.own_point!r}, so it continues from its "
+        f"newest state: to go back once more, {_how_to_go_back(options)}"
     )
 
 
 def runs_already(options: GroupOptions) -> ConfigError:
     """Returns the error for a start that would take a running group back."""
     return ConfigError(
-        f"store {options.group!r} is running, and a running store never goes back to a restore_point: leave "
-        f"restore_point out to attach to the store; to go back to {options.own_point}, {_how_to_go_back(options)}",
-        differences=[f"restore_point: given {options.own_point!r}"],
+        f"store {options.group!r} is running, and a running store never goes back to a restore point: leave "
+        f"RestoreConfig.point out to attach to the store; to go back to {options.own_point}, "
+        f"{_how_to_go_back(options)}",
+        differences=[f"RestoreConfig.point: given {options.own_point!r}"],
     )
 
 
 def _how_to_go_back(options: GroupOptions) -> str:
-    """Names only the command: `restore_again=True` in a job's code would discard the job's writes at each retry."""
+    """Names only the command: `RestoreConfig.again` in a job's code would discard the job's writes at each retry."""
     shutdown, start = (
         shell_command(options.group, words)
         for words in ("shutdown", f"start --restore-point {options.own_point} --again")

@@ -65,7 +65,9 @@ def local_s3() -> Iterator[Server]:
 def run_archive(server: Server, keys: int, turns: int, seconds: float, progress: Callable[[str], None]) -> list[Figure]:
     """`keys` is the size of the large store, and `seconds` the length of one turn of puts."""
     options = options_for(server.endpoint)
-    with fresh_store("archive", storage_path=f"s3://{BUCKET}/running", storage_options=options) as store:
+    with fresh_store(
+        "archive", storage_path=f"s3://{BUCKET}/running", archive=kv.ArchiveConfig(storage_options=options)
+    ) as store:
         progress("flushes")
         figures = _flushes(store, server, turns)
         progress("puts, with the archive and without")
@@ -80,7 +82,10 @@ def run_archive(server: Server, keys: int, turns: int, seconds: float, progress:
 def run_starts(server: Server, keys: int, turns: int = START_TURNS) -> list[Figure]:
     """Times repeated starts of one store, alternately from its disks and from its archive."""
     name, directory = fresh_name("starts"), fresh_directory("starts")
-    options = {"storage_path": f"s3://{BUCKET}/starts", "storage_options": options_for(server.endpoint)}
+    options = {
+        "storage_path": f"s3://{BUCKET}/starts",
+        "archive": kv.ArchiveConfig(storage_options=options_for(server.endpoint)),
+    }
     start = partial(kv.start, name, data_dir=str(directory), start_timeout_s=TIMEOUT_S, **options)
     seconds: dict[str | None, list[float]] = {"resumed": [], "restored": []}
     try:
@@ -170,8 +175,12 @@ def _bytes(server: Server, keys: int) -> list[Figure]:
     with (
         S3(server.endpoint) as of_large,
         S3(server.endpoint) as of_empty,
-        fresh_store("large", storage_path=of_large.uri, storage_options=of_large.options) as large,
-        fresh_store("empty", storage_path=of_empty.uri, storage_options=of_empty.options) as empty,
+        fresh_store(
+            "large", storage_path=of_large.uri, archive=kv.ArchiveConfig(storage_options=of_large.options)
+        ) as large,
+        fresh_store(
+            "empty", storage_path=of_empty.uri, archive=kv.ArchiveConfig(storage_options=of_empty.options)
+        ) as empty,
     ):
         _fill(large, keys)
         turns = [(_uploaded(large, of_large), _uploaded(empty, of_empty)) for _ in range(BYTES_TURNS)]

@@ -67,7 +67,7 @@ def start_the_clone(root: Path) -> str:
 
 
 def run_a_drill(root: Path) -> str:
-    store = start(root, "staging", storage_path=None, restore_from=root / "archive")
+    store = start(root, "staging", storage_path=None, restore=kv.RestoreConfig(source=root / "archive"))
     result = f"{store.began} with {count(store)} keys"
     store.delete_prefix("key/")
     kv.shutdown(NAME)
@@ -121,8 +121,8 @@ def cloned_before_the_path(root: Path) -> str:
         rejection = str(error)
     else:
         raise AssertionError("the clone has resumed its original's archive")
-    assert count(start(root, "clone", restore_point="newest")) == KEYS
-    return f"restore_point='newest' gives {KEYS} keys, after the clone's start raised: {rejection}"
+    assert count(start(root, "clone", restore=kv.RestoreConfig(point="newest"))) == KEYS
+    return f"the restore point 'newest' gives {KEYS} keys, after the clone's start raised: {rejection}"
 
 
 def going_back(root: Path) -> str:
@@ -130,9 +130,9 @@ def going_back(root: Path) -> str:
     kv.shutdown(NAME, delete_data=True)
     newest, *_, oldest = kv.admin.inspect_archive(NAME, root / "archive").points
     for _ in range(3):
-        assert count(start(root, restore_point=oldest.name)) == 0
+        assert count(start(root, restore=kv.RestoreConfig(point=oldest.name))) == 0
         kv.shutdown(NAME, delete_data=True)
-    assert count(start(root, restore_point=newest.name)) == KEYS
+    assert count(start(root, restore=kv.RestoreConfig(point=newest.name))) == KEYS
     return f"after three starts from {oldest.name}, the point {newest.name} has all {KEYS} keys"
 
 
@@ -144,7 +144,7 @@ def before_the_accident(root: Path) -> str:
     kv.shutdown(NAME)
     (span,) = kv.admin.inspect_archive(NAME, root / "archive").spans
     assert span.start < before
-    assert count(start(root, restore_point=before)) == KEYS
+    assert count(start(root, restore=kv.RestoreConfig(point=before))) == KEYS
     return f"the time before delete_prefix has all {KEYS} keys"
 
 

@@ -30,7 +30,10 @@ def test_help_opens_with_an_example_and_a_map_of_names_that_exist(public: Any) -
     assert not {name for name in names if not hasattr(public, name)}
 
 
-@pytest.mark.parametrize("settings", [raft_actors.RaftConfig, raft_actors.SessionLimits, kv.Config, kv.Limits])
+@pytest.mark.parametrize(
+    "settings",
+    [raft_actors.RaftConfig, raft_actors.SessionLimits, kv.Config, kv.Limits, kv.ArchiveConfig, kv.RestoreConfig],
+)
 def test_help_explains_each_setting_with_its_unit_and_default(settings: Any) -> None:
     section = (inspect.getdoc(settings) or "").partition("Attributes:\n")[2].partition("\n\n")[0]
     defaults = dict(re.findall(r"^    (\w+): .+?Default: (.+?)\.$", section, re.MULTILINE | re.DOTALL))
@@ -66,7 +69,7 @@ def test_help_explains_each_setting_with_its_unit_and_default(settings: Any) -> 
             "kv.types.Counter",
             "kv.types.RateLimiter",
         ),
-        *("kv.AsyncClient", "faults.Faults"),
+        *("kv.AsyncClient", "kv.ArchiveConfig", "kv.RestoreConfig", "faults.Faults"),
     ],
 )
 def test_a_main_name_has_an_example_in_python(name: str) -> None:

@@ -3,7 +3,8 @@
 The fixture `s3` (tests/conftest.py) gives each test an `S3` of its own. Outside pytest:
 
     with s3_server() as endpoint:
-        kv.start("jobs", storage_path=f"s3://{BUCKET}/run", storage_options=options_for(endpoint))
+        archive = kv.ArchiveConfig(storage_options=options_for(endpoint))
+        kv.start("jobs", storage_path=f"s3://{BUCKET}/run", archive=archive)
 
 The server is moto's, or SeaweedFS or MinIO in `make test-buckets` (bucket_servers.py). Every process that uses it
 needs `CREDENTIALS` in its environment; members have that of their Ray node.

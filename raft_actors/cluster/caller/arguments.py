@@ -1,6 +1,6 @@
 """Turns the arguments of `start` into `GroupOptions`, which mean the same in every process and on every node.
 
-For example, `record_dir="runs"` becomes an absolute path, and a `restore_point` in local time becomes UTC. An argument
+For example, `record_dir="runs"` becomes an absolute path, and a restore point in local time becomes UTC. An argument
 that needs no conversion is not named here: it goes to the field of its name (cluster/options.py).
 
 The code selects arguments by these lists of names:
@@ -22,7 +22,8 @@ from datetime import UTC, datetime
 from typing import Any
 
 from raft_actors import cluster
-from raft_actors.cluster.options import ARCHIVE_PARAMETERS, LASTING, ONE_START, PARAMETERS, GroupOptions, RestorePoint
+from raft_actors.cluster.caller.start_configs import RestorePoint, to_options
+from raft_actors.cluster.options import ARCHIVE_PARAMETERS, LASTING, ONE_START, PARAMETERS, GroupOptions
 from raft_actors.config import ARCHIVE_SETTINGS, ArchiveOptions, RaftConfig, check_archive_settings
 from raft_actors.errors import ConfigError
 from raft_actors.network.actors import inherited_environment
@@ -31,7 +32,8 @@ from raft_actors.storage.inspection import expand_root
 
 def shared_arguments(variables: Mapping[str, Any]) -> dict[str, Any]:
     """Picks the `PARAMETERS` from the `locals()` of `start`. Raises `KeyError` if its signature lacks one."""
-    return {name: variables[name] for name in PARAMETERS}
+    options = to_options(**variables)
+    return {name: options[name] for name in PARAMETERS}
 
 
 def build_options(**arguments: Any) -> GroupOptions:
@@ -79,30 +81,28 @@ def options_of_running(running: Mapping[str, Any], **others: Any) -> GroupOption
 def archive_options(
     storage_path: str | os.PathLike[str] | None,
     storage_options: Mapping[str, str] | None = None,
-    upload_every_s: float | None = None,
+    settings: Mapping[str, Any] | None = None,
     runtime_env: Mapping[str, Any] | None = None,
 ) -> ArchiveOptions | None:
     """Builds `ArchiveOptions` from these arguments of `start`; None without a `storage_path`.
 
-    A folder's path is expanded by `data_root`. Raises `ConfigError`.
+    The `ARCHIVE_SETTINGS` are picked from `settings`. A folder's path is expanded by `data_root`. Raises `ConfigError`.
     """
+    given = {name: value for name, value in (settings or {}).items() if name in ARCHIVE_SETTINGS and value is not None}
     if storage_path is None:
-        if storage_options is not None or upload_every_s is not None:
-            raise ConfigError(
-                "storage_options and upload_every_s apply only to an archive: give its storage_path too, or leave "
-                "them out"
-            )
+        if unused := " and ".join(given if storage_options is None else ["storage_options", *given]):
+            raise ConfigError(f"{unused} can apply only to an archive: give its storage_path too, or omit {unused}")
         return None
     if not isinstance(storage_path, str | os.PathLike):
         raise ConfigError(
-            "an archive's path (storage_path or restore_from) must be a URI or a folder's path, not "
+            "an archive's path (storage_path or RestoreConfig.source) must be a URI or a folder's path, not "
             f"{type(storage_path).__name__}: pass a str or os.PathLike"
         )
     location = cluster.parse_location(data_root(os.fspath(storage_path), runtime_env) or "", storage_options)
     return ArchiveOptions(
         storage_path=location.uri.rstrip("/") or "/",
         storage_options=location.options,
-        upload_every_s=upload_every_s,
+        **given,
     )
 
 
@@ -131,11 +131,11 @@ def _point_text(point: RestorePoint | None) -> str | None:
             return point.astimezone(UTC).isoformat()
     except (ValueError, OverflowError, OSError) as failure:
         raise ConfigError(
-            f"restore_point={point!r} is not a valid time ({failure}): give a datetime, or seconds since 1970"
+            f"the restore point {point!r} is not a valid time ({failure}): give a datetime, or seconds since 1970"
         ) from None
     if point is None or isinstance(point, str):
         return point
-    raise ConfigError(f"restore_point must be a restore point's name, a datetime or seconds since 1970, not {point!r}")
+    raise ConfigError(f"a restore point must be a name, a datetime or seconds since 1970, not {point!r}")
 
 
 def data_root(data_dir: str | None, runtime_env: Mapping[str, Any] | None = None) -> str | None:

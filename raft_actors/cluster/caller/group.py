@@ -34,13 +34,15 @@ from raft_actors.cluster.caller.lifecycle import (
     members_of,
 )
 from raft_actors.cluster.caller.membership import Members
+from raft_actors.cluster.caller.old_arguments import accepts_old_arguments
 from raft_actors.cluster.caller.shutdown import stop_group
+from raft_actors.cluster.caller.start_configs import ArchiveConfig, RestoreConfig
 from raft_actors.cluster.caller.status import (
     MemberStatus,
     group_status,
 )
 from raft_actors.cluster.deadline import start_limit_s
-from raft_actors.cluster.options import Began, RestorePoint
+from raft_actors.cluster.options import Began
 from raft_actors.config import RaftConfig
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.network.actors import (
@@ -57,6 +59,7 @@ from raft_actors.storage.wal import FileStorage
 TIMEOUT_S: Final = 5.0
 
 
+@accepts_old_arguments()
 def start(
     name: str,
     state_machine: type[StateMachine],
@@ -64,14 +67,8 @@ def start(
     members: int | None = None,
     data_dir: str | None = None,
     storage_path: str | os.PathLike[str] | None = None,
-    storage_options: Mapping[str, str] | None = None,
-    upload_every_s: float | None = None,
-    retain_s: float | None = None,
-    retain_bytes_max: int | None = None,
-    take_over: bool = False,
-    restore_point: RestorePoint | None = None,
-    restore_again: bool = False,
-    restore_from: str | os.PathLike[str] | None = None,
+    archive: ArchiveConfig | None = None,
+    restore: RestoreConfig | None = None,
     placement: Sequence[Mapping[str, str]] | None = None,
     config: RaftConfig | None = None,
     sessions: SessionLimits | None = None,
@@ -100,25 +97,8 @@ def start(
         storage_path: Where to keep an archive that outlives the Ray cluster: an `s3://`, `gs://` or `az://` URI, or a
             folder that the members' nodes share. The archive is stored under `<storage_path>/<name>`. If the nodes have
             no local data, the group is restored from the archive.
-        storage_options: The bucket's `endpoint` and `region`. Do not pass secrets: each node uses its own credentials.
-        upload_every_s: Seconds between two uploads of the committed log; 5 for a new archive. The archive stores this
-            setting and the next two. A start that omits one keeps its value. A start that gives one also changes a
-            running group, and then needs no `storage_path`.
-        retain_s: Seconds for which an older state can still be restored from the archive; 24 hours for a new archive.
-        retain_bytes_max: Bytes that older states may take in the archive; 10 GiB for a new archive. Above this size, or
-            above 20,000 uploads, the oldest restore points are reduced to one per hour.
-        take_over: Whether to take over the archive from a cluster that is still running. The group on that cluster then
-            stops serving requests.
-        restore_point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the
-            last upload before that time. A time is a `datetime`, ISO 8601 text or seconds since 1970; without a time
-            zone it is the caller's local time. Going back to a point of `storage_path` quarantines the local data. A
-            start that repeats such a name or time, as a retried job does, keeps the newest state and warns.
-        restore_again: Whether to go back to `restore_point` even if an earlier start has done so. The group must be
-            stopped. Never set this in a job that is retried: each retry would discard the writes of the attempt before.
-        restore_from: An archive to restore from, which is only read: either another `storage_path` with an archive of
-            this name, or `<storage_path>/<other name>`. It is used only if the group would otherwise start empty.
-            `restore_point` selects the state. A group that exists keeps its data: the start raises `ConfigError` if
-            the group was created from another source or point, and otherwise warns.
+        archive: The archive's settings, such as the bucket's region and how long older states are kept.
+        restore: An earlier state to go back to, or another archive to start from.
         placement: One Ray label selector per member. By default the members are spread over the machines and pinned to
             the machines' addresses.
         config: Raft's timeouts and size limits. The default is `RaftConfig()`.
@@ -157,10 +137,9 @@ def start(
         StartTimeout: `start_timeout_s` has passed. The message says which member waits for what.
         StartFailed: A node cannot run a new member, or the keeper or too many members keep failing. Raised within
             seconds.
-        BucketError: A member's node cannot use `storage_path` or `restore_from`. The message names the node.
+        BucketError: A member's node cannot use `storage_path` or `restore.source`. The message names the node.
         ArchiveRejected: A running cluster owns the archive (`ArchiveInUse`). Or the archive belongs to another store,
-            is damaged, has another format or lacks `restore_point`. Or `restore_from` does not hold the requested
-            state.
+            is damaged, has another format or lacks `restore.point`. Or `restore.source` lacks the requested state.
         Superseded: The group is running, but another cluster has taken over its archive.
         IncompatibleVersion: The running group uses another version of raft-actors.
         UnsupportedEnvironment: raft-actors does not run on this system. Or `ray.init` has not been called.

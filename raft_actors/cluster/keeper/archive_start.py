@@ -181,7 +181,7 @@ class ArchiveStart:
         self, options: GroupOptions, ports: KeeperPorts, stop: threading.Event, *, is_recovery: bool = False
     ) -> None:
         location = options.archive or options.restore_from
-        assert location is not None, "ArchiveStart requires storage_path or restore_from"
+        assert location is not None, "ArchiveStart requires an archive or a source"
         self._options, self._archive, self._stop = options, options.archive, stop
         assert ports.restorers is not None, "a store with an archive has restorers"
         self._nodes, self._actors, self._restorers = ports.nodes, ports.actors, ports.restorers

@@ -1,4 +1,4 @@
-"""Reads the archive of another store, for a start such as `kv.start("test", restore_from="s3://bucket/stores/prod")`.
+"""Reads the archive of another store, for a start with `RestoreConfig(source="s3://bucket/stores/prod")`.
 
 `OtherArchive` finds the archive under that path, chooses the restore point, and retries during an outage of the bucket.
 It takes no ownership and writes nothing, so the other store may keep running.
@@ -34,7 +34,7 @@ class OtherArchive:
         """The archive to restore from: the one with this group's name under `restore_from`, or `restore_from` itself if
         only that path holds an archive."""
         source = self._options.restore_from
-        assert source is not None, "the store has no restore_from"
+        assert source is not None, "the store has no source to restore from"
         below, itself = (
             open_bucket(uri, source.storage_options, is_read_only=True)
             for uri in (source.uri(self._options.group), source.storage_path)

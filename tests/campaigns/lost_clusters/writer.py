@@ -68,7 +68,7 @@ def main(disks: str, storage_path: str, generation: str) -> None:
         data_dir="$NODE_DATA",
         placement=[{"rack": rack} for rack in RACKS],
         storage_path=storage_path,
-        upload_every_s=1,
+        archive=kv.ArchiveConfig(upload_every_s=1),
     )
     start_s = time.monotonic() - began_s
     report(began=store.began, start_s=start_s, versions=versions_in(store))

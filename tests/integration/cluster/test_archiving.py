@@ -51,7 +51,7 @@ def problems(name: str) -> str:
 
 @pytest.mark.long
 def test_a_bucket_that_fails_fails_only_the_flush(group_name: str, data_dir: str, s3: S3) -> None:
-    place = {"storage_path": s3.uri, "storage_options": s3.options, "upload_every_s": NEVER_S}
+    place = {"storage_path": s3.uri, "archive": kv.ArchiveConfig(storage_options=s3.options, upload_every_s=NEVER_S)}
     kv.start(group_name, members=1, data_dir=data_dir, config=CONFIG, **place).close()
     uri = f"{s3.uri}/{group_name}"
     with kv.connect(group_name, timeout_s=PATIENCE_S) as store:
@@ -83,10 +83,16 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
     group_name: str, data_dir: str, tmp_path: Path
 ) -> None:
     name, uri = group_name, str(tmp_path / "archive" / group_name)
-    kv.start(name, data_dir=data_dir, config=CONFIG, storage_path=tmp_path / "archive", upload_every_s=NEVER_S).close()
+    kv.start(
+        name,
+        data_dir=data_dir,
+        config=CONFIG,
+        storage_path=tmp_path / "archive",
+        archive=kv.ArchiveConfig(upload_every_s=NEVER_S),
+    ).close()
     with kv.connect(name, timeout_s=PATIENCE_S) as store, ThreadPoolExecutor(1) as thread:
         store.put("a", 1)
-        kv.start(name, retain_s=9e5).close()
+        kv.start(name, archive=kv.ArchiveConfig(retain_s=9e5)).close()
         assert kv.admin.inspect_archive(name, tmp_path / "archive").retain_s == 9e5
         index = commit_index(name)
         kill_process(row_of(name, leader_of(name)).pid)
@@ -101,13 +107,13 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
         eventually(
             lambda: f"the archive at {uri} (owner 1) is " in CliRunner().invoke(cli, [*address, "status"]).output
         )
-        kv.start(name, storage_path=tmp_path / "archive", retain_bytes_max=10**9).close()
+        kv.start(name, storage_path=tmp_path / "archive", archive=kv.ArchiveConfig(retain_bytes_max=10**9)).close()
         assert CliRunner().invoke(cli, [*address, "start", "--upload-every", "1800"]).exit_code == 0
         settings = "--retain 900000 --retain-bytes-max 1000000000 --upload-every 1800"
         eventually(lambda: settings in CliRunner().invoke(cli, [*address, "status"]).output)
         assert settings in CliRunner().invoke(cli, [*address, "archive", "list", str(tmp_path / "archive")]).output
         with pytest.raises(kv.ConfigError, match=r"only to an archive.*is not running"):
-            kv.start(f"{name}-other", retain_s=9e5)
+            kv.start(f"{name}-other", archive=kv.ArchiveConfig(retain_s=9e5))
 
         watch = store.watch("none/")
         waiting = thread.submit(next, watch)
@@ -141,7 +147,7 @@ def test_flushes_survive_a_leaders_death_and_fail_once_the_store_is_superseded(
 
 def test_any_state_machine_flushes_and_a_drained_member_uploads(group_name: str, data_dir: str, tmp_path: Path) -> None:
     name, uri = group_name, str(tmp_path / "archive" / group_name)
-    place = {"storage_path": tmp_path / "archive", "upload_every_s": NEVER_S}
+    place = {"storage_path": tmp_path / "archive", "archive": raft_actors.ArchiveConfig(upload_every_s=NEVER_S)}
     raft_actors.start(name, Tally, members=1, data_dir=data_dir, config=FAST, **place).close()
     with raft_actors.connect(name, timeout_s=PATIENCE_S) as group:
         for upload in (

@@ -25,13 +25,13 @@ def test_start_flush_restore_verify_backup_and_delete(group_name: str, data_dir:
     in_bucket: dict[str, Any] = {"storage_options": remote.options}
     local: dict[str, Any] = {"data_dir": data_dir, "config": kv.Config(raft=FAST), "start_timeout_s": PATIENCE_S}
     values = {f"k{number}": os.urandom(PART_BYTES // 10) for number in range(11)}  # the backup goes up in two parts
-    store = kv.start(group_name, members=1, storage_path=remote.uri, **in_bucket, **local)
+    store = kv.start(group_name, members=1, storage_path=remote.uri, archive=kv.ArchiveConfig(**in_bucket), **local)
     for key, value in values.items():
         store.put(key, value, timeout_s=PATIENCE_S)
     store.flush(timeout_s=PATIENCE_S)
     kv.shutdown(group_name, delete_data=True)
 
-    store = kv.start(group_name, storage_path=remote.uri, **in_bucket, **local)
+    store = kv.start(group_name, storage_path=remote.uri, archive=kv.ArchiveConfig(**in_bucket), **local)
     assert (store.began, dict(store.scan_iter(timeout_s=PATIENCE_S)) == values) == ("restored", True)
     saved = kv.admin.save_snapshot(group_name, f"{remote.uri}/backup", **in_bucket)
     kv.shutdown(group_name, delete_data=True)

@@ -239,7 +239,8 @@ def test_a_threaded_actor_outlives_a_missing_store_and_the_loss_of_its_disks(
     kv.shutdown(group_name)
 
     options["storage_path"] = str(tmp_path / "earlier")  # as if the last call had not been uploaded
-    assert kv.start(group_name, data_dir=f"{data_dir}-2", take_over=True, **options).began == "restored"
+    options["archive"] = kv.ArchiveConfig(take_over=True)
+    assert kv.start(group_name, data_dir=f"{data_dir}-2", **options).began == "restored"
     assert (get(counter.add.remote()), get(counter.pid.remote())) == (9, pid)
     assert get(actor_class.remote().add.remote()) == 10
 

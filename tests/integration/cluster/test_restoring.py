@@ -49,7 +49,8 @@ def test_a_store_outlives_its_disks(
         "storage_path": tmp_path / "archive",
         "start_timeout_s": PATIENCE_S,
     }
-    with kv.start(group_name, members=1, config=CONFIG, upload_every_s=3600, **options) as store:
+    hourly = kv.ArchiveConfig(upload_every_s=3600)
+    with kv.start(group_name, members=1, config=CONFIG, archive=hourly, **options) as store:
         assert store.began == "created"
         store.set_quota(QUOTA_BYTES)
         store.queue("jobs").put("job")
@@ -88,7 +89,7 @@ def test_a_store_outlives_its_disks(
     eventually(lambda: ray.get(keeper_of(group_name).progress.remote())["began"] == "resumed")
     new_peers_get = keeper_of(group_name).__ray_call__
     eventually(lambda: ray.get(new_peers_get.remote(lambda keeper: keeper._actors.archive)).pending_id is None)
-    assert kv.start(group_name, take_over=True, **options).began == "running"
+    assert kv.start(group_name, archive=kv.ArchiveConfig(take_over=True), **options).began == "running"
     store.flush(timeout_s=PATIENCE_S)
     assert owner_of(group_name) == 3
 
@@ -146,7 +147,8 @@ def test_a_store_gets_an_archive_loses_it_for_a_while_and_is_recovered(
 
 def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_name: str, data_dir: str, s3: S3) -> None:
     options: dict[str, Any] = {"members": 1, "data_dir": data_dir, "config": CONFIG, "start_timeout_s": PATIENCE_S}
-    with kv.start(group_name, storage_path=s3.uri, storage_options=s3.options, retain_s=600, **options) as store:
+    archive = kv.ArchiveConfig(storage_options=s3.options, retain_s=600)
+    with kv.start(group_name, storage_path=s3.uri, archive=archive, **options) as store:
         version = store.put("k", "before")
         store.flush(timeout_s=PATIENCE_S)
         before = datetime.now(UTC)
@@ -155,13 +157,14 @@ def test_a_point_in_time_restore_needs_only_read_access_to_the_archive(group_nam
     assert kv.admin.inspect_archive(group_name, s3.uri, storage_options=s3.options).retain_s == 600
 
     with s3.read_only() as view:
-        options |= {"restore_from": f"{view.uri}/{group_name}", "storage_options": view.options}
-        with kv.start(group_name, restore_point=before, **options) as store:
+        options["archive"] = kv.ArchiveConfig(storage_options=view.options)
+        earlier = kv.RestoreConfig(source=f"{view.uri}/{group_name}", point=before)
+        with kv.start(group_name, restore=earlier, **options) as store:
             assert (store.began, store.get("k")) == ("restored", "before")
             assert store.put("k", "staging") > version + 2**32
-            assert kv.start(group_name, restore_point=before, **options).began == "running"
-            with pytest.raises(ConfigError, match="restore_from never replaces data"):
-                kv.start(group_name, **options)
+            assert kv.start(group_name, restore=earlier, **options).began == "running"
+            with pytest.raises(ConfigError, match="source never replaces data"):
+                kv.start(group_name, restore=kv.RestoreConfig(source=earlier.source), **options)
         assert {method for method, _, _ in view.requests} == {"GET"}
 
 
@@ -172,21 +175,21 @@ def test_a_repeated_point_keeps_the_writes_and_a_restore_keeps_the_settings(
     start = partial(kv.start, group_name, members=1, data_dir=data_dir, storage_path=path, start_timeout_s=PATIENCE_S)
     with start(config=CONFIG) as store:
         store.flush(timeout_s=PATIENCE_S)
-        point = datetime.now(UTC)
+        earlier = kv.RestoreConfig(point=datetime.now(UTC))
         store.put("k", "accident", timeout_s=PATIENCE_S)
     start(recover_after_s=60, replace_after_s=math.inf).close()
     with pytest.raises(ConfigError, match="a running store never goes back"):
-        start(restore_point=point)
+        start(restore=earlier)
     kv.shutdown(group_name)
 
-    with start(restore_point=point, config=CONFIG) as store:
+    with start(restore=earlier, config=CONFIG) as store:
         assert store.get("k", timeout_s=PATIENCE_S) is None
         store.put("k", "first attempt", timeout_s=PATIENCE_S)
     assert "--replace-after inf --recover-after 60" in shell.run("status").stderr
     kv.shutdown(group_name, delete_data=True)
 
     start(recover_after_s=90, config=CONFIG).close()
-    with start(restore_point=point) as store:
+    with start(restore=earlier) as store:
         assert store.get("k", timeout_s=PATIENCE_S) == "first attempt"
     (warning,) = (each for each in caplog.messages if "has already gone back" in each)
     shut_down, go_back = (each.split() for each in re.findall(rf"`raft-kv --name {group_name} (.*?)`", warning))
@@ -207,13 +210,14 @@ def test_monday_is_restored_after_tuesday_by_following_the_error(
         for day in ("Monday", "Tuesday"):
             store.put("day", day, timeout_s=PATIENCE_S)
             store.flush(timeout_s=PATIENCE_S)
-            days[day] = {"storage_path": own, "restore_from": tmp_path / "source", "restore_point": datetime.now(UTC)}
+            restore = kv.RestoreConfig(source=tmp_path / "source", point=datetime.now(UTC))
+            days[day] = {"storage_path": own, "restore": restore}
     kv.shutdown(group_name, delete_data=True)
     start(**days["Tuesday"]).close()
     for delete_data in (True, False):  # the origin is in the store's own archive, and then on the disks again
         kv.shutdown(group_name, delete_data=delete_data)
         with pytest.raises(
-            ConfigError, match=r"start it without restore_from.*delete_data=True.*kv.admin.delete_archive"
+            ConfigError, match=r"start it without a RestoreConfig.*delete_data=True.*kv.admin.delete_archive"
         ):
             start(**days["Monday"])
         start(storage_path=own).close()

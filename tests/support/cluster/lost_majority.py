@@ -30,9 +30,9 @@ PATIENT_S: Final = 120.0
 
 def started(root: Path, name: str, **options: Any) -> kv.Client:
     """Returns a client of a store whose members all hold one flushed write and one that is not in the archive."""
-    archive: dict[str, Any] = {"storage_path": root / "archive", "upload_every_s": 3600}
-    store = kv.start(name, start_timeout_s=PATIENT_S, **archive, **options)
-    kv.start(name, start_timeout_s=PATIENT_S, upload_every_s=7200).close()
+    hourly = kv.ArchiveConfig(upload_every_s=3600)
+    store = kv.start(name, start_timeout_s=PATIENT_S, storage_path=root / "archive", archive=hourly, **options)
+    kv.start(name, start_timeout_s=PATIENT_S, archive=kv.ArchiveConfig(upload_every_s=7200)).close()
     store.put("flushed", 1, timeout_s=PATIENT_S)
     store.flush(timeout_s=PATIENT_S)
     return store

@@ -62,7 +62,8 @@ def second_generation(live: ReleaseData, kept: ReleaseData) -> tuple[int, str]:
 
 
 def start(live: ReleaseData) -> kv.Client:
-    return kv.start(NAME, members=1, data_dir=str(live.data_dir), storage_path=live.storage_path, upload_every_s=1)
+    archive = kv.ArchiveConfig(upload_every_s=1)
+    return kv.start(NAME, members=1, data_dir=str(live.data_dir), storage_path=live.storage_path, archive=archive)
 
 
 def without_owner(member: tarfile.TarInfo) -> tarfile.TarInfo:

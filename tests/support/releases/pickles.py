@@ -103,6 +103,9 @@ def _values(classes: dict[str, type]) -> list[Any]:
         retain_bytes_max=11,
         upload_every_s=1.0,
     )
+    if "ArchiveConfig" in classes:  # since 2.0
+        make("ArchiveConfig", storage_options={"region": "here"}, retain_s=60.0)
+        make("RestoreConfig", point=NOON, source="s3://bucket/other")
     make("BarrierResult", 1, 2)
     make("Change", "key", "put", [1], 8, 7, True)
     make("Committed", failed=None, versions={"key": 8})

@@ -267,7 +267,7 @@ class TestRestoreFrom:
         site.path.now_s += DEAD_S
         objects = dict(site.path.bucket.objects)
         for path, point in (("/production", "1-1-abcdef"), ("/another", None)):
-            with pytest.raises(ConfigError, match="created from /production at newest, and restore_from never"):
+            with pytest.raises(ConfigError, match="created from /production at newest, and RestoreConfig"):
                 site.start("other", restore_from=ArchiveOptions(storage_path=path), restore_point=point, **archive)
         assert site.path.bucket.objects == objects
         retry = self.start(site, "retry", **archive)

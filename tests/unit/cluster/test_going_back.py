@@ -78,7 +78,7 @@ class TestARepeatedPoint:
         site.path.running(point=point)
         for name in {*site.path.names("lives/")} - {*before}:
             del site.path.bucket.objects[name]
-        with pytest.raises(ArchiveDamaged, match=f"choose the point {point}.*restore_again=True"):
+        with pytest.raises(ArchiveDamaged, match=f"choose the point {point}.*again=True"):
             site.path.plan(point=point)
         assert site.path.plan(point=point, again=True).point.name == point
 

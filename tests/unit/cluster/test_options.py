@@ -18,6 +18,7 @@ import raft_actors
 from raft_actors import kv
 from raft_actors.cluster.caller.arguments import archive_options, binding_arguments, options_of_running
 from raft_actors.cluster.caller.lifecycle import _check_options
+from raft_actors.cluster.caller.start_configs import FIELD_OF_OPTION, to_configs
 from raft_actors.cluster.caller.unused_arguments import unused_code, unused_placement, unused_requests
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.cluster.options import DYNAMIC_SETTINGS, ONE_START, PARAMETERS, GroupOptions
@@ -52,6 +53,9 @@ EXAMPLES: dict[str, Any] = {
 }
 """For each option, a value other than its default."""
 
+SHARED = {FIELD_OF_OPTION.get(name, (name,))[0] for name in PARAMETERS}
+"""The parameters that carry the options."""
+
 each_start = pytest.mark.parametrize("start", OWN_PARAMETERS, ids=["kv", "raft_actors"])
 
 
@@ -65,7 +69,7 @@ def intercept(start: Callable[..., Any], **given: Any) -> tuple[GroupOptions, se
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(inspect.getmodule(start), "start_and_write", start_and_write)
         patch.setattr(inspect.getmodule(start), "connect", Mock())
-        start("g", *([] if start is kv.start else [object]), **given)
+        start("g", *([] if start is kv.start else [object]), **to_configs(**given))
     options, passed, *_ = start_and_write.call_args.args
     return options, {name for name, value in passed.items() if value is not None}
 
@@ -73,12 +77,12 @@ def intercept(start: Callable[..., Any], **given: Any) -> tuple[GroupOptions, se
 @each_start
 def test_signature_has_exactly_the_declared_options(start: Callable[..., Any]) -> None:
     own = {"name", "config", "start_timeout_s", "on_progress", *OWN_PARAMETERS[start]}
-    assert inspect.signature(start).parameters.keys() - own == set(PARAMETERS)
+    assert inspect.signature(start).parameters.keys() - own == SHARED
 
 
 def test_both_signatures_give_an_option_the_same_type_and_default() -> None:
     of_store, of_group = (inspect.signature(start).parameters for start in OWN_PARAMETERS)
-    assert [of_store[name] for name in PARAMETERS] == [of_group[name] for name in PARAMETERS]
+    assert [of_store[name] for name in SHARED] == [of_group[name] for name in SHARED]
 
 
 def test_command_line_has_exactly_the_declared_options() -> None:
@@ -109,7 +113,7 @@ def test_restore_again_needs_a_point_of_the_groups_own_archive(start: Callable[.
     given = {"storage_path": "/archive", "restore_again": True}
     assert intercept(start, **given, restore_point="1-1-abcdef")[0].restore_again
     for others in ({}, {"restore_point": "1-1-abcdef", "restore_from": "/another"}):
-        with pytest.raises(ConfigError, match="restore_again"):
+        with pytest.raises(ConfigError, match=r"RestoreConfig\.again"):
             intercept(start, **given, **others)
 
 
@@ -127,7 +131,14 @@ def test_a_running_group_ignores_no_argument_in_silence(start: Callable[..., Any
         said = str(unused_requests(options, running, list, was_running=True))
     except ConfigError as rejection:
         said = str(rejection)
-    assert name in said
+    assert FIELD_OF_OPTION.get(name, (name,))[-1] in said
+
+
+@each_start
+@pytest.mark.parametrize(("name", "config"), [("archive", "ArchiveConfig"), ("restore", "RestoreConfig")])
+def test_a_path_in_place_of_a_config_is_rejected(start: Callable[..., Any], name: str, config: str) -> None:
+    with pytest.raises(ConfigError, match=f"{name} cannot be a str: pass a kv.{config}"):
+        intercept(start, **{name: "s3://bucket/stores"})
 
 
 def test_other_code_than_the_running_groups_is_named() -> None:
@@ -176,8 +187,8 @@ def test_storage_options_go_to_whichever_path_is_a_bucket() -> None:
         ("archive",),
         ("ftp://host/archive",),
         (7,),
-        ("/archive", None, 0),
-        (None, None, 5),
+        ("/archive", None, {"upload_every_s": 0}),
+        (None, None, {"upload_every_s": 5}),
         ("s3://b/x", {"secret_key": "hush"}),
     ],
 )
@@ -207,7 +218,7 @@ def test_a_time_means_the_same_on_every_node() -> None:
     ids=str,
 )
 def test_bad_times_and_retentions_are_rejected(given: Any) -> None:
-    with pytest.raises(ConfigError, match=list(given)[-1]):
+    with pytest.raises(ConfigError, match=list(given)[-1].replace("restore_", "restore ")):
         with_archive(**given)
 
 

@@ -1,0 +1,108 @@
+"""`ArchiveConfig` and `RestoreConfig`, which group the arguments of `start` that concern an archive.
+
+`GroupOptions` and the command line have one option for each field. `to_options` and `to_configs` convert.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from datetime import datetime
+from typing import Any, Final, TypeAlias
+
+from raft_actors.errors import ConfigError
+
+RestorePoint: TypeAlias = str | datetime | float
+"""The name of a restore point, or a time given as a `datetime`, an ISO 8601 string, or seconds since 1970."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ArchiveConfig:
+    """How a store reaches and keeps the archive at its `storage_path`.
+
+    The archive stores `upload_every_s`, `retain_s` and `retain_bytes_max`. A start that omits one of them keeps the
+    stored value. A start that gives one also changes a running store, and then needs no `storage_path`.
+
+    Attributes:
+        storage_options: The bucket's `endpoint` and `region`. They also apply to the bucket of `RestoreConfig.source`.
+            Do not pass secrets: each node uses its own credentials. Default: those of the node's environment.
+        upload_every_s: Seconds between two uploads of the committed log. Default: 5 for a new archive.
+        retain_s: Seconds for which an older state can still be restored. Default: 24 hours for a new archive.
+        retain_bytes_max: Bytes that older states may take. Above this size, or above 20,000 uploads, the oldest restore
+            points are reduced to one per hour. Default: 10 GiB for a new archive.
+        take_over: Whether to take over the archive from a cluster that is still running. The store on that cluster then
+            stops serving requests. Default: False.
+
+    Example:
+        week = kv.ArchiveConfig(retain_s=7 * 24 * 3600)
+        store = kv.start("jobs", storage_path="s3://bucket/stores", archive=week)
+    """
+
+    storage_options: Mapping[str, str] | None = None
+    upload_every_s: float | None = None
+    retain_s: float | None = None
+    retain_bytes_max: int | None = None
+    take_over: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RestoreConfig:
+    """Which state a start restores: an earlier one, or that of another store's archive.
+
+    A start needs no `RestoreConfig` to restore the newest state of its own archive on nodes that have no data.
+
+    Attributes:
+        point: The state to restore: a name from `raft-kv archive list`, "newest", or a time, which selects the last
+            upload before that time. A time is a `datetime`, ISO 8601 text or seconds since 1970; without a time zone it
+            is the caller's local time. Going back to a point of the store's own archive quarantines the local data. A
+            start that repeats such a name or time, as a retried job does, keeps the newest state and warns.
+            Default: the newest state of `source`, and without a `source` the store does not go back.
+        source: An archive to restore from, which is only read: either another `storage_path` with an archive of this
+            store's name, or `<storage_path>/<other name>`. It is used only if the store would otherwise start empty. A
+            store that exists keeps its data: the start raises `ConfigError` if the store was created from another
+            source or point, and otherwise warns. Default: the store's own archive.
+        again: Whether to go back to `point` even if an earlier start has done so. The store must be stopped. Never set
+            this in a job that is retried: each retry would discard the writes of the attempt before. Default: False.
+
+    Example:
+        noon = kv.RestoreConfig(point="2026-03-01T12:00Z")
+        store = kv.start("jobs", storage_path="s3://bucket/stores", restore=noon)
+    """
+
+    point: RestorePoint | None = None
+    source: str | os.PathLike[str] | None = None
+    again: bool = False
+
+
+CONFIGS: Final[dict[str, type]] = {"archive": ArchiveConfig, "restore": RestoreConfig}
+"""The class of each such parameter of `start`."""
+FIELD_OF_OPTION: Final = {
+    **{each.name: ("archive", each.name) for each in fields(ArchiveConfig)},
+    "restore_point": ("restore", "point"),
+    "restore_from": ("restore", "source"),
+    "restore_again": ("restore", "again"),
+}
+"""The parameter and the field that carry each option."""
+
+
+def to_options(**arguments: Any) -> dict[str, Any]:
+    """Replaces `archive` and `restore` by one option for each of their fields. Raises `ConfigError`."""
+    configs = {name: arguments.pop(name) for name in CONFIGS if name in arguments}
+    for name, config in configs.items():
+        if config is None:
+            configs[name] = CONFIGS[name]()
+        elif not isinstance(config, CONFIGS[name]):
+            raise ConfigError(f"{name} cannot be a {type(config).__name__}: pass a kv.{CONFIGS[name].__name__}")
+    return arguments | {
+        option: getattr(configs[name], field) for option, (name, field) in FIELD_OF_OPTION.items() if name in configs
+    }
+
+
+def to_configs(**options: Any) -> dict[str, Any]:
+    """Reverses `to_options`."""
+    values: dict[str, dict[str, Any]] = {}
+    for option, (name, field) in FIELD_OF_OPTION.items():
+        if option in options:
+            values.setdefault(name, {})[field] = options.pop(option)
+    return options | {name: CONFIGS[name](**given) for name, given in values.items()}
