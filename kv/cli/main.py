@@ -287,8 +287,8 @@ def status(common: Common) -> None:
             say(_describe_repair_settings(found.settings))
         if leaders := [member for member in found.members if member.retain_s is not None]:
             say(describe_settings(max(leaders, key=lambda member: member.term or 0)))
-        if warning := retention_warning(found.members):
-            say(warning)
+        if sentence := retention_warning(found.members):
+            say(sentence)
     if superseded:
         raise No(superseded)
     if not found.has_quorum:
