@@ -1,7 +1,8 @@
-"""Lists the durable actors of a store, without calling an actor or downloading a state.
+"""`kv.list_durable` and `raft-kv actors`: list a store's durable actors without calling one or downloading its state.
 
-The *manifest* is the key that names a state's class and key prefixes. The *head* is the key that names the state's Ray
-actor, and has the time of the last commit. The *notes* are the key with that actor's warnings (layout.py).
+`listed_actors` scans three small keys of each actor (layout.py). The *manifest* names the state's class and key
+prefixes. The *head* names the state's Ray actor, and has the time of the last commit. The *notes* hold that actor's
+warnings. `describe_actors` then asks the store for the sizes, and Ray's head for each actor's status and restarts.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Two containers that let a snapshot be read while the state keeps changing.
+"""Lets a server write a snapshot of a large state in small steps, while commands keep changing that state.
 
-`SortedKeys` is a sorted set of byte strings. `Frozen` is a copy-on-write view of such keys and their values at one
-moment. The client sessions (sessions.py) and the key-value store (kv/server) use both.
+For example, a snapshot of a million keys is half written when a put changes the last key. `Frozen`, a copy-on-write
+view, keeps the key's old value until the snapshot reaches it. So the snapshot shows one moment, and nothing is copied
+in advance. `SortedKeys` is the sorted set of keys that the view walks. The client sessions (sessions.py) and the
+key-value store (kv/server) use both.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
-"""When an instance builds the user's object: at its start, and again after a failed commit.
+"""Makes sure that a durable actor's calls run on an object that matches the store, and rebuilds the object if not.
+
+For example, a full store rejects a commit. The object in memory now has changes that the store lacks, so it is
+*discarded*. The next call asks `ObjectLifecycle.ready`, which builds a new object: it runs `__init__`, and loads the
+stored state (start/starting.py). The actor's first object is built in the same way.
 
 A build that fails is tried again by the next call. If the store is missing, a timer tries too, so that background work
 needs no call. An object that has left threads or child actors behind is replaced in a new process, because a second
-`__init__` would start new ones beside them. start/starting.py has the steps of one build.
+`__init__` would start new ones beside them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""Gives a new object its state, after `__init__` has run.
+"""Puts a durable actor's saved attributes into the object that `__init__` has just built.
 
-At the first start, the object keeps what `__init__` has made (`keep_created`). At any other, the saved attributes
-replace those objects (`install_saved`). Both check that nothing would be left with a replaced object (holders.py).
+For example, `__init__` sets `self.items = []`. At the first start, the object keeps that list (`keep_created`). At a
+restart, the saved list replaces it (`install_saved`), directly or through the class's `__setstate__`.
+
+If `__init__` has also given the list to a thread, the thread would go on using the old list. Such a thread is a
+*holder*, and both methods raise an error if they find one (holders.py), so the mistake shows before the first crash.
+The queues, events and locks of threads are not replaced, but filled in place (state/in_place.py).
 """
 
 from __future__ import annotations

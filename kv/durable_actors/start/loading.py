@@ -1,7 +1,12 @@
-"""Takes ownership of a durable actor's stored state, and reads that state.
+"""Makes a starting durable actor the only writer of its stored state, and reads that state.
 
-The *head* is the key that names the one process which may write the state. A start "takes the head" by writing its own
-id there. The *manifest* is the key that names the state's class, version and key prefixes (layout.py).
+Two keys decide this (layout.py). The *manifest* names the state's class, version and key prefixes, or *generations*.
+The *head* names the one process which may write the state. `Loader.load` takes these steps:
+
+1. Check that this actor may have the state: its class fits, and no later actor has replaced it (`admit`).
+2. If the state has another owner or version, load it on trial, so that a broken class replaces no running actor.
+3. Write this process's id to the head. From now on, every commit of the previous process fails (`_take`).
+4. Read all keys, and complete or remove what an interrupted commit has left (`_read`).
 
 Each step is safe to repeat, and every write compares the head. So after any failure the whole load begins again.
 """

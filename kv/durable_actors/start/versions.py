@@ -1,7 +1,11 @@
-"""Makes a stored state fit the class that starts with it: its version, its migration, and new attributes.
+"""Adapts a durable actor's saved attributes to a class that has changed since they were saved.
 
-`require_compatible` first checks the *manifest*, the key that names the state's class and version. `fit` then migrates
-the saved attributes if necessary, and combines them with those that `__init__` has just created.
+For example, the new `__init__` also sets `self.errors = 0`. `fit` keeps the saved attributes, and adds `errors` with
+its initial value. If the class's `version=` has risen, its `migrate=` function converts the attributes first. Before
+that, `require_compatible` rejects the state of a newer version or of another class.
+
+The *manifest* is the key that names the state's class and version. Its field `initial` has a hash of each attribute
+that `__init__` created earlier. That tells a new attribute from one that a method has deleted.
 """
 
 from __future__ import annotations

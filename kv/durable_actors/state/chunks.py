@@ -1,8 +1,12 @@
-"""Values of any size, as keys of a limited size (docs/internals/formats.md#durable-actors).
+"""Stores a durable actor's pickles of any size in keys of a limited size, and rewrites only the parts that changed.
 
-A small value is stored as bytes at its path. A large one is stored as chunks that are named by their hash, and its path
-holds the list of these names. So a change writes only the chunks that are new. A large pickle with many small buffers
-is first divided into three parts (packing.py), and its path holds one list for each part.
+Each pickle has a *path*: its key below the actor's prefix. A small pickle is stored there as bytes. A large one is cut
+into *chunks* that are named by their hash, and its path holds the list of these names. So if one cell of a 100 MB array
+changes, the commit writes one chunk and the list, and removes the old chunk.
+
+The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A large pickle with many small buffers is
+first *divided* into three parts (packing.py), and its path holds one list for each part.
+docs/internals/formats.md#durable-actors has the layout.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""A hash of a value's content that is the same in every process.
+"""Hashes a Python value by its content, so that equal values have the same hash (*fingerprint*) in every process.
 
-A pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on the job that
-defined a class.
+Durable actors use fingerprints only to detect two things: a `kv.once` id that is reused with other arguments, and an
+`__init__` that now creates other values. No fingerprint decides what is saved.
 
-Fingerprints are stored, so the result for a value must never change. They only detect a `kv.once` id that is reused
-with other arguments, and a changed `__init__`. No fingerprint decides what is saved.
+The hash of a pickle will not do: its bytes depend on the order of a set, on which equal strings are one object, and on
+the job that defined a class. Fingerprints are stored, so the result for a value must never change.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""What has changed in an object's attributes since the last snapshot, and the attributes of a stored snapshot.
+"""Finds what a durable actor's methods have changed, by pickling the attributes and comparing with the previous bytes.
 
-A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots.
+That step is called a *snapshot*; it is unrelated to Raft's snapshots. For example, after `self.count += 1`,
+`ObjectSnapshots.take` returns one change: the new pickle of `count`, under its key. `load` is the reverse, and builds
+the attributes from the stored keys.
 
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
 pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come

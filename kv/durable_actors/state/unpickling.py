@@ -1,8 +1,9 @@
-"""Reads stored attributes although some of their classes are missing, or may not be imported.
+"""Reads a durable actor's stored attributes in a process that lacks some of their classes, or may not import them.
 
-The pickles of an object's attributes share one memo, so none can be skipped. Each class that is not imported is
-replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute that holds one is returned as a
-`kv.types.Encoded`, and all others are returned as they are.
+For example, `raft-kv actor` shows an actor whose `count` is an int, and whose `model` has a class that is not
+installed. The pickles of an object's attributes share one memo, so `model` cannot be skipped. Instead, its class is
+replaced by `_Absent`, which accepts whatever a pickle does to it. An attribute that holds an `_Absent` is returned as
+its bytes, in a `kv.types.Encoded`, and all others are returned as they are.
 """
 
 from __future__ import annotations

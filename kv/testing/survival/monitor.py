@@ -1,6 +1,9 @@
-"""Follows the calls and commits of the actor under test, and says when its process has to crash.
+"""The actor that tells the durable actor under test when to crash, in a run of `assert_survives_crashes`.
 
-`CrashMonitor` runs as a Ray actor, so that its notes outlive the process that crashes. probe.py reports to it.
+The actor under test reports each call and commit (probe.py). `CrashMonitor` counts them, and so knows each *crash
+point* that the run passes, such as "after commit 3". At the point that was chosen for the run, the monitor answers
+True, and the reporting process kills itself. The monitor is a Ray actor of its own, so its `RunNotes` outlive the
+crash.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Runs inside the actor under test: reports its calls, commits and warnings, and kills the process when told to.
+"""The part of `assert_survives_crashes` that runs inside the actor under test, and kills that actor's process.
+
+The *probe* reports each call, commit and warning to the monitor actor (monitor.py). Before and after a commit, and at
+the end of a call, it waits for the monitor's answer, and sends its own process SIGKILL if the run has to crash there.
 
 `attach_probe` wraps the methods of the subclass that Ray has made for one run. The user's class stays as it is.
 """

@@ -1,6 +1,8 @@
-"""Writes a generation's heartbeat: the object that shows that its owner still runs, and how far it has uploaded.
+"""Writes the archive's *heartbeat*: a small object that shows that the group is alive, and how far it has uploaded.
 
-The last heartbeat of a clean shutdown has `ended` set, so that the next start need not wait for this owner.
+A start on another cluster watches this object, to learn whether it may take the archive over (archive/owners.py). So
+the leader's upload loop rewrites the heartbeat regularly, each time with a new random `nonce`, and sooner if its
+content has changed. The last heartbeat of a clean shutdown has `ended` set, so that the next start need not wait.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Lets a running leader acquire ownership of the archive, and recognise an owner that has superseded it.
+"""Lets a running leader become the archive's *owner*, and recognise a later owner that has superseded it.
 
-Usually the keeper has acquired ownership before the members start. The leader must do so itself if, for example, the
-bucket was unreachable at the start, or was emptied since.
+Only the owner, one start of one group, may write to the archive (archive/owners.py). Usually the keeper has acquired
+ownership before the members start. If the bucket was unreachable then, or was emptied since, the leader's upload loop
+takes the same steps itself, with `LateOwnership`. When the loop finds an owner with a higher number, `read_successor`
+says whether that is another cluster, or only this start again.
 """
 
 from __future__ import annotations

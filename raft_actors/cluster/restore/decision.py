@@ -1,7 +1,8 @@
-"""The restorer's answer to the keeper: whether the group is created, resumed or restored, and from what.
+"""Tells the keeper how a group with an archive starts: it is created, resumed from its disks, or restored.
 
-archive/starting.py makes the choice, as a `StartPlan`. A plan holds an open bucket and cannot leave the restorer's
-process, so the keeper gets this summary.
+archive/starting.py makes that choice, as a `StartPlan`, inside the *restorer*: the short-lived actor that reads the
+archive on a member's node. A plan holds an open bucket and cannot leave that process. So `summarize` copies what the
+keeper needs into a `Decision`, with the sentences for the user on what was restored and what may be lost.
 """
 
 from __future__ import annotations

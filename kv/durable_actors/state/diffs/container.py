@@ -1,7 +1,10 @@
-"""One large container of constant items, stored as a *base* and a journal of the diffs since that base.
+"""Saves one large dict, list, set or deque of immutable items by its changes, and loads it again.
 
-The container is compared with a shallow copy, its *columns*: the list of its items, or for a dict the lists of its keys
-and of its values. A *compaction* writes the columns as a new base.
+For example, a call adds one entry to a dict of 100,000. `TrackedContainer.compare` compares the dict, item by item and
+by identity, with the shallow copy from the last save. The copy is called the *columns*: the list of the items, or for a
+dict the lists of the keys and of the values. `save` then appends a small *diff* to the journal (journal.py). If the
+journal is full, or much has changed, the columns are written whole as a new *base*: a *compaction*. `load` applies the
+diffs to the base.
 
 One pickler writes the base and the following diffs. So a diff refers to the classes and the items that are stored
 already, and an item that the container holds twice is one object after a load.

@@ -1,10 +1,13 @@
-"""Decides which containers in an actor's attributes are saved as diffs, or *tracked*.
+"""Chooses which large containers of a durable actor are saved as diffs (*tracked*), apart from its pickles.
+
+For example, `self.seen` grows to 10,000 strings. Now and then, `search` looks for such containers among the objects
+that the attributes' pickler has written. From then on container.py saves the set, and the attribute's pickle holds only
+a reference to it. If the set shrinks to half that size, or gets a mutable item, it is pickled with its attribute again.
+So tracking is only a matter of cost.
 
 A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object in its *memo*, the
 table of what it has written. So the attributes' pickler starts with each tracked container in its memo, at a place that
 the container's number gives, and so does the unpickler.
-
-Tracking is only a matter of cost. A container that is not tracked, or no longer, is pickled with its attribute.
 """
 
 from __future__ import annotations
