@@ -34,7 +34,7 @@ class ArchiveLimits:
 
     snapshots_kept: int = 3
     hour_s: float = 3600.0
-    """Of the states beyond the size limits (retention.py), one snapshot is kept for each period of this length."""
+    """Beyond the size limits (retention.py), one snapshot is kept for each period of this length."""
     retained_segments_max: int = 20_000
     """Old states are removed beyond this many segments, as they are beyond `retain_bytes_max`, because every start and
     every new leader lists all segments. One day of uploads every 5 s produces 17,280 segments."""
