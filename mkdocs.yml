@@ -136,6 +136,7 @@ nav:
       - Design:
           - internals/design/durable-actors.md
           - internals/design/archive.md
+          - internals/design/client.md
       - internals/invariants.md
       - internals/divergence.md
       - internals/formats.md

@@ -1,4 +1,4 @@
-"""The *record* that a server keeps for each key: its value, version, lease and expiry (docs/internals/adr/0036).
+"""The *record* that a server keeps for each key: its value, version, lease and expiry.
 
 A short value is packed with those numbers into one `bytes` object. That takes 40 % less memory than an object with
 fields, the garbage collector ignores it, and a snapshot stores it unchanged. A long value is a `Rope`, an object that

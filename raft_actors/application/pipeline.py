@@ -1,4 +1,4 @@
-"""Adaptive batching: decides how many proposed log entries a server keeps in flight (docs/internals/adr/0032).
+"""Adaptive batching: decides how many proposed log entries a server keeps in flight.
 
 proposals.py asks `has_space` before it proposes an entry. A *round* is the time from proposing an entry to applying it.
 Each round costs the members milliseconds of CPU time, whatever its size. So if the CPU is the bottleneck, small batches

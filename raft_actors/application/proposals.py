@@ -7,7 +7,8 @@ class and passes in the time.
 An attempt is queued, until `next_proposal` puts it into a numbered proposal with others. The peer answers a proposal
 only to reject it. Otherwise the number comes back when the entry is applied here, and the attempt ends with the outcome
 of this submission of its batch. It ends as unknown when the peer loses leadership, when the peer changes, or when the
-deadline passes. docs/internals/adr/0018 explains why that is enough, and why the batch's own key is not.
+deadline passes. A client id and sequence could not replace the number: they name a batch and not its copies, so the
+rejection of one copy would be reported for another copy that is then applied.
 
 Each attempt is proposed at most once, whatever the network does to the request: after "definitely not", a late
 duplicate of it must not prove that answer wrong.

@@ -5,6 +5,8 @@ This package treats commands as opaque bytes. kv/client.py and other callers giv
 The modules limits, operation, route, pending_operations, outcomes, direct and engine are deterministic: they get the
 time (`now_ms`) and a random generator as arguments. The modules sender, futures and shared_client add the threads.
 Calls reach the servers' Ray actors through ray_servers.
+
+The design and its safety argument are in docs/internals/design/client.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The fast path: a blocking caller sends the first attempt from its own thread (docs/internals/adr/0033).
+"""The fast path: a blocking caller sends the first attempt from its own thread.
 
 Normally a background *sender thread* (sender.py) makes all calls, as directed by the *engine* (engine.py), which
 batches and retries them. The fast path saves the two thread switches. While the engine is idle, it opens a `FastPath`,

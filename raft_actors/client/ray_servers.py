@@ -1,8 +1,8 @@
 """Finds a group's servers by their Ray actor names, and calls them through Ray or a local socket.
 
 A server on the same node is called through its Unix socket. The lookup thread (network/lookups.py) periodically asks
-each server, through Ray, for the socket's address (docs/internals/adr/0022). While this process is busy, the lookup
-thread also maintains the connection to the node's relay (relay/route.py).
+each server, through Ray, for the socket's address. While this process is busy, the lookup thread also maintains the
+connection to the node's relay (relay/route.py).
 
 The sender thread and the threads that deliver answers never wait for a lock in this module. The thread that holds the
 lock may have to run a user's `__del__`, which may in turn wait for the sender thread.

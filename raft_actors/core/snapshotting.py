@@ -22,7 +22,7 @@ leaves (`SendReply.after`).
 
 The log begins at the snapshot before the newest, which leaves slow members a snapshot's worth of entries. An idle log
 that is too large for that begins at the newest, and so does the log on a disk that is low on free space. In memory it
-begins at the newest as soon as no member is known to need more (ADR 36).
+begins at the newest as soon as no member is known to need more.
 """
 
 from __future__ import annotations

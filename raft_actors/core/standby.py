@@ -1,8 +1,8 @@
 """Saves messages by sending new entries at once to a majority only, and to the other voters in delayed batches.
 
 With three voters, the leader and one follower commit each write, and the second follower catches up a moment later.
-This is known as thrifty replication (docs/internals/adr/0032). replication.py asks this file which members to skip.
-Only the moment of sending changes, so safety does not depend on it.
+This is known as thrifty replication. replication.py asks this file which members to skip. Only the moment of sending
+changes, so safety does not depend on it.
 
 A new entry begins a delay of `standby_delay_ms`, unless one is running. The leader then picks the *active* voters,
 which form a majority with it. The other voters that are caught up are on *standby*: they get the entries of the whole

@@ -5,7 +5,7 @@ in them.
 
 A public call opens a *scope* with its timeout. In a scope, a request to the head runs in a thread, and the caller waits
 for it, and for actors, in short slices. Between slices it sends a *probe*, the cheapest request there is. It gives up
-only while that probe is unanswered, so a slow request is never taken for a lost head (docs/internals/adr/0024).
+only while that probe is unanswered, so a slow request is never taken for a lost head.
 
 Outside a scope, a request runs in the calling thread. Members and the keeper have no caller, and wait for the head.
 """

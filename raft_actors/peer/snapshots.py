@@ -307,7 +307,7 @@ class SnapshotManager:
         return self._log_size.bytes_since_snapshot(log_bytes)
 
     def should_release(self, needed_after: LogIndex) -> bool:
-        """Whether memory holds much of the log that neither this member nor another needs (ADR 36)."""
+        """Whether memory holds much of the log that neither this member nor another needs."""
         is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
         return is_much and needed_after >= self._stored_index
 

@@ -1,6 +1,6 @@
 """The relay: an actor on the clients' node that forwards many of their calls to a remote server in one Ray call.
 
-That saves CPU time when many processes of one node are busy (docs/internals/adr/0035). In the order of a call:
+That saves CPU time when many processes of one node are busy. In the order of a call:
 
 - route.py, in the client: decides whether the call goes through the relay.
 - actor.py and forwarder.py, in the relay: gather calls into a *bundle*, and pass the answers back.

@@ -1,4 +1,4 @@
-"""The wire format between a relay and a server, and the relay's socket name (docs/internals/adr/0035).
+"""The wire format between a relay and a server, and the relay's socket name.
 
 A *relay* is an actor that forwards the calls of one node's clients to a server, many in one Ray call: a *bundle*.
 

@@ -1,4 +1,4 @@
-"""A batching proxy for one remote server, which runs in the relay actor on the clients' node (docs/internals/adr/0035).
+"""A batching proxy for one remote server, which runs in the relay actor on the clients' node.
 
 Local clients send their calls to a Unix socket. The `Forwarder` gathers them briefly, sends them in one Ray call (a
 *bundle*), and passes each answer back. Calls that the reply leaves open are *collected* by a further Ray call. The

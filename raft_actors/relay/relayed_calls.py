@@ -1,4 +1,4 @@
-"""Serves the client calls that reach a server through a relay (docs/internals/adr/0035).
+"""Serves the client calls that reach a server through a relay.
 
 A *relay* is an actor on the clients' node that forwards many calls in one Ray call, a *bundle* (relay/forwarder.py).
 The server replies as soon as any call of the bundle is answered. It keeps the unfinished calls here, and the relay

@@ -1,4 +1,4 @@
-"""Decides whether calls to a server on another node go through this node's relay (docs/internals/adr/0035).
+"""Decides whether calls to a server on another node go through this node's relay.
 
 A *relay* is an actor that takes the calls of a node's client processes over a Unix socket, and forwards many of them in
 one Ray call. That saves CPU time under load, but adds a hop. ray_servers.py keeps one `RelayRoute` per server.

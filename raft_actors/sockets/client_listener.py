@@ -1,4 +1,4 @@
-"""The server's side of the socket between it and the clients on its own node (docs/internals/adr/0022).
+"""The server's side of the socket between it and the clients on its own node.
 
 The *server* is the actor with a member's state machine. It accepts the same calls on this Unix socket as through Ray,
 one frame per call. server_link.py is the client's side.

@@ -1,4 +1,4 @@
-"""A client's Unix socket connection to a server on the same node (docs/internals/adr/0022).
+"""A client's Unix socket connection to a server on the same node.
 
 A call on this socket costs much less CPU time than a Ray call, so client/ray_servers.py prefers it. Each call and each
 answer is one numbered frame. client_listener.py is the server's side.

@@ -73,7 +73,7 @@ class LogState:
 
     def drop_payloads(self) -> None:
         """Keep only the positions of entries from now on. A writer needs no more, and the core decides what memory
-        holds (docs/internals/adr/0036)."""
+        holds. A second reference here would keep alive the payloads that the core has dropped."""
         self.keeps_payloads = False
         self.entries = list(map(_without_payload, self.entries))
 

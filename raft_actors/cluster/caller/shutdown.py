@@ -48,7 +48,8 @@ STAMP_S: Final = 1.0
 """Seconds that the leader gets to append an entry with the current log time. Without that entry, deadlines such as TTLs
 are extended after a restart by the time that had passed since the last entry."""
 CATCH_UP_S: Final = 1.0
-"""Seconds that the leader gets to replicate its last entries to the standbys (docs/internals/adr/0032)."""
+"""Seconds that the leader gets to replicate its last entries to the *standbys*: the voters that a majority
+does not need, which get their entries with a delay."""
 SNAPSHOT_SHARE: Final = 0.5
 """The fraction of the shutdown's timeout that the members may spend on a final snapshot."""
 END_FAULTS_S: Final = 15.0
@@ -223,7 +224,7 @@ def end_keeper(group: str, keeper: Any) -> None:
 def _end_members(group: str, timeout_s: float, *, with_snapshots: bool) -> list[str]:
     """Kills the actors of all members. Returns a message for each member that did not shut down cleanly.
 
-    A last snapshot only shortens the next start (docs/internals/adr/0036), so one that fails or is late is ignored.
+    A last snapshot only shortens the next start, so one that fails or is late is ignored.
     """
     peers = peers_of(group)
     answering = _answering(peers)

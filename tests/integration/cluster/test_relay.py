@@ -1,4 +1,4 @@
-"""Tests the relay, the actor that batches the calls of a node's clients to a remote server (ADR 35).
+"""Tests the relay, the actor that batches the calls of a node's clients to a remote server.
 
 On real Ray, a relay must start under load and exit when idle. Its pause or death must not lose or repeat a call.
 """

@@ -1,4 +1,4 @@
-"""Performance guards without a clock: the number of function calls per operation in client and server (ADR 18)."""
+"""Performance guards without a clock: the number of function calls per operation in client and server."""
 
 from __future__ import annotations
 
