@@ -209,18 +209,12 @@ bench.coordination = $(RUN) tests.benchmarks coordination
 bench.archive = $(RUN) tests.benchmarks archive
 ## Compare durable actors with a plain actor, with hand-written checkpoints, and with the commit BASE if given.
 bench.durable-actors = $(RUN) tests.benchmarks durable-actors $(if $(BASE),--base $(BASE))
-## Compare a crash test of five calls with the starts of plain Ray actors.
-bench.crash-test = $(RUN) tests.benchmarks crash-test
 ## Compare Serve task throughput with Ray's Celery adapter on redis.
 bench.serve = build/libraries/bin/python -m tests.benchmarks.serve_tasks
 ## Measure the time from killing the leader to the next acknowledged write.
 bench.failover = $(RUN) tests.benchmarks failover
 ## Compare the CPU use of an idle store with that of six empty Ray actors.
 bench.idle = $(RUN) tests.benchmarks idle
-## Measure how long requests stall while every member takes a snapshot.
-bench.snapshot-pause = $(RUN) tests.benchmarks snapshot-pause
-## Measure sending a large snapshot to another node, and a restart.
-bench.snapshot-transfer = $(RUN) tests.benchmarks snapshot-bench
 ## Measure and profile the speed of the simulation.
 bench.sim = $(RUN) tests.simulation.sim speed --rounds 3
 

@@ -26,7 +26,6 @@ from raft_actors.kv.cli.render import rows_text
 from tests.benchmarks.against import cpu_rows, gain_rows, run_against
 from tests.benchmarks.archiving import local_s3, run_archive
 from tests.benchmarks.coordination import run_coordination
-from tests.benchmarks.crash_test import run_crash_test
 from tests.benchmarks.durable.comparison import call_rows, cost_rows, run_durable, target_rows
 from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.failover import run_failover
@@ -39,15 +38,9 @@ from tests.benchmarks.replace import run_replace
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
 from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import Run, Size
-from tests.benchmarks.snapshot import CONFIG as PAUSE_CONFIG
-from tests.benchmarks.snapshot import growth, missing_memory, run_pause
 from tests.benchmarks.soak import CONFIG as SOAK_CONFIG
 from tests.benchmarks.soak import Load, Soak, run_soak
 from tests.benchmarks.stores import fresh_store
-from tests.benchmarks.suite import COLUMNS as COLUMNS_OF_SUITE
-from tests.benchmarks.suite import run_suite
-from tests.benchmarks.transfer import missing as missing_for_transfer
-from tests.benchmarks.transfer import run_restart, run_transfer
 
 SIZE: Final = Size()
 FAULTS_SHOWN: Final = 20
@@ -113,15 +106,6 @@ def recording_cost(turns: int, record: Path | None) -> None:
         _report("recording cost", run_recording_cost(turns, _say), record)
 
 
-@main.command("crash-test", cls=Question)
-@click.option("--crashes", type=click.IntRange(1), help="A sample of the 11 crash points.")
-@_record_option
-def crash_test(crashes: int | None, record: Path | None) -> None:
-    """assert_survives_crashes beside the starts of plain actors; about 2 minutes."""
-    with _ray():
-        _report("crash test", run_crash_test(crashes, _say), record)
-
-
 @main.command("durable-actors", cls=Question)
 @click.option("--base", metavar="COMMIT", help="Measure this commit, tag or folder too. The targets refer to 1.0.0.")
 @_turn_options(list(DURABLE_SHAPES))
@@ -162,13 +146,6 @@ def against(base: str, shapes: Sequence[str], keys: int, **size: Any) -> None:
         click.echo(f"\nMicroseconds of CPU time for one operation:\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
     _keep("against", run, chosen, publish=False)
-
-
-@main.command(cls=Question)
-@click.argument("commit")
-def suite(commit: str) -> None:
-    """CPU time of `make test-rest` at COMMIT, by part, summed over all processes."""
-    click.echo(rows_text(run_suite(commit, _say), "table", COLUMNS_OF_SUITE))
 
 
 @main.command(cls=Question)
@@ -215,44 +192,6 @@ def soak(context: click.Context, /, load: Load, minutes: float, record: Path | N
         _say(f"a member's loop stood still for {result.stall_ms_max:.0f} ms: starved by the machine, so once more")
         result = _soak(load, minutes, record)
     context.exit(1 if any(figure.is_met is False for figure in result.figures) else 0)
-
-
-@main.command("snapshot-pause", cls=Question)
-@click.option("--keys", default="1000000,4000000", show_default=True, help="Numbers of keys, separated by commas.")
-@_record_option
-def snapshot_pause(keys: str, record: Path | None) -> None:
-    """Stalls and gaps while every member takes a snapshot, and whether they grow with the state."""
-    pauses = []
-    for count in map(int, keys.split(",")):
-        if (lack := missing_memory(count)) is not None:
-            _say(f"skipped: {lack}")
-            continue
-        with _store(PAUSE_CONFIG) as store:
-            pauses.append(run_pause(store, count, _say))
-    figures = [figure for pause in pauses for figure in pause.figures]
-    if len(pauses) > 1:
-        figures.append(growth(pauses[0], pauses[-1]))
-    _report("snapshot-pause", figures, record)
-
-
-@main.command("snapshot-bench", cls=Question)
-@click.option("--gib", default=1.0, show_default=True, type=click.FloatRange(min=0, min_open=True))
-@click.option("--keys", default=1_000_000, show_default=True, type=click.IntRange(1), help="Of the restart.")
-@_record_option
-@click.pass_context
-def snapshot_bench(context: click.Context, /, gib: float, keys: int, record: Path | None) -> None:
-    """A state sent from node to node beside the service, against a plain actor; and a restart."""
-    if (lack := missing_for_transfer(gib)) is not None:
-        _say(f"skipped: {lack}")
-        return
-    try:
-        transfer = run_transfer(gib, _say)
-    except (RaftActorsError, RayError) as error:
-        raise click.ClickException(str(error)) from error
-    with _ray():
-        restart = run_restart(keys, _say)
-        _report("snapshot-bench", [*transfer.figures, *restart], record)
-    context.exit(1 if transfer.elections else 0)
 
 
 @main.command(cls=Question)

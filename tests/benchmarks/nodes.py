@@ -1,4 +1,4 @@
-"""Starts a Ray cluster of several nodes on this machine, for the benchmarks of transfers between nodes."""
+"""Starts a Ray cluster of several nodes on this machine."""
 
 from __future__ import annotations
 

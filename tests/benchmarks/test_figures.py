@@ -12,7 +12,6 @@ from raft_actors.cluster.caller.status import MemberStatus
 from tests.benchmarks.failover import key_of, lost_puts
 from tests.benchmarks.figures import Figure, busy_cores, first_after, markdown_row, median_ratio, table
 from tests.benchmarks.load import Paced
-from tests.benchmarks.snapshot import Pause, growth
 from tests.benchmarks.soak import CONFIG, Soak, elections, log_bytes, slope_mb_per_hour
 from tests.benchmarks.stores import is_whole
 
@@ -119,15 +118,6 @@ class TestSoak:
         limit_ms = CONFIG.raft.election_timeout_ms_min
         assert not Soak(figures=[], elections=1, stall_ms_max=limit_ms).is_starved
         assert Soak(figures=[], elections=1, stall_ms_max=limit_ms + 1).is_starved
-
-
-class TestSnapshots:
-    def test_growth_is_the_ratio_of_the_stalls(self) -> None:
-        small, large = (Pause(keys=keys, figures=[], stall_ms=stall) for keys, stall in ((1000, 10.0), (4000, 13.0)))
-        figure = growth(small, large)
-        assert figure.value == pytest.approx(1.3)
-        assert figure.is_met is False
-        assert growth(dataclasses.replace(small, stall_ms=0.0), large).is_met is False
 
     def test_the_slope_is_that_of_the_line_through_the_samples(self) -> None:
         samples = [(second, 50e6 + second * 1000 + noise) for second, noise in ((0, 5), (10, -5), (20, -5), (30, 5))]

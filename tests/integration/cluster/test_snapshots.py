@@ -144,6 +144,7 @@ def test_a_member_that_lags_behind_the_compacted_log_gets_a_snapshot(store: kv.C
     events = ray.get(peer_of(NAME, laggard.id).events.remote(0, 0))
     kinds = [(event["kind"], event["details"].get("how")) for event in events]
     assert ("snapshot", "fetched") in kinds
+    assert all(member.stall_ms_max is not None and member.server_stall_ms_max is not None for member in members())
 
 
 def test_a_member_with_a_damaged_snapshot_falls_back_to_the_previous_one(

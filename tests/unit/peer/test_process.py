@@ -1,4 +1,4 @@
-"""Memory tuning in a member's process: returning freed heap memory to the OS, and keeping GC pauses short."""
+"""A member's process: returning freed heap memory to the OS, keeping GC pauses short, and measuring stalls."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from types import SimpleNamespace
 
 import psutil
 import pytest
 
 from raft_actors import process
-from raft_actors.process import GIVE_BACK_BYTES, FreedMemory, give_memory_back
+from raft_actors.process import GIVE_BACK_BYTES, KEPT_S, FreedMemory, StallGauge, give_memory_back
 from tests.support.peer.running import LONG_S, wait_for
 
 NAME = "give memory back"
@@ -104,3 +105,15 @@ def test_counting_the_young_objects_does_not_disturb_a_thread_that_builds_a_tupl
     finally:
         gc.enable()
     assert built.result() == (1,)
+
+
+def test_the_longest_stall_is_reported_for_a_limited_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 100.0
+    monkeypatch.setattr(process, "time", SimpleNamespace(monotonic=lambda: now_s))
+    gauge = StallGauge()
+    for late_s in (0.25, 0.5, 0.125):
+        gauge.check(due_s=now_s - late_s)
+    assert gauge.ms_max == 500
+    now_s += KEPT_S + 1
+    gauge.check(due_s=now_s - 0.125)
+    assert gauge.ms_max == 125
