@@ -9,6 +9,7 @@ VENV   ?= .venv
 CONSTRAINTS ?= constraints.txt
 NAME   :=
 ARGS   :=
+FILE   :=
 
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
@@ -30,7 +31,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .PHONY: help demo clean lint fix verify test test-rest test-floor test-libraries test-pickles test-buckets test-platforms \
-	campaign bench docs release-data
+	campaign bench results docs release-data
 
 $(STAMP): pyproject.toml $(CONSTRAINTS)
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null || { \
@@ -171,11 +172,11 @@ campaign.slow-clusters = $(PYTEST) -m slow_cluster tests/integration/cluster
 ## Inject random faults into real actors, and check that the history is linearizable.
 campaign.chaos = $(RUN) tests.campaigns.chaos
 ## Check that a store without faults keeps its leader and does not grow.
-campaign.soak = $(RUN) tests.benchmarks soak
+campaign.soak = $(RUN) tests.campaigns.soak
 ## Check that a group shuts down during any fault, and leaves nothing behind.
 campaign.shutdowns = $(PYTEST) tests/integration/cluster/test_endings.py
 ## Kill a member and delete its disk under load, and check that it is replaced.
-campaign.replace = $(RUN) tests.benchmarks replace
+campaign.replace = $(RUN) tests.campaigns.replace
 ## Kill a whole Ray cluster, delete its disks, and restore from the archive.
 campaign.lost-clusters = $(RUN) tests.campaigns.lost_clusters
 ## Test the archive with cloned disks, retried restores and missing objects.
@@ -224,6 +225,9 @@ build/libraries/.celery: build/libraries/.extras
 	touch $@
 
 ##@ Documentation and releases
+
+results: $(STAMP) ## Publish the latest run of a campaign or benchmark in docs/results. ## FILE=build/results/chaos.csv
+	$(RUN) tests.publish $(FILE)
 
 docs: $(STAMP) build/docs/.installed ## Build the manual in build/site. Fails on a broken link or an undocumented public name.
 	$(BIN)/python docs/site/generate.py write build/generated

@@ -1,8 +1,7 @@
 """The command line of the benchmarks: `python -m tests.benchmarks rivals|against|failover|...`.
 
 Each benchmark starts its own Ray and store, and removes them afterwards. Results go to stdout, and progress to stderr.
-A missed target is only printed. The exit code is 1 if a write was lost, the leader changed unexpectedly, or a soak test
-found growing logs or processes, and 2 if the measurement failed.
+A missed target is only printed. The exit code is 1 if a write was lost, and 2 if the measurement failed.
 """
 
 from __future__ import annotations
@@ -32,28 +31,22 @@ from tests.benchmarks.failover import run_failover
 from tests.benchmarks.figures import MARKDOWN_HEAD, Figure, busy_cores, machine, markdown_row, table
 from tests.benchmarks.idle import run_idle
 from tests.benchmarks.lone_round import run_lone_round
-from tests.benchmarks.publish import PUBLISHED, write_documents
+from tests.benchmarks.publish import PUBLISHABLE, in_table_order
 from tests.benchmarks.recording_cost import run_recording_cost
-from tests.benchmarks.replace import run_replace
 from tests.benchmarks.rivals.comparison import COMPARED, ONLY_OURS, own_rows, rival_rows, run_rivals
 from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import Run, Size
-from tests.benchmarks.soak import CONFIG as SOAK_CONFIG
-from tests.benchmarks.soak import Load, Soak, run_soak
 from tests.benchmarks.stores import fresh_store
+from tests.campaigns.results import RESULTS, publishing_hint
 
 SIZE: Final = Size()
 FAULTS_SHOWN: Final = 20
-RESULTS: Final = Path("build/bench")
-PUBLISH_OPTION: Final = click.option("--publish", is_flag=True, help="Put the run into docs/results and the documents.")
 
 
 @click.group(cls=Questions, context_settings={"help_option_names": ["-h", "--help"]})
-@click.pass_context
-def main(context: click.Context) -> None:
+def main() -> None:
     """Measure the store on this machine."""
-    if context.invoked_subcommand != "publish":
-        busy_cores()
+    busy_cores()
 
 
 def _record_option(command: Callable[..., None]) -> Callable[..., None]:
@@ -109,15 +102,14 @@ def recording_cost(turns: int, record: Path | None) -> None:
 @main.command("durable-actors", cls=Question)
 @click.option("--base", metavar="COMMIT", help="Measure this commit, tag or folder too. The targets refer to 1.0.0.")
 @_turn_options(list(DURABLE_SHAPES))
-@PUBLISH_OPTION
-def durable_actors(base: str | None, shapes: Sequence[str], turns: int, seconds: float, publish: bool) -> None:
+def durable_actors(base: str | None, shapes: Sequence[str], turns: int, seconds: float) -> None:
     """Durable actors beside a plain actor and hand-written checkpoints, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
-    chosen = _chosen(shapes or list(DURABLE_SHAPES))
+    chosen = in_table_order(shapes or list(DURABLE_SHAPES))
     run = run_durable(base, chosen, Size(turns=turns, seconds=seconds), _say)
     tables = (_text(rows(run.results)) for rows in (call_rows, cost_rows, target_rows))
     click.echo("\n\n".join(["\nCalls per second:", *filter(None, tables), run.conditions]))
-    _keep("durable-actors", run, chosen, publish)
+    _keep("durable-actors", run, chosen)
 
 
 @main.command(cls=Question)
@@ -139,31 +131,24 @@ def archive(keys: int, turns: int, seconds: float, record: Path | None) -> None:
 def against(base: str, shapes: Sequence[str], keys: int, **size: Any) -> None:
     """The present files against another COMMIT, or a folder with a checkout, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the sides end, too
-    chosen = _chosen(shapes or list(SHAPES))
+    chosen = in_table_order(shapes or list(SHAPES))
     run = run_against(base, chosen, Size(keys=keys, **size), _say)
     click.echo(f"\n{_text(gain_rows(run.results))}")
     if rows := cpu_rows(run.results):
         click.echo(f"\nMicroseconds of CPU time for one operation:\n{_text(rows)}")
     click.echo(f"\n{run.conditions}")
-    _keep("against", run, chosen, publish=False)
+    _keep("against", run, chosen)
 
 
 @main.command(cls=Question)
 @_turn_options(COMPARED + ONLY_OURS)
-@PUBLISH_OPTION
-def rivals(shapes: Sequence[str], turns: int, seconds: float, publish: bool) -> None:
+def rivals(shapes: Sequence[str], turns: int, seconds: float) -> None:
     """The store beside a plain Ray actor, etcd, redis and PySyncObj, in turns; about 10 minutes."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the side ends, too
-    chosen = _chosen(shapes or COMPARED + ONLY_OURS)
+    chosen = in_table_order(shapes or COMPARED + ONLY_OURS)
     run = run_rivals(chosen, Size(turns=turns, seconds=seconds), _say)
     click.echo(f"\n{_text(rival_rows(run.results))}\n\n{_text(own_rows(run.results))}\n\n{run.conditions}")
-    _keep("rivals", run, chosen, publish)
-
-
-@main.command("publish", cls=Question)
-def publish_again() -> None:
-    """Write the tables and the picture of the documents again, from the runs in docs/results."""
-    write_documents()
+    _keep("rivals", run, chosen)
 
 
 @main.command(cls=Question)
@@ -180,50 +165,10 @@ def failover(context: click.Context, /, kills: int, record: Path | None) -> None
     context.exit(1 if result.lost else 0)
 
 
-@main.command(cls=Question)
-@click.option("--load", default="full", show_default=True, type=click.Choice(["idle", "full"]))
-@click.option("--minutes", default=5.0, show_default=True, type=click.FloatRange(min=0, min_open=True))
-@_record_option
-@click.pass_context
-def soak(context: click.Context, /, load: Load, minutes: float, record: Path | None) -> None:
-    """No new leader, and no growth, while nothing fails. A run in which a member starved is repeated once."""
-    result = _soak(load, minutes, record)
-    if result.elections and result.is_starved:
-        _say(f"a member's loop stood still for {result.stall_ms_max:.0f} ms: starved by the machine, so once more")
-        result = _soak(load, minutes, record)
-    context.exit(1 if any(figure.is_met is False for figure in result.figures) else 0)
-
-
-@main.command(cls=Question)
-@_record_option
-@click.pass_context
-def replace(context: click.Context, /, record: Path | None) -> None:
-    """A member killed with its disk removed, on three nodes, replaced unasked under load."""
-    try:
-        result = run_replace(_say)
-    except (RaftActorsError, RayError) as error:
-        raise click.ClickException(str(error)) from error
-    with _ray():
-        _report("replace", result.figures, record)
-    for key in result.lost[:FAULTS_SHOWN]:
-        click.echo(f"LOST {key}")
-    context.exit(1 if result.lost else 0)
-
-
-def _soak(load: Load, minutes: float, record: Path | None) -> Soak:
-    with _store(SOAK_CONFIG) as store:
-        result = run_soak(store, load, minutes, _say)
-        _report(f"soak {load}", result.figures, record)
-    if result.elections:
-        cause = "starvation" if result.is_starved else "no member starved, so this is a fault"
-        click.echo(f"{result.elections} elections: {cause} (longest stall {result.stall_ms_max:.0f} ms)")
-    return result
-
-
 @contextmanager
-def _store(config: kv.Config | None = None) -> Iterator[kv.Client]:
+def _store() -> Iterator[kv.Client]:
     """Starts a store for one benchmark, and turns errors into one-line messages."""
-    with _ray(), fresh_store("bench", config=config) as store:
+    with _ray(), fresh_store("bench") as store:
         yield store
 
 
@@ -251,19 +196,10 @@ def _report(what: str, figures: Sequence[Figure], record: Path | None) -> None:
             file.write(markdown_row(what, figures, facts) + "\n")
 
 
-def _chosen(shapes: Sequence[str]) -> list[str]:
-    """Sorts the shapes as in their table, where neighbours share their store."""
-    return [name for name in (*SHAPES, *DURABLE_SHAPES) if name in shapes]
-
-
-def _keep(name: str, run: Run, chosen: Sequence[str], publish: bool) -> None:
-    """Saves the results. When publishing, keeps the earlier results of shapes that this run lacks."""
-    path = (PUBLISHED if publish else RESULTS) / f"{name}.json"
-    results = earlier.results | run.results if publish and (earlier := Run.read(path)) else run.results
-    Run({shape: results[shape] for shape in _chosen(list(results))}, run.conditions).write(path)
-    _say(f"all turns: {path}")
-    if publish:
-        write_documents()
+def _keep(name: str, run: Run, chosen: Sequence[str]) -> None:
+    """Saves the results of all turns."""
+    run.write(path := RESULTS / f"{name}.json")
+    _say(publishing_hint(path) if path.name in PUBLISHABLE else f"all turns: {path}")
     if missing := [shape for shape in chosen if shape not in run.results]:
         raise click.ClickException(f"not measured: {' '.join(missing)}")
 

@@ -15,6 +15,8 @@ from typing import Final
 
 import psutil
 
+from tests.campaigns import Finding, UnitResult
+
 BUSY_SHARE: Final = 0.15
 """A machine is busy if other programs use more than this share of its cores."""
 FSYNC_COUNT: Final = 200
@@ -66,6 +68,20 @@ def table(figures: Sequence[Figure]) -> str:
     widths = [max(len(row[column]) for row in rows) for column in range(4)]
     padded = ([cell.ljust(width) for cell, width in zip(row, widths, strict=True)] for row in rows)
     return "\n".join("  ".join(row).rstrip() for row in padded)
+
+
+def as_unit_result(figures: Sequence[Figure], *, required: Sequence[Figure], details: str = "") -> UnitResult:
+    """Prints the figures, and returns them as a campaign's counters. A `required` figure must meet its target."""
+    print(f"\n{table(figures)}\n", flush=True)
+    counters = {
+        f"{each.name}, {each.unit}".rstrip(", "): round(each.value) for each in figures if each.value is not None
+    }
+    findings = (
+        Finding(rule=each.name, text=f"{each}, where the target is {each.target}. {details}".strip())
+        for each in required
+        if each.is_met is False
+    )
+    return UnitResult(counters=counters, findings=tuple(findings))
 
 
 def markdown_row(what: str, figures: Sequence[Figure], facts: Mapping[str, str]) -> str:

@@ -1,4 +1,4 @@
-"""Writes the benchmark tables of the README and docs/performance.md from the runs in docs/results.
+"""Copies a benchmark's run to docs/results, and writes the tables of the README and docs/performance.md from there.
 
 A generated part is between the lines `<!-- measured: NAME -->` and `<!-- end -->`.
 """
@@ -6,12 +6,13 @@ A generated part is between the lines `<!-- measured: NAME -->` and `<!-- end --
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
 from tests.benchmarks.against import cpu_rows
 from tests.benchmarks.durable.comparison import call_rows, cost_rows
+from tests.benchmarks.durable.table import DURABLE_SHAPES
 from tests.benchmarks.rivals.comparison import own_rows, rival_rows
 from tests.benchmarks.rivals.figure import draw
 from tests.benchmarks.shapes.side import KINDS, PLAIN, STORE
@@ -19,12 +20,29 @@ from tests.benchmarks.shapes.table import SHAPES
 from tests.benchmarks.shapes.turns import REPOSITORY, Run
 
 PUBLISHED: Final = REPOSITORY / "docs" / "results"
+PUBLISHABLE: Final = ("rivals.json", "durable-actors.json")
 DOCUMENTS: Final = (REPOSITORY / "README.md", REPOSITORY / "docs" / "performance.md")
 PART: Final = re.compile(r"(<!-- measured: (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
 IN_THE_README: Final = ("far-16-put", "far-16-lease-get", "aio-256", "far-put")
 CPU_SHAPES: Final = ("far-put", "near-put", "near-lease-get", "far-16-put", "near-16-put", "aio-256", "100-kb")
 PICTURE: Final = "![Operations per second of each candidate under four loads](results/rivals.png)"
 DURABLE_IN_THE_README: Final = ("count", "behind", "dict", "replay")
+
+
+def in_table_order(shapes: Collection[str]) -> list[str]:
+    """Sorts the shapes as in their table, where neighbours share their store."""
+    return [name for name in (*SHAPES, *DURABLE_SHAPES) if name in shapes]
+
+
+def publish_benchmark(path: Path, published: Path) -> None:
+    """Copies a run to the folder `published`, and keeps the earlier results of shapes that the run lacks.
+
+    Raises ValueError for a benchmark that no document shows.
+    """
+    if path.name not in PUBLISHABLE or (run := Run.read(path)) is None:
+        raise ValueError(f"no document shows {path.name}: give {' or '.join(PUBLISHABLE)}")
+    results = earlier.results | run.results if (earlier := Run.read(published / path.name)) else run.results
+    Run({shape: results[shape] for shape in in_table_order(results)}, run.conditions).write(published / path.name)
 
 
 def write_documents() -> None:

@@ -10,10 +10,10 @@ import pytest
 from raft_actors import kv
 from raft_actors.cluster.caller.status import MemberStatus
 from tests.benchmarks.failover import key_of, lost_puts
-from tests.benchmarks.figures import Figure, busy_cores, first_after, markdown_row, median_ratio, table
+from tests.benchmarks.figures import Figure, as_unit_result, busy_cores, first_after, markdown_row, median_ratio, table
 from tests.benchmarks.load import Paced
-from tests.benchmarks.soak import CONFIG, Soak, elections, log_bytes, slope_mb_per_hour
 from tests.benchmarks.stores import is_whole
+from tests.campaigns.soak import CONFIG, Soak, elections, log_bytes, slope_mb_per_hour
 
 
 class TestFigures:
@@ -32,6 +32,13 @@ class TestFigures:
         self, figure: Figure, is_met: bool | None
     ) -> None:
         assert figure.is_met is is_met
+
+    def test_only_a_required_figure_that_misses_its_target_is_a_finding(self) -> None:
+        slow, lost = Figure(name="time", value=70.2, unit="s", at_most=60), Figure(name="lost", value=1, at_most=0)
+        met = Figure(name="elections", value=0, at_most=0)
+        result = as_unit_result([slow, lost, met], required=[lost, met])
+        assert [finding.rule for finding in result.findings] == ["lost"]
+        assert result.counters == {"time, s": 70, "lost": 1, "elections": 0}
 
     def test_a_ratio_is_taken_turn_by_turn_so_that_a_slow_turn_slows_both(self) -> None:
         assert median_ratio([10.0, 100.0, 30.0], [5.0, 50.0, 10.0]) == 2.0

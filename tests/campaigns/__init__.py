@@ -14,10 +14,10 @@ processes cannot import a package's `__main__`:
     def main() -> int:
         parser = argparse.ArgumentParser(...)
         parser.add_argument("--seeds", type=int, default=1000)
-        Options.add_to(parser)                                       # --workers --minutes --fresh --no-record
+        Options.add_to(parser)                                       # --workers --minutes --fresh
         parsed = parser.parse_args()
         report = Campaign(
-            "sim",                                                   # docs/results/sim.csv, build/campaigns/sim.json
+            "sim",                                                   # build/results/sim.csv
             units=parsed.seeds // 100,                               # None: until --minutes are over
             items=parsed.seeds,                                      # in the noun; for the time that is left
             noun="seeds",
@@ -39,13 +39,15 @@ processes cannot import a package's `__main__`:
 - A run continues where it stopped if neither parameters nor code changed, and says so. A larger count continues, too.
   When all units are done, when there are too many findings, or when the minutes of a campaign without a count are over,
   the run is closed and the next one starts at unit 0.
-- A row in docs/results/NAME.csv per run; a resumed run replaces its row. Findings, without paths, are
-  in build/campaigns/NAME-findings.jsonl.
+- A row in build/results/NAME.csv per run; a resumed run replaces its row. Findings, without paths, are
+  in build/campaigns/NAME-findings.jsonl. No campaign writes a tracked file: `make results` does that.
+- A campaign whose units are named cases on real Ray calls `run_cases`, which builds the `Campaign`.
 - `UnitResult.rows` come back in `report.state.rows` as (unit, row): for a table of, say, mutants.
 - Tests: give `Options(states=tmp_path, results=None)`, or run a unit function without any campaign.
 """
 
 from tests.campaigns.campaign import Campaign, Options, Report
+from tests.campaigns.cases import run_cases
 from tests.campaigns.outcome import Finding, UnitResult
 
-__all__ = ["Campaign", "Finding", "Options", "Report", "UnitResult"]
+__all__ = ["Campaign", "Finding", "Options", "Report", "UnitResult", "run_cases"]

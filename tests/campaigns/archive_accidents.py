@@ -14,7 +14,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -24,14 +25,21 @@ import ray
 from raft_actors import kv
 from raft_actors.cluster.caller.status import archive_loss
 from raft_actors.errors import ArchiveInUse, ArchiveRejected
+from tests.campaigns import Options, run_cases
 
 NAME: Final = "prod"
 KEYS: Final = 1000
 CALL_S: Final = 120.0
+DEADLINE_S: Final = 1800.0
 
 
-def start_ray() -> None:
+@contextmanager
+def ray_running() -> Iterator[None]:
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 * 2**20, log_to_driver=False)
+    try:
+        yield
+    finally:
+        ray.shutdown()
 
 
 def start(root: Path, data: str = "data", **options: Any) -> kv.Client:
@@ -211,25 +219,30 @@ ACCIDENTS: Final[dict[str, Callable[[Path], str]]] = {
 }
 
 
-def main() -> None:
+def run_accident(name: str) -> None:
+    with tempfile.TemporaryDirectory(prefix="archive-accidents-", dir="/var/tmp") as root, ray_running():
+        print(f"  {ACCIDENTS[name](Path(root))}", flush=True)
+        kv.shutdown(NAME)
+
+
+def main() -> int:
+    """0: nothing was found; 1: something was; 130: interrupted."""
     parser = argparse.ArgumentParser(prog="python -m tests.campaigns.archive_accidents", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help=f"by default all of {', '.join(ACCIDENTS)}")
     parser.add_argument("--step", nargs=2, help=argparse.SUPPRESS)
-    options = parser.parse_args()
-    if unknown := set(options.names) - set(ACCIDENTS):
+    Options.add_to(parser)
+    parsed = parser.parse_args()
+    if unknown := set(parsed.names) - set(ACCIDENTS):
         parser.error(f"no such accident: {', '.join(sorted(unknown))}")
-    start_ray()
-    try:
-        if options.step:
-            print(ELSEWHERE[options.step[0]](Path(options.step[1])))
-            return
-        for name in options.names or ACCIDENTS:
-            with tempfile.TemporaryDirectory(prefix="archive-accidents-", dir="/var/tmp") as root:
-                print(f"{name}: {ACCIDENTS[name](Path(root))}", flush=True)
-                kv.shutdown(NAME)
-    finally:
-        ray.shutdown()
+    if parsed.step:
+        with ray_running():
+            print(ELSEWHERE[parsed.step[0]](Path(parsed.step[1])))
+        return 0
+    names = parsed.names or list(ACCIDENTS)
+    return run_cases(
+        "archive-accidents", names, run_accident, replay=parser.prog, deadline_s=DEADLINE_S, options=Options.of(parsed)
+    )
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

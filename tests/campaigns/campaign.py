@@ -12,7 +12,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from multiprocessing.connection import wait
 from pathlib import Path
@@ -20,9 +20,9 @@ from types import FrameType
 from typing import Final
 
 from tests.campaigns.outcome import ROOT
-from tests.campaigns.results import row_of, table, write_findings, write_row
+from tests.campaigns.results import RESULTS, publishing_hint, row_of, table, write_findings, write_row
 from tests.campaigns.state import Parameter, RunState, code_digest, load_or_start
-from tests.campaigns.workers import RunUnit, Worker
+from tests.campaigns.workers import UNITS_PER_PROCESS, RunUnit, Worker
 
 COMPLETE: Final = "complete"
 MINUTES_UP: Final = "minutes up"
@@ -49,7 +49,7 @@ class Options:
     finds_max: int = 20
     """More findings than this end the run."""
     states: Path = ROOT / "build" / "campaigns"
-    results: Path | None = ROOT / "docs" / "results"
+    results: Path | None = RESULTS
     """None: nothing is written there."""
 
     @staticmethod
@@ -58,13 +58,11 @@ class Options:
         parser.add_argument("--workers", type=int, default=1, metavar="N", help="processes (default 1)")
         parser.add_argument("--minutes", type=float, metavar="M", help="begin nothing after this time")
         parser.add_argument("--fresh", action="store_true", help="forget an unfinished run")
-        parser.add_argument("--no-record", action="store_true", help="write nothing to docs/results")
 
     @classmethod
     def of(cls, parsed: argparse.Namespace) -> Options:
         """Builds the options from parsed arguments."""
-        options = cls(workers=parsed.workers, minutes=parsed.minutes, fresh=parsed.fresh)
-        return replace(options, results=None) if parsed.no_record else options
+        return cls(workers=parsed.workers, minutes=parsed.minutes, fresh=parsed.fresh)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +100,7 @@ class Campaign:
         code: Sequence[str] = ("raft_actors", "kv", "tests"),
         must_be_seen: Sequence[str] = (),
         why_void: Callable[[RunState], Sequence[str]] = lambda state: (),
+        units_per_process: int = UNITS_PER_PROCESS,
         options: Options | None = None,
     ) -> None:
         """See the package's docstring. `units=None` needs `options.minutes`. `why_void`: asked of a complete run."""
@@ -117,6 +116,7 @@ class Campaign:
         self._code = tuple(code)
         self._must_be_seen = tuple(must_be_seen)
         self._why_void = why_void
+        self._units_per_process = units_per_process
         self._stopping = False
         self._said_at = 0.0
         self._said_length = 0
@@ -146,7 +146,12 @@ class Campaign:
         with ExitStack() as stack:
             scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="campaign-")))
             workers = [
-                Worker(self._run_unit, deadline_s=self._deadline_s, trace=scratch / str(number))
+                Worker(
+                    self._run_unit,
+                    deadline_s=self._deadline_s,
+                    units_max=self._units_per_process,
+                    trace=scratch / str(number),
+                )
                 for number in range(max(1, self._options.workers))
             ]
             for worker in workers:
@@ -174,7 +179,8 @@ class Campaign:
                 if time.monotonic() > saved_at + _SAVE_EVERY_S:
                     state.save(path)
                     saved_at = time.monotonic()
-                self._say_progress(state, state.items - items_before, time.monotonic() - began_at)
+                if ready:  # a long unit may print its own progress
+                    self._say_progress(state, state.items - items_before, time.monotonic() - began_at)
         state.seconds = seconds_before + time.monotonic() - began_at
         if self._units is not None and state.units_done >= self._units:
             return COMPLETE
@@ -194,6 +200,7 @@ class Campaign:
         state.save(path)  # until the results are written: if that fails, the same command writes them
         never_seen = tuple(each for each in self._must_be_seen if not state.counters[each]) if end == COMPLETE else ()
         void = (*(f"{each}: never seen" for each in never_seen), *(self._why_void(state) if end == COMPLETE else ()))
+        result = None
         if self._options.results is not None and state.units_done:
             row = row_of(
                 state,
@@ -202,9 +209,11 @@ class Campaign:
                 planned=self._units,
                 workers=max(1, self._options.workers),
             )
-            write_row(self._options.results / f"{self.name}.csv", row)
+            write_row(result := self._options.results / f"{self.name}.csv", row)
             write_findings(self._options.states / f"{self.name}-findings.jsonl", state)
         self._print_end(state, end, void)
+        if result is not None:
+            self._say_line(publishing_hint(result))
         if goes_on:
             self._say_line(f"{end}: the same command goes on from here ({state.units_done} units are done)")
         else:

@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -40,6 +41,14 @@ def run_unit(unit: int, *, home: str, sleep_s: float = 0.0, misdeeds: tuple[str,
 def hang() -> None:
     """Sleeps past any deadline."""
     time.sleep(600)
+
+
+def run_case(case: str) -> Iterator[str]:
+    """A named case, which fails in the way that its name says."""
+    if case != "holds":
+        yield f"violated in process {os.getpid()}"
+    if case == "raises":
+        raise ValueError("it was told to")
 
 
 def main() -> int:

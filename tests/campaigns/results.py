@@ -1,6 +1,6 @@
-"""Writes a campaign's results: a row in docs/results/NAME.csv, the findings under build/, and a printed table.
+"""Writes a campaign's results: a row in build/results/NAME.csv, the findings, and a printed table.
 
-A resumed run replaces its earlier row.
+A resumed run replaces its earlier row. Only `make results` copies a run to docs/results.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import io
 import json
 import os
 import platform
+import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -20,6 +21,7 @@ import psutil
 from tests.campaigns.outcome import ROOT
 from tests.campaigns.state import RunState
 
+RESULTS: Final = ROOT / "build" / "results"
 COLUMNS: Final = (
     "started",
     "commit",
@@ -61,16 +63,41 @@ def row_of(state: RunState, *, noun: str, end: str, planned: int | None, workers
 
 
 def write_row(path: Path, row: Mapping[str, str]) -> None:
-    """Append the row; in the place of what the same run wrote before, if it did."""
-    rows: list[Mapping[str, str]] = []
-    if path.exists():
-        with path.open(newline="") as file:
-            rows = [each for each in csv.DictReader(file) if each["started"] != row["started"]]
+    """Appends a run's row, in the place of the row that the same run wrote before."""
+    replace_rows(path, [row], run_column="started")
+
+
+def replace_rows(path: Path, rows: Sequence[Mapping[str, object]], *, run_column: str) -> None:
+    """Appends the rows of one run, in the place of the rows that the same run wrote before."""
+    others = [each for each in _read_rows(path) if each[run_column] != rows[0][run_column]]
+    columns = dict.fromkeys(column for row in (*others, *rows) for column in row)
     text = io.StringIO()
-    writer = csv.DictWriter(text, COLUMNS, lineterminator="\n")
+    writer = csv.DictWriter(text, list(columns), lineterminator="\n")
     writer.writeheader()
-    writer.writerows([*rows, row])
+    writer.writerows([*others, *rows])
     _replace(path, text.getvalue())
+
+
+def publishing_hint(path: Path) -> str:
+    """Tells where a run is saved, and how to publish the run."""
+    return f"saved; `make results FILE={os.path.relpath(path, ROOT)}` publishes this run in docs/results"
+
+
+def publish_campaign(path: Path, published: Path) -> None:
+    """Copies the latest run in NAME.csv to the folder `published`, with the run's segments or caught mutants.
+
+    Raises ValueError if the file is not the NAME.csv of a campaign.
+    """
+    runs = _read_rows(path)
+    if not runs or tuple(runs[-1]) != COLUMNS:
+        raise ValueError(f"{path} does not list runs: give the file that a campaign names at its end")
+    latest = runs[-1]
+    write_row(published / path.name, latest)
+    segments, caught = (path.with_stem(f"{path.stem}-{table}") for table in ("segments", "caught"))
+    if rows := [row for row in _read_rows(segments) if row["run"] == latest["started"]]:
+        replace_rows(published / segments.name, rows, run_column="run")
+    if caught.exists() and latest["units"] == latest["planned"]:  # only a finished run writes this table
+        shutil.copyfile(caught, published / caught.name)
 
 
 def write_findings(path: Path, state: RunState) -> None:
@@ -104,6 +131,13 @@ def commit() -> str:
 def _git(*arguments: str) -> str:
     command = ["git", "-c", f"safe.directory={ROOT}", "-C", str(ROOT), *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout.strip()
+
+
+def _read_rows(path: Path) -> list[dict[str, str]]:
+    if not path.exists():
+        return []
+    with path.open(newline="") as file:
+        return list(csv.DictReader(file))
 
 
 def _replace(path: Path, text: str) -> None:

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from tests.campaigns import Campaign, Options, Report
+from tests.campaigns import Campaign, Options, Report, run_cases
 from tests.campaigns.campaign import COMPLETE, MINUTES_UP, TOO_MANY_FINDS
-from tests.campaigns.example import run_unit
+from tests.campaigns.example import run_case, run_unit
 from tests.campaigns.outcome import ROOT
 from tests.campaigns.workers import UNITS_PER_PROCESS
 
@@ -209,3 +209,19 @@ def test_a_run_whose_results_cannot_be_written_is_not_lost(tmp_path: Path) -> No
     campaign(tmp_path)
     assert len(ended(tmp_path)) == 5, "no unit ran again"
     assert [row["units"] for row in rows(tmp_path)] == ["5"]
+
+
+def test_a_campaign_writes_only_below_build() -> None:
+    options = Options()
+    assert all(folder and folder.is_relative_to(ROOT / "build") for folder in (options.states, options.results))
+
+
+def test_each_named_case_has_a_process_of_its_own_and_its_findings_say_how_to_repeat_it(tmp_path: Path) -> None:
+    options = Options(states=tmp_path, results=tmp_path / "results")
+    cases = ("raises", "holds", "violates")
+    assert run_cases("example", cases, run_case, replay="run", deadline_s=60, options=options) == 1
+    found = [json.loads(line) for line in (tmp_path / "example-findings.jsonl").read_text().splitlines()]
+    assert [each["replay"] for each in found] == ["run raises", "run raises", "run violates"]
+    assert "ValueError: it was told to" in found[1]["text"]
+    assert found[0]["text"] != found[2]["text"], "both cases ran in one process"
+    assert rows(tmp_path)[0]["items"] == "3"

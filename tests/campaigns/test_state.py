@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.outcome import Finding, UnitResult
-from tests.campaigns.results import row_of, write_findings, write_row
+from tests.campaigns.results import publish_campaign, replace_rows, row_of, write_findings, write_row
 from tests.campaigns.state import RunState, code_digest, load_or_start
 
 
@@ -110,6 +110,27 @@ class TestResults:
             ("a", "1", '{"n": 1}'),
             ("b", "2", '{"n": 2}'),
         ]
+
+    def test_publishing_adds_only_the_latest_run_with_its_tables(self, tmp_path: Path) -> None:
+        def save(folder: Path, started: str, planned: int = 0) -> None:
+            write_row(folder / "x.csv", row_of(state(started), noun="seeds", end="", planned=planned, workers=1))
+            replace_rows(folder / "x-segments.csv", [{"run": started, "n": n} for n in (0, 1)], run_column="run")
+
+        build, docs = tmp_path / "build", tmp_path / "docs"
+        for folder, started in ((docs, "old"), (build, "trial"), (build, "new")):
+            save(folder, started)
+        (build / "x-caught.csv").write_text("of new")
+        for _ in range(2):
+            publish_campaign(build / "x.csv", docs)
+        assert [line.split(",")[0] for line in (docs / "x.csv").read_text().splitlines()] == ["started", "old", "new"]
+        assert (docs / "x-segments.csv").read_text().split() == ["run,n", "old,0", "old,1", "new,0", "new,1"]
+        assert (docs / "x-caught.csv").read_text() == "of new"
+        (build / "x-caught.csv").write_text("of a trial")
+        save(build, "unfinished", planned=1)
+        publish_campaign(build / "x.csv", docs)
+        assert (docs / "x-caught.csv").read_text() == "of new"
+        with pytest.raises(ValueError, match="does not list runs"):
+            publish_campaign(build / "x-segments.csv", docs)
 
     def test_findings_of_other_runs_stay(self, tmp_path: Path) -> None:
         path = tmp_path / "x.jsonl"

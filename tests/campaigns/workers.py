@@ -29,8 +29,8 @@ GRACE_S: Final = 5.0
 """What a worker gets to clean up after its watchdog or SIGTERM, before it is killed."""
 
 UNITS_PER_PROCESS: Final = 20 if sys.implementation.name == "cpython" else sys.maxsize
-"""A worker is replaced after this many units: each start and stop of tracemalloc leaves something behind in CPython, a
-kilobyte or some, and hundreds of units ran into the limit of their own address space.
+"""By default, a worker is replaced after this many units: each start and stop of tracemalloc leaves about a kilobyte
+behind in CPython, and hundreds of units ran into the limit of their own address space.
 
 PyPy has no tracemalloc, and a fresh process would lose what its compiler has learned.
 """
@@ -42,10 +42,11 @@ _SPAWN: Final = multiprocessing.get_context("spawn")
 class Worker:
     """A process that runs one unit at a time; started when it gets its first, and again after a death or many units."""
 
-    def __init__(self, run_unit: RunUnit, *, deadline_s: float, trace: Path) -> None:
-        """`trace` is the file for the watchdog's traceback."""
+    def __init__(self, run_unit: RunUnit, *, deadline_s: float, units_max: int, trace: Path) -> None:
+        """A process runs at most `units_max` units. `trace` is the file for the watchdog's traceback."""
         self._run_unit = run_unit
         self._deadline_s = deadline_s
+        self._units_max = units_max
         self._trace = trace
         self._process: multiprocessing.process.BaseProcess | None = None
         self._connection: Connection | None = None
@@ -68,7 +69,7 @@ class Worker:
     def begin(self, unit: int) -> None:
         """Run a unit; `connection` tells of its end."""
         assert self.unit is None, f"unit {self.unit} has not ended"
-        if self._process is not None and self._units_begun == UNITS_PER_PROCESS:
+        if self._process is not None and self._units_begun == self._units_max:
             self.stop()
         if self._process is None:
             self._start()

@@ -75,7 +75,7 @@ def test_a_guide_page_has_only_the_kinds_of_code_block_that_the_tests_run(page: 
 @pytest.mark.parametrize("document", publish.DOCUMENTS, ids=ids)
 def test_benchmark_tables_match_the_published_results(document: Path) -> None:
     text = document.read_text()
-    assert text == publish.filled(text, publish.PUBLISHED), "run `python -m tests.benchmarks publish`"
+    assert text == publish.filled(text, publish.PUBLISHED), "run `make results`"
 
 
 class TestTheseTests:

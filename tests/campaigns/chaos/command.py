@@ -16,6 +16,7 @@ import pandas as pd
 
 from tests.campaigns import Campaign, Options, UnitResult
 from tests.campaigns.chaos.disturbance import Begun, name_of
+from tests.campaigns.results import replace_rows
 from tests.campaigns.state import RunState
 
 SEGMENT_MINUTES: Final = 5.0
@@ -80,14 +81,9 @@ def why_void(kinds: Sequence[str], run: RunState) -> list[str]:
 
 def segments_of(state: RunState, path: Path | None) -> None:
     """Prints a row for each segment, and replaces this run's rows in the file."""
-    rows = pd.DataFrame([row for _, row in sorted(state.rows, key=lambda each: each[0])])
-    if rows.empty:
+    rows = [row for _, row in sorted(state.rows, key=lambda each: each[0])]
+    if not rows:
         return
-    print(f"\n{rows.to_string(index=False)}", flush=True)
-    if path is None:
-        return
-    rows.insert(0, "run", state.started)
-    if path.exists():
-        before = pd.read_csv(path)
-        rows = pd.concat([before[before["run"] != state.started], rows])
-    rows.to_csv(path, index=False)
+    print(f"\n{pd.DataFrame(rows).to_string(index=False)}", flush=True)
+    if path is not None:
+        replace_rows(path, [{"run": state.started, **row} for row in rows], run_column="run")

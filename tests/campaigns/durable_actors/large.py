@@ -6,6 +6,7 @@ import os
 import random
 import time
 import zlib
+from collections.abc import Iterator
 from typing import Any, Final, TypeVar
 
 import ray
@@ -52,18 +53,18 @@ class Depot:
         return result
 
 
-def run_large(rng: random.Random) -> bool:
-    """Returns whether the durable actor has given the plain object's results."""
+def run_large(rng: random.Random) -> Iterator[str]:
+    """Yields a violation for each result of the durable actor that differs from the plain object's."""
     durable = kv.durable(STORE)(type("Depot", (Depot,), {}))
     actor: Any = ray.remote(num_cpus=0)(durable).remote()
-    plain, is_same = Depot(), True
+    plain = Depot()
     for name, *args in (("fill",), ("clear",), ("add_blobs", 80), ("add_blobs", 20), ("take_blobs", 5), ("summary",)):
         ray.get(actor.pid.remote(), timeout=TIMEOUT_S)
         began_s, call = time.monotonic(), getattr(actor, name).remote(*args)
         is_open = not ray.wait([call], timeout=rng.uniform(0.3, 3))[0]
         ray.kill(actor, no_restart=False)
-        is_same &= ray.get(call, timeout=TIMEOUT_S) == getattr(plain, name)(*args)
-        killed, verdict = "during" if is_open else "after", "right" if is_same else "WRONG"
-        print(f"  {name}, killed {killed} the call: {verdict} ({time.monotonic() - began_s:.0f} s)", flush=True)
+        killed = f"{name}, killed {'during' if is_open else 'after'} the call"
+        if ray.get(call, timeout=TIMEOUT_S) != getattr(plain, name)(*args):
+            yield f"{killed}: the result differs from the plain object's"
+        print(f"  {killed} ({time.monotonic() - began_s:.0f} s)", flush=True)
     ray.kill(actor)
-    return is_same

@@ -158,9 +158,9 @@ def under_kills(actor: Any, methods: list[Any], kills: int, rng: random.Random) 
     return report
 
 
-def run_write_behind(root: Path, kills: int, rng: random.Random) -> bool:
-    """Returns whether all checks hold."""
-    is_right, replay_count = True, 0
+def run_write_behind(root: Path, kills: int, rng: random.Random) -> Iterator[str]:
+    """Yields the violated checks."""
+    replay_count = 0
     kinds = [("sync", CallTally, 1), ("threaded", CallTally, 8), ("async", AsyncCallTally, 100)]
     for position, (kind, cls, concurrency) in enumerate(kinds):
         began_s, journal, own_kills = time.monotonic(), root / f"{kind}.journal", len(range(position, kills, 3))
@@ -171,9 +171,7 @@ def run_write_behind(root: Path, kills: int, rng: random.Random) -> bool:
         report = under_kills(actor, methods, own_kills, rng)
         applied, lines = ray.get(actor.counts.remote(), timeout=TIMEOUT_S), journal.read_text().splitlines()
         ray.kill(actor)
-        for fault in report.faults(applied, lines):
-            print(f"  WRONG: {fault}")
-            is_right = False
+        yield from (f"{kind}: {fault}" for fault in report.faults(applied, lines))
         loads, lost = sum(line.startswith("loaded") for line in lines), len(missing(report.unconfirmed, applied))
         assert loads > own_kills, "a kill has missed the actor"
         assert lost or kills < LONG_RUN_KILLS, "no kill has met an unsaved call"
@@ -185,4 +183,3 @@ def run_write_behind(root: Path, kills: int, rng: random.Random) -> bool:
         )
     print(f"  at least {replay_count} retries were answered from a record", flush=True)
     assert replay_count or kills < LONG_RUN_KILLS, "no kill has fallen between a commit and its answer"
-    return is_right

@@ -6,6 +6,7 @@ import contextlib
 import os
 import subprocess
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -19,12 +20,16 @@ from raft_actors.cluster.caller.lifecycle import member_rows
 from raft_actors.cluster.caller.status import MemberStatus
 from raft_actors.cluster.keeper.metrics import samples
 from raft_actors.kv.cli.doctor import examine
+from tests.campaigns.power_cuts.disk import CutDisk, Make
+from tests.support.cluster.three_nodes import RACKS, Nodes
 from tests.support.cluster.world import eventually, kill_process
 
 NAME: Final = "full"
 VALUE: Final = os.urandom(100_000)
 TIMEOUT_S: Final = 60.0
 AT_ONCE: Final = 10
+DISK: Final = Make(block_bytes=4096, options="data=ordered", size_bytes=120 << 20)
+"""The file system's own records leave 108 MiB of it."""
 
 
 class Site:
@@ -244,3 +249,17 @@ def shared_disk(site: Site) -> None:
 CASES: Final[dict[str, Callable[[Site], None]]] = {
     case.__name__.replace("_", "-"): case for case in (own_data, follower, leader, all_disks, restart, shared_disk)
 }
+
+
+def run_case(name: str) -> None:
+    """Plays one case on new disks and a new cluster. A case that fails raises."""
+    print(f"  {CASES[name].__doc__}", flush=True)
+    with contextlib.ExitStack() as stack:
+        disks = [Path(stack.enter_context(CutDisk(DISK)).path) for _ in RACKS]
+        root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="full-disks-", dir="/var/tmp")))
+        for rack, disk in zip(RACKS, disks, strict=True):
+            (root / rack).symlink_to(disk)
+        stack.callback(Nodes(root, RACKS, forks=True).close)
+        store = kv.start(NAME, data_dir="$NODE_DATA/data", placement=[{"rack": rack} for rack in RACKS])
+        stack.callback(kv.shutdown, NAME)
+        CASES[name](Site(stack.enter_context(store), disks, root))

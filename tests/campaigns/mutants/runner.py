@@ -3,7 +3,7 @@
 The seed or test that failed is then run again without the patch. If it still fails, the failure says nothing about
 the bug, and the mutant is reported as "caught for nothing".
 
-The search for a seed can take minutes, so the seed or test that caught the mutant in the last recorded run goes first.
+The search for a seed can take minutes, so the seed or test that caught the mutant in the published run goes first.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def run_unit(unit: int, *, names: tuple[str, ...], seeds: int, seconds: float) -
 
 
 def run_all(mutants: Sequence[Mutant], *, seeds: int, seconds: float, options: Options) -> Report:
-    """Runs the mutants and prints a table. A run of all mutants also writes the table to docs/results."""
+    """Runs the mutants and prints a table. A run of all mutants also writes the table to build/results."""
     names = tuple(mutant.name for mutant in mutants)
     complete = len(names) == len(all_mutants())
     if not complete:  # only complete runs are recorded

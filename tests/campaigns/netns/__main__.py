@@ -8,13 +8,15 @@ from typing import Final
 
 import pandas as pd
 
+from tests.campaigns import Options, run_cases
 from tests.campaigns.chaos.command import add_options, play
-from tests.campaigns.netns.head import LOSSES, lose_heads
+from tests.campaigns.netns.head import LOSSES, lose_head
 from tests.campaigns.netns.kinds import KINDS
 from tests.campaigns.netns.network import missing
 from tests.campaigns.netns.segment import AFTERWARDS_S, on_hosts, run_segment
 
 MINUTES: Final = 20.0
+HEAD_DEADLINE_S: Final = 1800.0
 RECONNECT_S: Final = 300.0
 """What the outages and the waits between them take, about."""
 
@@ -32,7 +34,14 @@ def main() -> int:
         print(f"skipped: {why}", file=sys.stderr)
         return 0
     if parsed.what == "head":
-        return lose_heads(parsed.loss or LOSSES)
+        return run_cases(
+            "netns-head",
+            parsed.loss or LOSSES,
+            lose_head,
+            replay=f"{parser.prog} head --loss",
+            deadline_s=HEAD_DEADLINE_S,
+            options=Options.of(parsed),
+        )
     if parsed.what == "reconnect":
         _print_reconnects(pd.DataFrame(on_hosts("tests.campaigns.netns.reconnect", RECONNECT_S, parsed.seed)["rows"]))
         return 0

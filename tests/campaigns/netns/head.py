@@ -46,20 +46,14 @@ Ask: TypeAlias = Callable[[str | None], Any]
 """Sends a line to the user's program, if one is given, and returns its next answer."""
 
 
-def lose_heads(losses: Sequence[str]) -> int:
-    """Prints what each loss led to. Returns 1 if anything was wrong."""
-    found = []
-    for loss in losses:
-        print(f"{loss}:", flush=True)
-        directory = Path(tempfile.mkdtemp(prefix="nh-", dir="/var/tmp"))  # short: Ray's sockets have names below it
-        with Network(3, prefix=f"nh{os.getpid()}") as network:
-            wrong = list(_lose(loss, network, directory))
-        found += wrong
-        for each in wrong:
-            print(f"  WRONG {each} (see {directory})", flush=True)
-        if not wrong:
-            shutil.rmtree(directory)
-    return int(bool(found))
+def lose_head(loss: str) -> list[str]:
+    """Prints what the loss led to, and returns the violated checks. Keeps the files if there are any."""
+    directory = Path(tempfile.mkdtemp(prefix="nh-", dir="/var/tmp"))  # short: Ray's sockets have names below it
+    with Network(3, prefix=f"nh{os.getpid()}") as network:
+        violations = [f"{each} (see {directory})" for each in _lose(loss, network, directory)]
+    if not violations:
+        shutil.rmtree(directory)
+    return violations
 
 
 def _lose(loss: str, network: Network, directory: Path) -> Iterator[str]:

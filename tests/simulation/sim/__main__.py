@@ -2,7 +2,7 @@
 
 A "world" is one simulated run, determined by its seed (world.py).
 
-    run --seeds 200000 --workers 2       continues where it was interrupted; a row in docs/results/sim.csv
+    run --seeds 200000 --workers 2       continues where it was interrupted; a row in build/results/sim.csv
     run --seeds 500 --events 20000       long worlds, as the campaign sim-20000
     run --first 200001 --minutes 30      worlds that an earlier run has not played
     run --json --first 7 --seeds 100     until the first finding, which is the last line that is printed

@@ -12,7 +12,9 @@ Example:
         return 0
 
     if __name__ == "__main__":
-        sys.exit(run_isolated(main))
+        sys.exit(main(Cluster.inside()))
+
+    Another process starts that script with `run_isolated("script.py")`.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -87,32 +89,27 @@ class NodeType:
     container: bool = False
 
 
-def run_isolated(main: Callable[[Cluster], int]) -> int:
-    """Runs this program again in new namespaces, where this function calls `main`. Returns the exit code of `main`.
+def run_isolated(*arguments: str) -> int:
+    """Runs Python with these arguments in new namespaces, and returns its exit code. Ask `why_impossible` first.
 
     The machines' disks are deleted if the exit code is 0. Otherwise they stay, and a message says where the logs are.
     """
-    if ROOT_VARIABLE in os.environ:
-        return main(Cluster(Path(os.environ[ROOT_VARIABLE])))
-    if problem := _why_impossible():
-        print(f"the cluster cannot run here: {problem}", file=sys.stderr)
-        return 2
     root = Path(tempfile.mkdtemp(prefix="churn-", dir="/var/tmp"))
     inherited = {name: value for name, value in os.environ.items() if not NOT_INHERITED.fullmatch(name)}
     environment = {**inherited, **ENVIRONMENT, ROOT_VARIABLE: str(root)}
+    code = None
     try:
-        code = subprocess.run([*ISOLATE, sys.executable, *sys.orig_argv[1:]], env=environment, check=False).returncode
-    except KeyboardInterrupt:
-        code = 130
-    if code == 0 or not any(root.iterdir()):
-        shutil.rmtree(root)
-    else:
-        _collect_logs(root)
-        print(
-            f"the logs of the keeper, the members, other actors and the autoscaler are in {root / 'logs'}, and the "
-            f"machines' disks are in {root / 'machines'}",
-            file=sys.stderr,
-        )
+        code = subprocess.run([*ISOLATE, sys.executable, *arguments], env=environment, check=False).returncode
+    finally:
+        if code == 0 or not any(root.iterdir()):
+            shutil.rmtree(root)
+        else:
+            _collect_logs(root)
+            print(
+                f"the logs of the keeper, the members, other actors and the autoscaler are in {root / 'logs'}, and "
+                f"the machines' disks are in {root / 'machines'}",
+                file=sys.stderr,
+            )
     return code
 
 
@@ -123,6 +120,11 @@ class Cluster:
         self.root = root
         """A directory that all machines see."""
         self.machines = Machines(root)
+
+    @classmethod
+    def inside(cls) -> Cluster:
+        """The cluster of this process, which `run_isolated` has started."""
+        return cls(Path(os.environ[ROOT_VARIABLE]))
 
     def start_head(
         self,
@@ -271,7 +273,8 @@ class Provider(NodeProvider):
         self._machines.end(node_id)
 
 
-def _why_impossible() -> str | None:
+def why_impossible() -> str | None:
+    """Returns what this computer lacks for `run_isolated`, or None."""
     if os.geteuid() != 0:
         return "it needs root, for network namespaces"
     if missing := [tool for tool in ("ip", "unshare", "nsenter", "setpriv") if shutil.which(tool) is None]:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import argparse
+import sys
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from statistics import linear_regression
 from typing import Final, Literal, TypeAlias
@@ -16,10 +19,11 @@ import psutil
 
 from raft_actors import kv
 from raft_actors.config import MIB
-from raft_actors.kv.cli.demo_setup import StatusPoller
-from tests.benchmarks.figures import Figure
+from raft_actors.kv.cli.demo_setup import StatusPoller, ray_running
+from tests.benchmarks.figures import Figure, as_unit_result
 from tests.benchmarks.load import Outstanding
-from tests.benchmarks.stores import wait_until_whole
+from tests.benchmarks.stores import fresh_store, wait_until_whole
+from tests.campaigns import Campaign, Options, UnitResult
 
 Load: TypeAlias = Literal["idle", "full"]
 
@@ -31,6 +35,8 @@ WHOLE_S: Final = 60.0
 POLL_S: Final = 1.0
 PROGRESS_S: Final = 10.0
 MEMBERS: Final = 3
+AROUND_S: Final = 600.0
+"""The time allowed for starting and stopping Ray and the store."""
 
 CONFIG: Final = kv.Config()
 LOG_MIB_MAX: Final = (2 * CONFIG.raft.snapshot_log_bytes + CONFIG.raft.proposal_bytes_max) / MIB
@@ -145,3 +151,38 @@ def slope_mb_per_hour(samples: list[tuple[float, float]]) -> float:
         return 0.0
     seconds, sizes = zip(*samples, strict=True)
     return linear_regression(seconds, sizes).slope * 3600 / 1e6
+
+
+def run_unit(_unit: int, *, load: Load, minutes: float) -> UnitResult:
+    """Repeats the soak once if it had an election because the machine starved a member."""
+    report = partial(print, file=sys.stderr)
+    for _ in range(2):
+        with ray_running(None), fresh_store("soak", config=CONFIG) as store:
+            soak = run_soak(store, load, minutes, report)
+        if not (soak.elections and soak.is_starved):
+            break
+        report(f"{soak.elections} elections, but the machine stalled a member for {soak.stall_ms_max:.0f} ms")
+    return as_unit_result(soak.figures, required=soak.figures)
+
+
+def main() -> int:
+    """0: nothing was found; 1: something was; 130: interrupted."""
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.soak", description=__doc__)
+    parser.add_argument("--load", choices=("idle", "full"), default="full", help="default: full")
+    parser.add_argument("--soak", type=float, default=5.0, metavar="M", help="minutes of the soak (default 5)")
+    Options.add_to(parser)
+    parsed = parser.parse_args()
+    campaign = Campaign(
+        "soak",
+        units=1,
+        noun="soaks",
+        run_unit=partial(run_unit, load=parsed.load, minutes=parsed.soak),
+        parameters={"load": parsed.load, "minutes": parsed.soak},
+        unit_deadline_s=2 * (60 * parsed.soak + AROUND_S),
+        options=Options.of(parsed),
+    )
+    return campaign.run().exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())

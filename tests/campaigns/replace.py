@@ -1,16 +1,18 @@
-"""Benchmarks how long the keeper takes to replace a member that is killed and loses its disk, under load.
+"""Kills a member and deletes its disk under load. The keeper must replace the member, and no write may be lost.
 
-The time runs from the SIGKILL until three voters are up to date again: first for a follower, then for the leader.
+The reported time runs from the SIGKILL until three voters are up to date again: for a follower, then for the leader.
 """
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import signal
+import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -18,10 +20,11 @@ from raft_actors import kv
 from raft_actors.config import MIB
 from raft_actors.errors import RaftActorsError
 from raft_actors.kv.cli.demo_setup import NotInTime, StatusPoller, fresh_directory
-from tests.benchmarks.figures import Figure
+from tests.benchmarks.figures import Figure, as_unit_result
 from tests.benchmarks.load import Puts
 from tests.benchmarks.nodes import ray_of_nodes
 from tests.benchmarks.stores import wait_until_whole
+from tests.campaigns import Campaign, Options, UnitResult
 
 RACKS: Final = ("a", "b", "c")
 STORE_BYTES: Final = 100 * MIB
@@ -33,21 +36,13 @@ KEYS_BEFORE: Final = 20_000
 WHOLE_S: Final = 60.0
 STRENGTH_S_MAX: Final = 60.0
 PATIENCE_S: Final = 180.0
+DEADLINE_S: Final = 1800.0
 POLL_S: Final = 0.2
 LAG_MAX: Final = 10
 """The lag in entries that counts as up to date. Under load, a follower is always slightly behind."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Replaced:
-    """The result of the benchmark."""
-
-    figures: list[Figure]
-    lost: list[str]
-    """Keys that were acknowledged and are not there."""
-
-
-def run_replace(progress: Callable[[str], None]) -> Replaced:
+def run_unit(_unit: int) -> UnitResult:
     """Kill and wipe a follower, then the leader. Raises `NotInTime`."""
     directory = fresh_directory("replace")
     try:
@@ -60,14 +55,14 @@ def run_replace(progress: Callable[[str], None]) -> Replaced:
             )
             try:
                 with store:
-                    return _replace_two(store, directory, progress)
+                    return _replace_two(store, directory, partial(print, file=sys.stderr))
             finally:
                 kv.shutdown(NAME)
     finally:
         shutil.rmtree(directory)
 
 
-def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], None]) -> Replaced:
+def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], None]) -> UnitResult:
     store.put_many({f"before/{number:06}": BLOCK for number in range(KEYS_BEFORE // 4)}, timeout_s=60)
     acknowledged = [f"before/{number:06}" for number in range(KEYS_BEFORE // 4)]
     figures = []
@@ -97,9 +92,9 @@ def _replace_two(store: kv.Client, directory: Path, progress: Callable[[str], No
         Figure(name=f"acknowledged puts at {PUTS_PER_S}/s meanwhile", value=len(puts.acknowledged)),
         Figure(name="puts that ended otherwise", value=puts.failed),
         Figure(name="slowest put", value=puts.slowest_s, unit="s"),
-        Figure(name="acknowledged keys lost", value=len(lost), at_most=0),
+        loss := Figure(name="acknowledged keys lost", value=len(lost), at_most=0),
     ]
-    return Replaced(figures=figures, lost=lost)
+    return as_unit_result(figures, required=[loss], details=" ".join(lost))
 
 
 def _wait_for_replacement(
@@ -126,3 +121,18 @@ def _wait_for_replacement(
             return
         time.sleep(POLL_S)
     raise NotInTime(f"member {member_id} was not replaced within {PATIENCE_S:.0f} s ({reported}); see its log")
+
+
+def main() -> int:
+    """0: nothing was found; 1: something was; 130: interrupted."""
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.replace", description=__doc__)
+    Options.add_to(parser)
+    options = Options.of(parser.parse_args())
+    campaign = Campaign(
+        "replace", units=1, noun="runs", run_unit=run_unit, parameters={}, unit_deadline_s=DEADLINE_S, options=options
+    )
+    return campaign.run().exit_code
+
+
+if __name__ == "__main__":
+    sys.exit(main())
