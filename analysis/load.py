@@ -10,18 +10,16 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from dataclasses import replace
+from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
 import pandas as pd
-from pandas.api.types import union_categoricals
 
-from raft_actors.analysis.arguments import frame_of, require_run
-from raft_actors.analysis.run import Run, entry
-from raft_actors.errors import ConfigError, RunError, WrongArgumentType
+from raft_actors.analysis.run import Run
+from raft_actors.errors import ConfigError, RunError
 from raft_actors.recording.columns import Columns, columns_in, columns_of
 from raft_actors.recording.schema import (
     CALL_PHASES,
@@ -111,7 +109,13 @@ def load_run(path: str | Path, *, ops: Collection[str] | None = None) -> Run:
     if (is_outdated := _outdated(frames["calls"])).any():
         frames["calls"] = frames["calls"][~is_outdated].reset_index(drop=True)
         meta["rows"] = written and written | {"calls": written.get("calls", 0) - int(is_outdated.sum())}
-    return Run(path=directory, meta=meta | {"complete": complete, "lines_unreadable": unreadable}, **frames)
+    meta |= {"complete": complete, "lines_unreadable": unreadable}
+    return Run(path=directory, meta=meta, _draw=_draw_overview, **frames)
+
+
+def _draw_overview(run: Run) -> Any:
+    """Imports the figures only when called, so that loading a run needs no matplotlib."""
+    return import_module("raft_actors.analysis.plots.figures").overview(run)
 
 
 def _outdated(calls: pd.DataFrame) -> pd.Series[bool]:
@@ -133,33 +137,6 @@ def _with_member_numbers(frame: FrameSchema, stored: pd.DataFrame) -> pd.DataFra
 def _categories(names: Iterable[int | str]) -> pd.CategoricalDtype:
     """Members in the order of their numbers, then the other names."""
     return pd.CategoricalDtype(pd.Index(sorted({*names}, key=lambda name: (isinstance(name, str), name)), dtype=object))
-
-
-def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
-    """Concatenates one frame of several runs, and adds a column `run` with each run's name.
-
-    Times of different runs are unrelated: each run measures time from its own start.
-
-    Args:
-        runs: The runs, by name.
-        frame: The frame's name.
-
-    Raises:
-        ConfigError: `runs` does not map names to runs. Or `runs` is empty, or there is no such frame.
-    """
-    if not isinstance(runs, Mapping):
-        raise WrongArgumentType('pass the runs by name, as in {"before": one, "after": other}')
-    if not runs:
-        raise ConfigError("concat needs at least one run: pass a dict of runs by name")
-    if frame not in FRAMES:
-        raise ConfigError(f"a run has no frame {frame!r}; it has {list(FRAMES)}: pass one of these")
-    frames = [getattr(require_run(run), frame) for run in runs.values()]
-    columns = set.intersection(*({*each.select_dtypes("category")} for each in frames))
-    shared = {name: union_categoricals([each[name] for each in frames]).dtype for name in columns}
-    joined: pd.DataFrame = pd.concat([each.astype(shared) for each in frames], ignore_index=True)
-    names = np.repeat(np.array(list(runs), dtype=object), [len(each) for each in frames])
-    joined.insert(0, "run", pd.Series(pd.Categorical(names, categories=list(runs))))
-    return joined
 
 
 def close_run(path: str | Path) -> bool:
@@ -222,22 +199,6 @@ def frame_from_rows(name: str, rows: Iterable[Row], *, utc_start_ns: int = 0) ->
                 raise RunError(f"{name}, row {number}: {fault}; correct the row to match the frame's schema") from None
         raise
     return _with_member_numbers(frame, _frame_of(frame, columns, len(rows), utc_start_ns))
-
-
-def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -> pd.Series[Any]:
-    """Returns one entry of the `details` of events or the `params` of faults, row by row; None where it is missing.
-
-    Args:
-        frame: The frame; or a run, of which the events are read.
-        name: The entry's key.
-        column: Another column of type json to read.
-
-    Raises:
-        ConfigError: The data is neither a run nor a frame. Or the frame does not have the column.
-    """
-    column = column or ("params" if isinstance(frame, pd.DataFrame) and "params" in frame else "details")
-    holder = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
-    return entry(frame_of(frame, holder, column)[column], name)
 
 
 # -- meta.json ----------------------------------------------------------------------------------------------------

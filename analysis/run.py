@@ -9,9 +9,8 @@ from __future__ import annotations
 
 import html
 import json
-from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
-from importlib import import_module
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -19,6 +18,7 @@ import pandas as pd
 
 from raft_actors.analysis.actor_processes import ActorProcess, actor_processes
 from raft_actors.analysis.wording import counted
+from raft_actors.errors import ConfigError
 from raft_actors.recording.schema import FRAMES
 
 if TYPE_CHECKING:
@@ -59,6 +59,8 @@ class Run:
     meta: dict[str, Any]
     """The contents of meta.json, with two more entries. `complete` says whether the run was closed and every written
     row was loaded. `lines_unreadable` counts the skipped lines of each frame."""
+    _draw: Callable[[Run], Figure] | None = field(default=None, compare=False)
+    """`load_run` passes this in: the figures import this file, so this file cannot import the figures."""
 
     def __repr__(self) -> str:
         """Summarises the run, with a line for each frame."""
@@ -94,8 +96,9 @@ class Run:
 
     def plot(self) -> Figure:
         """Returns the figure of `analysis.overview`. Imports matplotlib only when called."""
-        figure: Figure = import_module("raft_actors.analysis.plots.figures").overview(self)
-        return figure
+        if self._draw is None:
+            raise ConfigError("this run was not returned by `analysis.load_run`: call `analysis.overview(run)` instead")
+        return self._draw(self)
 
     @property
     def gaps(self) -> list[str]:

@@ -30,7 +30,7 @@ from matplotlib.patches import Patch
 from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
 from raft_actors.analysis.arguments import columns_of, require_run
-from raft_actors.analysis.load import concat
+from raft_actors.analysis.frames import concat
 from raft_actors.analysis.plots.time_axis import end_ns, mark_leaders, name_faults, shade_faults
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.replication import TOGETHER_NS, replication_lag

@@ -16,7 +16,7 @@ from matplotlib.axes import Axes
 from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
-from raft_actors.analysis.load import detail
+from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.outages import unavailability
 from raft_actors.analysis.stats.summary import run_end

@@ -21,7 +21,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import clock_bound, frame_of, reject_several_runs, require_run
-from raft_actors.analysis.load import detail
+from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.replication import CANDIDATES
 from raft_actors.analysis.stats.summary import end_of, run_end

@@ -12,7 +12,7 @@ import numpy as np
 import pandas as pd
 
 from raft_actors.analysis.arguments import clock_bound, columns_of, frame_of
-from raft_actors.analysis.load import detail
+from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.summary import quantiles_by
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from raft_actors.analysis.load import detail
+from raft_actors.analysis.frames import detail
 from raft_actors.analysis.run import Run
 
 ABSENT: Final = ("down", "paused")

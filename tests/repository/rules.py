@@ -145,7 +145,7 @@ BANS = (
             "raft_actors/cluster/packages.py",  # a task asks whether its node has our package
             "raft_actors/network/ray_internals.py",  # a release of Ray may lack a private module
             "kv/protocol/classes.py",  # the module that a stored class names
-            "analysis/run.py",  # Run.plot: only plotting needs matplotlib
+            "analysis/load.py",  # Run.plot: only plotting needs matplotlib
         ),
     ),
 )

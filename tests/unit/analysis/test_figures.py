@@ -34,6 +34,7 @@ from raft_actors.analysis.run import Run
 from raft_actors.analysis.stats.roles import spans_of
 from raft_actors.errors import RaftActorsError
 from raft_actors.recording.schema import FRAMES
+from raft_actors.recording.writer import RunFacts, RunWriter
 
 pytestmark = pytest.mark.long
 
@@ -366,7 +367,7 @@ class TestPositionsOnTheTimeAxis:
 
     def test_labels_of_faults_do_not_cover_each_other(self) -> None:
         faults = [fault(4) | {"params": {"only": "peer"}}, fault(4.2, 6, "partition") | {"target": "0|1,2"}]
-        figure = run_of([], faults=[*faults, fault(9.9) | {"target": "s2"}]).plot()
+        figure = analysis.overview(run_of([], faults=[*faults, fault(9.9) | {"target": "s2"}]))
         figure.draw_without_rendering()
         labels = [text for axes in figure.axes for text in axes.texts if text.get_text()]
         assert [text.get_text().strip() for text in labels] == ["kill peer 1", "partition 0|1,2", "kill server 2"]
@@ -556,8 +557,14 @@ class TestPictures:
         assert [(text.get_text(), text.get_position()[0]) for text in axes.texts] == [("term 2", 5)]
         assert legend_of(axes) == ["leader"]
 
-    def test_a_run_draws_and_describes_itself(self, killed: Run) -> None:
-        killed.plot().canvas.draw()
+    def test_a_loaded_run_draws_itself(self, killed: Run, tmp_path: Path) -> None:
+        with RunWriter(tmp_path / "run", RunFacts(cluster_size=3)) as writer:
+            writer.record("ops", op(0, 5))
+        analysis.load_run(tmp_path / "run").plot().canvas.draw()
+        with pytest.raises(RaftActorsError, match=r"call `analysis.overview\(run\)` instead"):
+            killed.plot()
+
+    def test_a_run_describes_itself(self, killed: Run) -> None:
         text = repr(killed)
         assert "made: 3 members, 10.0 s" in text
         assert "802 rows" in text

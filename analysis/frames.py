@@ -1,0 +1,58 @@
+"""Works on the dataframes (*frames*) of loaded runs: joins those of several runs, and reads a column of JSON."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import pandas as pd
+from pandas.api.types import union_categoricals
+
+from raft_actors.analysis.arguments import frame_of, require_run
+from raft_actors.analysis.run import Run, entry
+from raft_actors.errors import ConfigError, WrongArgumentType
+from raft_actors.recording.schema import FRAMES
+
+
+def concat(runs: Mapping[str, Run], frame: str = "ops") -> pd.DataFrame:
+    """Concatenates one frame of several runs, and adds a column `run` with each run's name.
+
+    Times of different runs are unrelated: each run measures time from its own start.
+
+    Args:
+        runs: The runs, by name.
+        frame: The frame's name.
+
+    Raises:
+        ConfigError: `runs` does not map names to runs. Or `runs` is empty, or there is no such frame.
+    """
+    if not isinstance(runs, Mapping):
+        raise WrongArgumentType('pass the runs by name, as in {"before": one, "after": other}')
+    if not runs:
+        raise ConfigError("concat needs at least one run: pass a dict of runs by name")
+    if frame not in FRAMES:
+        raise ConfigError(f"a run has no frame {frame!r}; it has {list(FRAMES)}: pass one of these")
+    frames = [getattr(require_run(run), frame) for run in runs.values()]
+    columns = set.intersection(*({*each.select_dtypes("category")} for each in frames))
+    shared = {name: union_categoricals([each[name] for each in frames]).dtype for name in columns}
+    joined: pd.DataFrame = pd.concat([each.astype(shared) for each in frames], ignore_index=True)
+    names = np.repeat(np.array(list(runs), dtype=object), [len(each) for each in frames])
+    joined.insert(0, "run", pd.Series(pd.Categorical(names, categories=list(runs))))
+    return joined
+
+
+def detail(frame: Run | pd.DataFrame, name: str, *, column: str | None = None) -> pd.Series[Any]:
+    """Returns one entry of the `details` of events or the `params` of faults, row by row; None where it is missing.
+
+    Args:
+        frame: The frame; or a run, of which the events are read.
+        name: The entry's key.
+        column: Another column of type json to read.
+
+    Raises:
+        ConfigError: The data is neither a run nor a frame. Or the frame does not have the column.
+    """
+    column = column or ("params" if isinstance(frame, pd.DataFrame) and "params" in frame else "details")
+    holder = next((each.name for each in FRAMES.values() if column in each.column_names), "events")
+    return entry(frame_of(frame, holder, column)[column], name)
