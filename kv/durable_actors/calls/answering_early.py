@@ -29,6 +29,7 @@ from raft_actors.kv.durable_actors.commit.write_behind import WriteBehindObject
 from raft_actors.kv.durable_actors.errors import block_not_committed
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, are_scalars, copy_arguments
+from raft_actors.kv.durable_actors.scheduling.call_states import MAY_SHARE
 from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, CallWaiter
 from raft_actors.kv.durable_actors.settings import Method
 
@@ -55,9 +56,9 @@ class WriteBehindInstance(DurableInstance):
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
         assert isinstance(live, WriteBehindObject)
-        if call.is_rerun or not live.may_share(method):
+        if call.earlier_runs.exist or not live.may_share(method):
             return super()._prepare(live, method, call, given)
-        call.may_share = True
+        call.sharing = MAY_SHARE
         if given is None or are_scalars(given):
             return given
         # A copy can cost more than the call, and is needed only if an overlapping call's rejection undoes this one.
@@ -73,12 +74,12 @@ class WriteBehindInstance(DurableInstance):
         until_s = time.monotonic() + self._settings.timeout_s
         while live.unsaved_age_s > live.age_s_max and (drained := live.committer.drained()) is not None:
             if (left_s := until_s - time.monotonic()) <= 0:
-                is_repeat = call.may_have_committed_part or (call.id is not None and live.find(call.id)[0] is not None)
+                has_record = call.id is not None and live.find(call.id)[0] is not None
                 raise Timeout(
                     f"{call.name} was not run, because the store {self._settings.store!r} has not committed the "
                     f"actor's earlier calls for {live.unsaved_age_s:.0f} s. The actor keeps trying to commit them: "
                     "check the store with `raft-kv status`, and call again",
-                    outcome="unknown" if is_repeat else "not_done",
+                    outcome="unknown" if has_record or call.earlier_runs.may_have_part else "not_done",
                 )
             await waiter.wait(drained, finite_s(left_s))
 

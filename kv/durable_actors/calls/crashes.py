@@ -138,7 +138,7 @@ class CrashHistory:
     def note_answer(self, call: ActorCall) -> None:
         """An actor that does useful work between its crashes gets the shortest pause. After a failed commit only a
         write is such a sign, because a full store still answers reads."""
-        if self._restarts > QUICK_RESTARTS and (call.is_committed or not self.was_planned):
+        if self._restarts > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
             with self._lock:
                 self._restarts = min(self._restarts, QUICK_RESTARTS)
                 self._save()

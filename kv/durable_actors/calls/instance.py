@@ -26,7 +26,7 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.shared import SharingObject
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.monitoring.measuring import COMMIT, PICKLE, RUN, WAIT, CallMeasurement
+from raft_actors.kv.durable_actors.monitoring.measuring import CallEvents
 from raft_actors.kv.durable_actors.scheduling.actor_call import (
     ENDINGS,
     ActorCall,
@@ -35,6 +35,7 @@ from raft_actors.kv.durable_actors.scheduling.actor_call import (
     replay,
 )
 from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_arguments, identify
+from raft_actors.kv.durable_actors.scheduling.call_states import MAY_SHARE
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.sharing import SharingPolicy
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
@@ -68,17 +69,13 @@ class DurableInstance(ObjectLifecycle):
         items: StreamItems | None = None,
     ) -> BodyEnding:
         """Runs a method as one call, and returns its ending once that may leave the actor."""
-        meter = self._builder.meter
-        if not meter.observers and self.live is not None:  # the first build adds the observers
-            return await self._admit(waiter, method, (args, kwargs), items, None)
-        measured = CallMeasurement(method.name or "<function>")
+        measured = self._builder.meter.call_arrived(method.name, is_starting=self.live is None)
         try:
             ending = await self._admit(waiter, method, (args, kwargs), items, measured)
         except BaseException as failure:
-            measured.outcome = "failed"
-            meter.call_ended(measured, failure)
+            measured.failed(failure)
             raise
-        meter.call_ended(measured, ending.failure)
+        measured.answered(ending.failure)
         return ending
 
     async def _admit(
@@ -87,14 +84,16 @@ class DurableInstance(ObjectLifecycle):
         method: Method,
         arguments: Arguments,
         items: StreamItems | None,
-        measured: CallMeasurement | None,
+        measured: CallEvents,
     ) -> BodyEnding:
         """Gives the call its id, and runs it once no other call with that id is open."""
         name = f"{self._class_name}.{method.name}"
         if method.once_by is not None:
             call = ActorCall(name, *identify(method, *arguments), method, None, measured)
+            measured.identified(call.id, is_once=True)
             return await self._call(waiter, method, call, arguments)
         call = ActorCall(name, self._host.call_id(method.name), None, method, items, measured)
+        measured.identified(call.id, is_once=False)
         if call.id is None or (method.runs_alone and not method.may_commit_midway):  # the mutex keeps a repeat waiting
             return await self._call(waiter, method, call, arguments)
         ended = Latch()
@@ -128,40 +127,41 @@ class DurableInstance(ObjectLifecycle):
         """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
         spare: Arguments | None = arguments
         """The arguments for the next run of the body; None: there can be none."""
-        if (measured := call.measured) is not None:
-            self._builder.meter.call_began(measured, call.id, method.once_by is not None)
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
             given, spare = spare, self._prepare(live, method, call, spare)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
-            if measured is not None:
-                measured.enter(COMMIT)
-            if checkpoint is ANSWER_NOW or await self._wait_for_commit(waiter, live, checkpoint):
+            if checkpoint is ANSWER_NOW or await self._commit(waiter, live, call, checkpoint):
                 _note_raised(live, call, ending)
                 self._crashes.note_answer(call)
                 return ending
-            await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
-            if measured is not None and not (call.is_committed or call.had_committed_part):
-                measured.written = None
             if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
                 return ending
-            if call.failure is not None and call.is_committed and not call.has_run:
+            if call.failure is not None and call.commit.has_part and not call.stage.has_run:
                 return ending  # a repeat, which must not fail as not done
-            resumes = method.is_resumable and call.is_committed and isinstance(call.failure, NO_STORE)
+            resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
             if (call.failure is not None and not resumes) or call.has_sent_items:
                 raise _final_error(call)
-            spare = spare if call.has_run else given
+            spare = spare if call.stage.has_run else given
             call = call.next_run()
-            if measured is not None:
-                measured.enter(WAIT)
-                measured.outcome, measured.checkpoint = "failed", None
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
         """Decides whether the call may share a snapshot. Returns the arguments for another run, if there can be one."""
         spare = given and copy_arguments(given, may_pickle=method.is_resumable)
-        if live.is_costly_to_pickle and spare is not None and not call.is_rerun:
-            call.may_share = self._sharing.allows(method, spare)
+        is_candidate = live.is_costly_to_pickle and not call.earlier_runs.exist
+        if is_candidate and spare is not None and self._sharing.allows(method, spare):
+            call.sharing = MAY_SHARE
         return spare
+
+    async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
+        """Returns whether the call's last checkpoint is committed. Either way, `call.commit` is then final."""
+        call.measured.awaits_commit()
+        if await self._wait_for_commit(waiter, live, checkpoint):
+            return True
+        await live.committer.drain(waiter)  # an earlier checkpoint may still commit a part of this call
+        if not call.has_committed_part:
+            call.measured.undone()
+        return False
 
     async def _wait_for_commit(self, waiter: CallWaiter, live: LiveObject, checkpoint: StateCheckpoint) -> bool:
         began_s = time.monotonic()
@@ -186,7 +186,7 @@ class DurableInstance(ObjectLifecycle):
         with scheduler.scoped(Scope(call, None, frozenset() if call.arguments is None else frozenset({str(call.id)}))):
             await scheduler.mutex.acquire(waiter, call.name, call)
             try:
-                if call.is_rerun:  # at the front of the queue, no other call's rejection can undo it again
+                if call.earlier_runs.exist:  # at the front of the queue, no other call's rejection can undo it again
                     with scheduler.as_holder():
                         live.take_shared()
                     await live.committer.drain(waiter)
@@ -201,15 +201,15 @@ class DurableInstance(ObjectLifecycle):
                 if recorded is not None and call.items is not None:
                     call.items.earlier = call.items.covered = recorded.item_count or 0
                     call.items.is_admitted = True
-                if recorded is not None and recorded.kind == "partial" and method.is_resumable:
-                    call.is_committed = is_committed
-                elif recorded is not None and not _may_run_again(call, recorded):
-                    call.is_committed = is_committed  # it still compares the head: a restore may have undone it
-                    if call.measured is not None:
-                        call.measured.outcome = "replayed"
-                    return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
+                resumes = recorded is not None and recorded.kind == "partial" and method.is_resumable
+                if recorded is not None and (resumes or not _may_run_again(call, recorded)):
+                    if is_committed:
+                        call.note_committed()
+                    if not resumes:  # the checkpoint still compares the head: a restore may have undone the record
+                        call.measured.replayed()
+                        return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
                 if self._crashes.loss is not None and recorded is None and method.name:
-                    self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.may_have_committed_part)
+                    self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
                 _require_runnable(call, arguments)
                 assert arguments is not None
                 if self._counts_deaths and (
@@ -231,10 +231,8 @@ class DurableInstance(ObjectLifecycle):
     async def _run_body(
         self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments
     ) -> BodyEnding:
-        call.has_run = True
+        call.begin_body()
         live.running.add(call)
-        if (measured := call.measured) is not None:
-            measured.enter(RUN)
         try:
             with live.scheduler.hold() if method.runs_alone else contextlib.nullcontext():
                 result = method.function(live.actor, *arguments[0], **arguments[1])
@@ -262,9 +260,7 @@ class DurableInstance(ObjectLifecycle):
             live.committer.close()
             raise
         finally:
-            if measured is not None:
-                measured.enter(PICKLE)
-                measured.outcome, measured.checkpoint = "returned", live.current.meter.next_checkpoint
+            call.measured.body_ended()
         return BodyEnding(result).copy()
 
     # -- for write-behind (answering_early.py). Without it, every answered call is committed already -------------------
@@ -300,13 +296,15 @@ def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:
 def _note_raised(live: LiveObject, call: ActorCall, ending: BodyEnding) -> None:
     if ending.failure is not None and call.id is not None:
         recorded, is_committed = live.committer.find(call.id)
-        if recorded is not None and is_committed and recorded.kind == "raised" and (call.has_run or recorded.data):
+        if recorded is None or not is_committed:
+            return
+        if recorded.kind == "raised" and (call.stage.has_run or recorded.data):
             recorded.was_raised = True
 
 
 def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
     """A call without an id has no record that could show what became of its earlier run."""
-    if arguments is None or (call.id is None and call.may_have_committed_part):
+    if arguments is None or (call.id is None and call.earlier_runs.may_have_part):
         raise _final_error(call)
 
 

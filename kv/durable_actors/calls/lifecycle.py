@@ -126,7 +126,7 @@ class ObjectLifecycle:
             try:
                 return await self.ready(waiter, call)
             except Exception as failure:
-                if not (call.is_rerun or self._may_have_run(call)):
+                if not (call.earlier_runs.exist or self._may_have_run(call)):
                     raise
                 if not self._is_worth_waiting(failure):
                     call.log_final_error(failure)
@@ -143,7 +143,7 @@ class ObjectLifecycle:
         """Whether a commit may hold this call, which must then not fail as not done."""
         if self.live is None:
             return self._host.is_restarted()
-        return call.may_have_committed_part or (call.id is not None and self.live.committer.find(call.id)[1])
+        return call.earlier_runs.may_have_part or (call.id is not None and self.live.committer.find(call.id)[1])
 
     async def _build_for_a_call(self, waiter: CallWaiter, *, may_have_run: bool) -> LiveObject:
         try:

@@ -133,7 +133,7 @@ class InnerBlock:
         self._live = live
         self._call = call = live.scheduler.call
         is_resumable = call.method is not None and call.method.is_resumable and not call.method.is_async
-        self._commits = is_resumable and call.has_run and not call.open_blocks and live.scheduler.is_step_thread()
+        self._commits = is_resumable and call.stage.has_run and not call.open_blocks and live.scheduler.is_step_thread()
         call.has_blocks |= self._commits
         call.open_blocks += 1
 
@@ -179,7 +179,7 @@ class AtomicBlock:
             is_committed = await self._live.committer.wait(self._waiter, checkpoint)
         if not is_committed and isinstance(failure, Exception | None):
             call = self._live.scheduler.call
-            raise block.failure or call.failure or undone(is_in_doubt=call.is_in_doubt)
+            raise block.failure or call.failure or undone(is_in_doubt=call.commit.is_in_doubt)
 
     async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
         self._live.snapshot(block)

@@ -84,7 +84,7 @@ class StateCheckpoint:
         if len(calls) < len(self.authors):
             log_error("the changes of a durable actor's background work were undone: %s", failure)
         for call in calls or filter(None, [self.call]):
-            if not call.has_shared:
+            if not call.sharing.has_happened:
                 call.failure = failure
 
 
@@ -328,7 +328,7 @@ class Committer:
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
                 for author in checkpoint.authors:
-                    author.is_committed = True
+                    author.note_committed()
                 for call_id, ending in checkpoint.endings.items():
                     if self._queued.get(call_id) is ending:
                         del self._queued[call_id]
@@ -384,7 +384,7 @@ class Committer:
     def _undo_all(self, cause: Exception | None, in_doubt: Collection[StateCheckpoint] = ()) -> None:
         for checkpoint in in_doubt:
             for author in checkpoint.authors:
-                author.is_in_doubt = True
+                author.note_in_doubt()
         self.close(cause, with_queue=True)
         with self._lock:
             checkpoints = list(self._queue)

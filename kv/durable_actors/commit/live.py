@@ -113,7 +113,8 @@ class LiveObject:
         self._snapshots, self.committer, self._deferred = snapshots, committer, deferred
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
-        self.constructor.is_open, self._unscheduled = False, set()
+        self.constructor.close()
+        self._unscheduled = set()
         self._release_references()
         if self._threads.poll() or self._in_threads or self.scheduler.has_tasks:
             self.note_unscheduled()
@@ -258,8 +259,7 @@ class LiveObject:
         except Exception as error:  # the changes must be committed all the same
             warn_of_lost_measurement(error)
         for author in authors:
-            if author.measured is not None:
-                author.measured.note_snapshot(cost.took_s, cost.written, len(authors))
+            author.measured.note_snapshot(cost.took_s, cost.written, len(authors))
         if self.unsent.cost is None:
             self.unsent.cost = cost
         else:
@@ -357,7 +357,7 @@ class LiveObject:
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
         """Returns the checkpoint after which the ending may leave. `is_recorded`: even if the call changed nothing."""
-        call.is_open = False
+        call.close()
         self.snapshot(call)
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
@@ -370,7 +370,7 @@ class LiveObject:
 
     def close_call(self, call: ActorCall) -> None:
         """From now on the call's tasks are background work."""
-        call.is_open = False
+        call.close()
         self.running.discard(call)
         if self._author is call:
             self._author = None

@@ -18,6 +18,7 @@ from raft_actors.kv.durable_actors.commit.committer import StateCheckpoint
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.scheduling import sharing
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.call_states import HAS_SHARED
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
 
@@ -37,7 +38,7 @@ class SharingObject(LiveObject):
         super().before_step(call)
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
-        call.is_open = False
+        call.close()
         if not is_recorded and self._should_share(call, ending):
             return self._leave_snapshot(call, ending)
         return super().end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
@@ -50,7 +51,7 @@ class SharingObject(LiveObject):
         return checkpoint
 
     def _should_share(self, call: ActorCall, ending: BodyEnding) -> bool:
-        if not call.may_share or self._unscheduled or not sharing.is_cheap_to_record(ending):
+        if not call.sharing.is_allowed or self._unscheduled or not sharing.is_cheap_to_record(ending):
             return False
         if self._shared is not None:
             return not self._shared.is_due
@@ -72,8 +73,8 @@ class SharingObject(LiveObject):
         """Lets the call run before the shared snapshot, or else takes that snapshot now. A repeat never joins: it has
         to find the record of its first run, and must not become an author."""
         is_repeat = call.id is not None and (call.id in shared.ids or self.find(call.id)[0] is not None)
-        if call.may_share and not is_repeat and not self._unscheduled:
-            call.has_shared = self.unsent.sharers[-1].has_shared = True
+        if call.sharing.is_allowed and not is_repeat and not self._unscheduled:
+            call.sharing = self.unsent.sharers[-1].sharing = HAS_SHARED
         else:
             self.take_shared()
 
@@ -88,7 +89,7 @@ class SharingObject(LiveObject):
         shared = self._shared
         assert shared is not None
         for call in authors:
-            if call.has_shared:  # even if the bytes are the same: one call may have put what another has popped
+            if call.sharing.has_happened:  # even with the same bytes: one call may have put what another has popped
                 self._note_change(call)
         for call, recorded in shared.endings.items():
             if call.id is not None and call.has_changed:

@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.hosts.ray_objects import ACTOR_EXITS
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
+from raft_actors.kv.durable_actors.scheduling.call_states import ENDED, HAS_SHARED, MAY_SHARE
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, run_later
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 
@@ -51,7 +52,7 @@ class WriteBehindObject(LiveObject):
         """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
         self._delay_s = settings.write_behind_s
         self._paced_delay_s = 0.0
-        self._answered = (ActorCall(f"the answered calls of {cls.__name__}", is_open=False),)
+        self._answered = (ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED),)
         """Stands for the answered calls as an author, so that no other call gets the error that they have caused."""
         self._possible_read: str | None = None
         """The id of the only call since the last snapshot. Its record is dropped if nothing has changed."""
@@ -88,9 +89,11 @@ class WriteBehindObject(LiveObject):
 
     def before_step(self, call: ActorCall) -> None:
         unscheduled = self._unscheduled
-        if call.may_share and self._author is None and (not unscheduled or unscheduled == {self.scheduler.background}):
+        has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
+        if call.sharing.is_allowed and has_no_author:
             self._author = self._last_call = call
-            call.has_shared, self._possible_read = bool(self._ended_authors or unscheduled), None
+            call.sharing = HAS_SHARED if self._ended_authors or unscheduled else MAY_SHARE
+            self._possible_read = None
             return
         if call.method is not None and self._expects_commit(call.method):
             self.take_shared()  # a full queue then rejects this call alone
@@ -104,9 +107,9 @@ class WriteBehindObject(LiveObject):
         """Returns `ANSWER_NOW`, or else the checkpoint for which the call has to wait."""
         method = call.method
         assert method is not None
-        call.is_open = False
-        is_recorded |= call.has_shared  # even if the bytes are the same: one call may put what the next one pops
-        is_compared = not call.may_share and (method.is_generator or method.name in self._has_large_results)
+        call.close()
+        is_recorded |= call.sharing.has_happened  # even with the same bytes: one call may put what the next one pops
+        is_compared = not call.sharing.is_allowed and (method.is_generator or method.name in self._has_large_results)
         if is_compared:
             self.snapshot(call)
         if call.needs_commit:
@@ -126,8 +129,7 @@ class WriteBehindObject(LiveObject):
             self._result_bytes += len(recorded.data or b"")
             if ending.failure is None and (recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX):
                 self._has_large_results.add(method.name)
-        if call.measured is not None:
-            call.measured.is_write_behind = True
+        call.measured.answers_early()
         return ANSWER_NOW
 
     def may_send_uncommitted(self, stream: ActorCall) -> bool:

@@ -1,7 +1,8 @@
 """Measures the calls, commits and loads of a durable actor, for a recorded run and for metrics.
 
-The call path fills in the measurements, and `ActorMeter` hands them to its *observers*. Without an observer nothing is
-measured. No commit and no answer depends on a measurement.
+The call path only reports events, such as `body_ended` (`CallEvents`). `CallMeasurement` turns them into times and an
+outcome, which `ActorMeter` hands to its *observers*. Without an observer nothing is measured. No commit and no answer
+depends on a measurement.
 
 A *snapshot* pickles the actor's state to find what has changed. A *checkpoint* holds such changes until their commit.
 """
@@ -27,7 +28,47 @@ CallOutcome: TypeAlias = Literal["returned", "raised", "replayed", "interrupted"
 """The column `outcome` in raft_actors/recording/schema.py explains each value."""
 
 
-class CallMeasurement:
+class CallEvents:
+    """What the call path reports about one call, in the usual order. This base class ignores every event."""
+
+    def identified(self, call_id: str | None, *, is_once: bool) -> None:
+        """The call has its id. May block for a bounded time."""
+
+    def replayed(self) -> None:
+        """The call is a repeat, and gets the ending of its first run."""
+
+    def enter(self, phase: int) -> None:
+        """The body begins, or goes into or out of a wait."""
+
+    def body_ended(self) -> None:
+        """The body has returned or raised, and the snapshot follows."""
+
+    def note_snapshot(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
+        """A snapshot has covered this call, as one of `author_count` calls. Called in the snapshot's thread."""
+
+    def answers_early(self) -> None:
+        """With write-behind: the call does not wait for its commit."""
+
+    def awaits_commit(self) -> None:
+        """The call waits for its last checkpoint."""
+
+    def undone(self) -> None:
+        """The commit has failed, and the store is not known to hold any part of the call."""
+
+    def runs_again(self) -> None:
+        """The call starts over on a new object."""
+
+    def answered(self, failure: BaseException | None) -> None:
+        """The call's ending leaves the actor. `failure`: the exception, if the ending is one."""
+
+    def failed(self, failure: BaseException) -> None:
+        """The call raises instead of returning an ending, for example because its commit was rejected."""
+
+
+UNMEASURED: Final = CallEvents()
+
+
+class CallMeasurement(CallEvents):
     """One call, from its arrival in the actor's process to its answer. It is in exactly one phase at a time."""
 
     outcome: CallOutcome = "failed"
@@ -45,11 +86,19 @@ class CallMeasurement:
     written: dict[str, int] | None = None
     """Bytes by attribute. None: no snapshot was taken for the call, or `ActorMeter.is_recording` is false."""
 
-    def __init__(self, method: str) -> None:
+    def __init__(self, method: str, meter: ActorMeter) -> None:
         self.method = method
+        self._meter = meter
         self.seconds = [0.0, 0.0, 0.0, 0.0]
         self._phase = WAIT
         self._since_s = perf_counter()
+
+    def identified(self, call_id: str | None, *, is_once: bool) -> None:
+        self.call_id, self.is_once = call_id, is_once
+        self._meter.call_began(self)
+
+    def replayed(self) -> None:
+        self.outcome = "replayed"
 
     def enter(self, phase: int) -> None:
         now_s = perf_counter()
@@ -58,6 +107,10 @@ class CallMeasurement:
             self._since_s = now_s
         self._phase = phase
 
+    def body_ended(self) -> None:
+        self.enter(PICKLE)
+        self.outcome, self.checkpoint = "returned", self._meter.next_checkpoint
+
     def note_snapshot(self, took_s: float, written: Mapping[str, int], author_count: int) -> None:
         """Moves the snapshot's time out of the present phase, and adds this call's share of the bytes."""
         self.seconds[PICKLE] += took_s
@@ -65,6 +118,35 @@ class CallMeasurement:
         own = self.written = dict(self.written or ())  # a copy, because the call may be ending in another thread
         for name, size_bytes in written.items():
             own[name] = own.get(name, 0) + size_bytes // author_count
+
+    def answers_early(self) -> None:
+        self.is_write_behind = True
+
+    def awaits_commit(self) -> None:
+        self.enter(COMMIT)
+
+    def undone(self) -> None:
+        self.written = None
+
+    def runs_again(self) -> None:
+        self.enter(WAIT)
+        self.outcome, self.checkpoint = "failed", None
+
+    def answered(self, failure: BaseException | None) -> None:
+        self.enter(WAIT)
+        if failure is not None:
+            self.error = type(failure).__name__
+            if isinstance(failure, asyncio.CancelledError | KeyboardInterrupt | GeneratorExit):
+                self.outcome = "cancelled"
+            elif self.outcome == "returned":
+                self.outcome = "raised"
+            elif isinstance(failure, Interrupted):
+                self.outcome = "interrupted"
+        self._meter.call_ended(self)
+
+    def failed(self, failure: BaseException) -> None:
+        self.outcome = "failed"
+        self.answered(failure)
 
 
 @dataclass(slots=True)
@@ -155,24 +237,18 @@ class ActorMeter:
             except Exception as error:
                 warn_of_lost_measurement(error)
 
-    def call_began(self, call: CallMeasurement, call_id: str | None, is_once: bool) -> None:
-        call.call_id, call.is_once = call_id, is_once
+    def call_arrived(self, method: str, *, is_starting: bool) -> CallEvents:
+        """`is_starting`: whether the object is yet to be built for the first time, which adds the observers."""
+        return CallMeasurement(method or "<function>", self) if self.observers or is_starting else UNMEASURED
+
+    def call_began(self, call: CallMeasurement) -> None:
         if self._recording is not None:
             try:
                 self._recording.call_began(call)
             except Exception as error:
                 warn_of_lost_measurement(error)
 
-    def call_ended(self, call: CallMeasurement, failure: BaseException | None) -> None:
-        call.enter(WAIT)
-        if failure is not None:
-            call.error = type(failure).__name__
-            if isinstance(failure, asyncio.CancelledError | KeyboardInterrupt | GeneratorExit):
-                call.outcome = "cancelled"
-            elif call.outcome == "returned":
-                call.outcome = "raised"
-            elif isinstance(failure, Interrupted):
-                call.outcome = "interrupted"
+    def call_ended(self, call: CallMeasurement) -> None:
         for observer in self.observers:
             try:
                 observer.call_ended(call)

@@ -1,13 +1,13 @@
 """A call of a durable actor (`ActorCall`), and its *ending*: the result or exception of the method's body.
 
-A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots. The flags of a
-call follow its lifecycle:
+A *snapshot* pickles the actor's state to find what has changed; it is unrelated to Raft's snapshots. A call goes
+through these steps, whose states are in call_states.py:
 
-1. The call arrives (`is_open`), and its body begins (`has_run`).
+1. The call arrives, and its body begins (`stage`).
 2. A snapshot finds changes that the call has made (`has_changed`).
-3. Their commit succeeds (`is_committed`), is rejected (`failure`), or has an unknown outcome (`is_in_doubt`).
+3. Their commit succeeds or has an unknown outcome (`commit`), or is rejected (`failure`).
 4. After a failed commit, the user's object is rebuilt from the store. A call that was not at fault starts over on the
-   new object (`next_run`, `is_rerun`).
+   new object (`next_run`, `earlier_runs`).
 
 An async or resumable call can pass through steps 2 and 3 several times, so a commit may hold only a *part* of its
 changes. So can a *stream*, which is a call of a generator.
@@ -33,7 +33,15 @@ from raft_actors.errors import OperationError
 from raft_actors.kv.durable_actors.advice import RESUME, log_error, warn_once
 from raft_actors.kv.durable_actors.errors import Interrupted
 from raft_actors.kv.durable_actors.layout import RecordedEnding
-from raft_actors.kv.durable_actors.monitoring.measuring import RUN, CallMeasurement
+from raft_actors.kv.durable_actors.monitoring.measuring import RUN, UNMEASURED, CallEvents
+from raft_actors.kv.durable_actors.scheduling.call_states import (
+    ENDED,
+    RUNNING,
+    CommitState,
+    EarlierRuns,
+    Sharing,
+    Stage,
+)
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
 from raft_actors.kv.durable_actors.state.fingerprints import differ
@@ -82,42 +90,50 @@ class ActorCall:
     """None: this stands for the constructor, a block, a timer or background work."""
     items: StreamItems | None = None
     """None: the call is no stream."""
-    measured: CallMeasurement | None = None
-    """Shared by all runs of the call. None: the actor has no observer, or this is no call of a method."""
-    open_blocks: int = 0
-    """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
+    measured: CallEvents = UNMEASURED
+    """Is told what happens to the call, in all of its runs."""
+
+    stage: Stage = Stage.OPEN
+    commit: CommitState = CommitState.UNCOMMITTED
+    sharing: Sharing = Sharing.FORBIDDEN
+    earlier_runs: EarlierRuns = EarlierRuns.NONE
+    failure: Exception | None = None
+    """Why the call's changes could not be committed."""
+
+    # These four are independent of each other, and only ever become true.
+    is_duplicate: bool = False
+    """Whether the call arrived while a call with its id was open."""
+    has_changed: bool = False
+    """Whether a snapshot or a queue item holds a part of the call."""
+    needs_commit: bool = False
+    """Whether the call has used `kv.enqueue` or a nested `once` method, so that write-behind does not apply."""
     has_blocks: bool = False
     """Whether the call has entered a `kv.atomic` block."""
+
+    open_blocks: int = 0
+    """How many `kv.atomic` blocks and nested `once` or `exclusive` methods the call is in."""
     checkpoints: int = 0
     """How many checkpoints have held a part of the call while it was open."""
     on_progress: Callable[[ActorCall], None] | None = None
     """Called when a block of a sync resumable call has committed a change."""
-    is_background: bool = False
-    """Whether this stands for all work that belongs to no open call."""
-    is_open: bool = True
-    has_run: bool = False
-    """Whether the body has begun. If not, the call's arguments are still untouched."""
-    has_changed: bool = False
-    """Whether a snapshot or a queue item holds a part of the call."""
-    is_committed: bool = False
-    """Whether a part of the call is committed. For a repeat: whether the first run's stored ending is committed."""
-    is_in_doubt: bool = False
-    """Whether a commit with a part of the call has an unknown outcome."""
-    failure: Exception | None = None
-    """Why the call's changes could not be committed."""
-    is_duplicate: bool = False
-    """Whether it arrived while a call with its id was open."""
-    may_share: bool = False
-    """Whether one snapshot may cover both this call and others (sharing.py). Never true for a rerun."""
-    has_shared: bool = False
-    """Whether no snapshot divides the call's changes from those of another call."""
-    needs_commit: bool = False
-    """Whether the call has used `kv.enqueue` or a nested `once` method, so that write-behind does not apply."""
-    is_rerun: bool = False
-    had_committed_part: bool = False
-    """Whether a commit has held a part of an earlier run."""
-    may_have_committed_part: bool = False
-    """Whether a commit may have held a part of an earlier run."""
+
+    @property
+    def is_open(self) -> bool:
+        return self.stage.is_open
+
+    @property
+    def is_background(self) -> bool:
+        return self.stage.is_background
+
+    @property
+    def has_committed_part(self) -> bool:
+        """Whether a commit holds a part of this run or of an earlier run."""
+        return self.commit.has_part or self.earlier_runs.have_part
+
+    @property
+    def may_have_committed_part(self) -> bool:
+        """Like `has_committed_part`, but also true after a commit with an unknown outcome."""
+        return self.commit.has_part or self.commit.is_in_doubt or self.earlier_runs.may_have_part
 
     @property
     def is_resumable(self) -> bool:
@@ -140,13 +156,26 @@ class ActorCall:
     @contextlib.contextmanager
     def in_phase(self, phase: int) -> Iterator[None]:
         """Measures a part of the body as this phase (monitoring/measuring.py)."""
-        if (measured := self.measured) is not None:
-            measured.enter(phase)
+        self.measured.enter(phase)
         try:
             yield
         finally:
-            if measured is not None and self.is_open:
-                measured.enter(RUN)
+            if self.is_open:
+                self.measured.enter(RUN)
+
+    def begin_body(self) -> None:
+        self.stage = RUNNING
+        self.measured.enter(RUN)
+
+    def close(self) -> None:
+        if self.stage.is_open:
+            self.stage = ENDED if self.stage.has_run else Stage.SKIPPED
+
+    def note_committed(self) -> None:
+        self.commit = CommitState.COMMITTED
+
+    def note_in_doubt(self) -> None:
+        self.commit = CommitState.REST_IN_DOUBT if self.commit.has_part else CommitState.IN_DOUBT
 
     def note_partial_checkpoint(self) -> None:
         self.checkpoints += 1
@@ -165,11 +194,11 @@ class ActorCall:
 
     def error(self) -> Exception:
         """Returns the error of a call that can neither be committed nor run again."""
-        if self.is_committed or self.had_committed_part:
+        if self.has_committed_part:
             return interrupted(self.name, self.failure, advises=self.lacks_resumable)
         if self.failure is not None:
             return own_copy(self.failure)
-        return undone(is_in_doubt=self.is_in_doubt or self.may_have_committed_part)
+        return undone(is_in_doubt=self.may_have_committed_part)
 
     def log_final_error(self, error: Exception) -> None:
         if self.is_resumable:  # often nobody waits for the result of a loop
@@ -177,6 +206,11 @@ class ActorCall:
 
     def next_run(self) -> ActorCall:
         """Returns a new run of this call, for the object that was rebuilt from the store."""
+        if self.has_committed_part:
+            earlier = EarlierRuns.COMMITTED
+        else:
+            earlier = EarlierRuns.IN_DOUBT if self.may_have_committed_part else EarlierRuns.UNDONE
+        self.measured.runs_again()
         return ActorCall(
             self.name,
             self.id,
@@ -184,10 +218,8 @@ class ActorCall:
             self.method,
             self.items,
             self.measured,
+            earlier_runs=earlier,
             is_duplicate=self.is_duplicate,
-            is_rerun=True,
-            had_committed_part=self.had_committed_part or self.is_committed,
-            may_have_committed_part=self.may_have_committed_part or self.is_committed or self.is_in_doubt,
         )
 
 

@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
+from raft_actors.kv.durable_actors.scheduling.call_states import Stage
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
 
@@ -61,7 +62,7 @@ class Scheduler:
 
     def __init__(self, actor: object, observer: StepObserver, *, is_async: bool) -> None:
         self.mutex: Final = BodyMutex(is_used_on_a_loop=is_async)
-        self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", is_background=True)
+        self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", stage=Stage.BACKGROUND)
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which an async object's code has run last."""
         self.generators: Final[dict[ActorCall, Any]] = {}
@@ -94,7 +95,7 @@ class Scheduler:
     def call(self) -> ActorCall:
         """The call to which the running code belongs. A task that outlives its call is background work."""
         call = self.scope.call
-        return call if call.is_open else self.background
+        return call if call.stage.is_open else self.background
 
     def holds_mutex(self) -> bool:
         if self._hold is not None:

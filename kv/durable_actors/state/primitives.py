@@ -38,8 +38,11 @@ def is_held(value: Any) -> bool:
 class Author(Protocol):
     """The code that has made a change: a call, or the actor's background work."""
 
-    is_open: bool
-    is_background: bool
+    @property
+    def is_open(self) -> bool: ...
+
+    @property
+    def is_background(self) -> bool: ...
 
 
 @dataclass(slots=True)

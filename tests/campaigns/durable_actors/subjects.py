@@ -134,7 +134,7 @@ class SharerMethods(Subject):
     def _add(self) -> int:
         live = live_object_of(self)
         assert live is not None
-        self.shared += live.scheduler.call.has_shared
+        self.shared += live.scheduler.call.sharing.has_happened
         self.count += 1
         return self.count
 

@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 import pytest
 
 from raft_actors import analysis, kv
+from raft_actors.kv.durable_actors.monitoring.measuring import UNMEASURED
 from raft_actors.recording.schema import Row
 from raft_actors.recording.writer import RunFacts, RunWriter
 from tests.support.kv.durable import DurableRig, after, answer_lost, begin, call, full, live, on_a_loop, settle
@@ -205,7 +206,7 @@ def test_an_error_of_the_recording_reaches_no_call(
 def test_nothing_is_measured_without_an_observer(rig: DurableRig) -> None:
     shop, seen = Shop(), []
     shop.change(lambda _: seen.append(live(shop).scheduler.call.measured))
-    assert seen == [None]
+    assert seen == [UNMEASURED]
 
 
 def test_a_call_that_kills_a_restarted_process_has_a_row(

@@ -1,0 +1,87 @@
+"""The states of a call of a durable actor (actor_call.py), as four small tables.
+
+Each table lists the combinations of facts that can occur, so no other combination can be written. For example, a call
+that has shared a snapshot was allowed to, and an earlier run that has committed a part may have done so.
+
+The tables are separate because different threads write them, and share no lock:
+
+- `Stage`: the thread that runs the call.
+- `CommitState`: the thread that makes a commit, of which there is one at a time. Before the call is part of any
+  checkpoint, also the thread that runs the call.
+- `Sharing`: the thread that runs the call, before it acquires the actor's mutex. Afterwards the holder of the mutex.
+- `EarlierRuns`: never changes. A call that runs again is a new `ActorCall`.
+
+Any thread may read them. A *snapshot* pickles the actor's state to find what has changed.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Final
+
+
+class Stage(Enum):
+    """How far the call has come. `OPEN` becomes `RUNNING` and then `ENDED`, or else `SKIPPED`."""
+
+    OPEN = True, False, False
+    """No method's body has begun, so the call's arguments are untouched."""
+    RUNNING = True, True, False
+    ENDED = False, True, False
+    """The body has ended. Tasks that the call has started are now background work."""
+    SKIPPED = False, False, False
+    """Ended without a body, like a repeat that is answered from the record of its first run."""
+    BACKGROUND = True, False, True
+    """Stands for all work that belongs to no open call, and never ends."""
+
+    def __init__(self, is_open: bool, has_run: bool, is_background: bool) -> None:
+        self.is_open, self.has_run, self.is_background = is_open, has_run, is_background
+
+
+class CommitState(Enum):
+    """What the store holds of this run. An async call may be part of several commits.
+
+    A commit with an unknown outcome is the object's last, so no state follows the two that are in doubt."""
+
+    UNCOMMITTED = False, False
+    COMMITTED = True, False
+    """At least a part of the run is committed. For a repeat: the record of the first run is committed."""
+    IN_DOUBT = False, True
+    """The only commit that may hold a part of the run has an unknown outcome."""
+    REST_IN_DOUBT = True, True
+    """One part is committed, and the commit of a later part has an unknown outcome."""
+
+    def __init__(self, has_part: bool, is_in_doubt: bool) -> None:
+        self.has_part, self.is_in_doubt = has_part, is_in_doubt
+
+
+class Sharing(Enum):
+    """Whether one snapshot covers the changes of both this call and other calls (sharing.py)."""
+
+    FORBIDDEN = False, False
+    """The state of every call that runs again, so that a snapshot of its own shows whether the call is at fault."""
+    ALLOWED = True, False
+    SHARED = True, True
+    """No snapshot divides the call's changes from those of another call."""
+
+    def __init__(self, is_allowed: bool, has_happened: bool) -> None:
+        self.is_allowed, self.has_happened = is_allowed, has_happened
+
+
+class EarlierRuns(Enum):
+    """What the store holds of the call's earlier runs in this process, on objects that were then discarded."""
+
+    NONE = False, False, False
+    UNDONE = True, False, False
+    IN_DOUBT = True, True, False
+    COMMITTED = True, True, True
+    """At least a part of an earlier run is committed."""
+
+    def __init__(self, exist: bool, may_have_part: bool, have_part: bool) -> None:
+        self.exist, self.may_have_part, self.have_part = exist, may_have_part, have_part
+
+
+# The call path sets these states by these names, because Python 3.11 takes 100 ns to look up a member of an enum.
+RUNNING: Final = Stage.RUNNING
+ENDED: Final = Stage.ENDED
+MAY_SHARE: Final = Sharing.ALLOWED
+HAS_SHARED: Final = Sharing.SHARED
