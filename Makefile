@@ -90,7 +90,7 @@ test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
 # Only one part at a time uses Ray: on two cores, two of them slow each other down until starts time out.
 # The tests in CPU_ONLY do not depend on real time, so they run at the lowest priority on the CPU that the others leave.
-CPU_ONLY := tests/simulation tests/unit/core/test_random_worlds.py tests/unit/analysis/test_figures.py
+CPU_ONLY := tests/simulation tests/unit/analysis/test_figures.py
 REST := part-long part-long-on-ray part-cpu-only
 ON_RAY := tests/integration/cluster tests/repository
 part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster

@@ -27,10 +27,8 @@ if TYPE_CHECKING:
     from tests.simulation.sim.peer import TimedPeer
     from tests.simulation.sim.world import Simulation
 
-KEEPER: Final = 0.65
-"""The share of actions that do what the keeper would do next, or add a slot."""
 TRANSFER: Final = 0.15
-"""The share of actions that are transfers. The remaining actions are arbitrary changes."""
+"""The share of actions that are transfers. Those that are neither transfers nor the keeper's are arbitrary changes."""
 OTHERS_ASKED: Final = 0.15
 """The share of requests that go to a random member instead of a leader."""
 OLD: Final = 0.1
@@ -73,9 +71,9 @@ class Administrator:
         member, draw = self._choose_member(), self._rng.random()
         if member is None or member.engine is None:
             pass
-        elif draw < KEEPER:
+        elif draw < self._options.keeper_share:
             self._ask(member, self.next_keeper_change(member))
-        elif draw < KEEPER + TRANSFER:
+        elif draw < self._options.keeper_share + TRANSFER:
             state = member.engine.state
             to = self._rng.choice([None, *(slot.directory_id for slot in state.configurations.in_force.served())])
             self._call(member, self.transfer, to)
@@ -174,7 +172,7 @@ class Administrator:
 
     def _any_change(self, configuration: Configuration) -> Change | None:
         """Returns a random change, which is sometimes invalid."""
-        is_careless = self._rng.random() < OLD
+        is_careless = self._rng.random() < self._options.careless_share
         changes = self._wanted(configuration) if is_careless else self.possible_changes(configuration)
         return self._rng.choice(changes) if changes else None
 

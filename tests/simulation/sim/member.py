@@ -110,6 +110,8 @@ class FaultyMember(Member):
             world.count("torn tail dropped")
         if found.snapshot is not None:
             world.count("snapshot found at a start")
+            if not world.checks.image_of(found.incarnation.directory_id).holds(found.snapshot.last):
+                world.count("log reset by a start")
         if found.damaged_snapshots:
             world.count("damaged snapshot passed over")
         self.damaged = False  # what was damaged was of no use any more, or is as good as before
@@ -153,6 +155,7 @@ class FaultyMember(Member):
                 self.disk.end((), power_cut=power_cut)
             return
         self.world.log_event(peer.name, how)
+        self.world.count("peer killed")
         peer.alive = False
         self.disk.end(peer.works(), power_cut=power_cut)
         self.stop()

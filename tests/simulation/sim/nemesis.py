@@ -299,7 +299,7 @@ class Nemesis(Moments):
         """Silently replaces a disk by an empty one, provided that a majority keeps its disks."""
         member = self._member()
         if self._world.may_lose_a_disk(member):
-            self._world.watch.count("disk lost")
+            self._world.count("disk of a member lost" if member.is_listed else "disk of a stranger lost")
             member.wipe()
             self._after_a_while(member.start_peer)
 

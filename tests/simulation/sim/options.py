@@ -149,6 +149,12 @@ class Options:
     """Kinds of faults, by name; one that is there twice is twice as likely."""
     lease_reads: float = 0.0
     """Share of the gets and scans that are lease reads. Above 0, no clock runs 20 % faster than another."""
+    check_every_event: bool = False
+    """Whether each engine checks its state's invariants after every event, which is slow, or only now and then."""
+    keeper_share: float = 0.65
+    """The share of the administrator's actions that do what the keeper would do next, or add a slot."""
+    careless_share: float = 0.1
+    """The share of the administrator's arbitrary changes that may be invalid."""
     disk_bytes: int | None = None
     """Size of each member's disk, in a world with `files`; None: disks never fill, and are not measured."""
 
@@ -252,6 +258,7 @@ def draw(rng: random.Random) -> Options:
         fault_every_events=members * rng.choice((8, 20, 40)),
         faults=faults,
         lease_reads=lease_reads,
+        check_every_event=_fork(rng).random() < 0.1,
     )
 
 

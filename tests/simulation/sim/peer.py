@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
+from raft_actors.core.effects import DropReason
 from raft_actors.core.events import (
     CompactionRequested,
     Event,
@@ -41,6 +42,11 @@ if TYPE_CHECKING:
     from tests.simulation.sim.member import FaultyMember
     from tests.simulation.sim.world import Simulation
 
+LATE_OR_FOREIGN: Final = frozenset(
+    reason.value for reason in (DropReason.OLD_INCARNATION, DropReason.STALE_REPLY, DropReason.NOT_A_VOTER)
+)
+"""The only reasons to drop a correct peer's message: the message is late, or its sender's disk does not count."""
+
 
 class WatchedEngine(PeerEngine):
     """The real engine, which also reports each event to the simulation."""
@@ -50,7 +56,7 @@ class WatchedEngine(PeerEngine):
         self._world = process.world
         self._answered_ms: int | None = None
         """When the server last answered an apply call."""
-        super().__init__(**parts)
+        super().__init__(check_every_event=self._world.options.check_every_event, **parts)
 
     def applied(self, call_id: int, answer: application_messages.ApplyAnswer | None) -> None:
         if answer is not None:
@@ -90,6 +96,8 @@ class WatchedEngine(PeerEngine):
         else:
             PeerEngine.handle(self, event)
         self._world.after_event(self._process, event)
+        if not LATE_OR_FOREIGN.issuperset(self.dropped):
+            raise Violation("correct peers are obeyed", f"{self._process.name} has dropped {dict(self.dropped)}")
 
 
 class TimedPeer(PeerProcess, Process):

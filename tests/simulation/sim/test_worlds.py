@@ -1,6 +1,7 @@
 """Runs the Raft simulator (world.py) on a sample of seeds, and tests its determinism and its failure reports.
 
-These tests use 70 seeds. `make campaign NAME=sim` runs any number of seeds.
+These tests use 70 seeds, and test_rare_cases.py adds tuned worlds.
+`make campaign NAME=sim` runs any number of seeds.
 """
 
 from __future__ import annotations
@@ -15,6 +16,10 @@ from pathlib import Path
 
 import pytest
 
+from raft_actors.core.effects import DropReason, Effect, Reject
+from raft_actors.core.events import Event, RequestReceived
+from raft_actors.core.state import State
+from raft_actors.core.step import step
 from tests.simulation.group.checks import Violation
 from tests.simulation.sim.collector import each_world
 from tests.simulation.sim.nemesis import Nemesis
@@ -89,6 +94,18 @@ def test_an_exception_in_the_product_becomes_a_finding(monkeypatch: pytest.Monke
     outcome = run_unit(0, first_seed=1, seeds_per_unit=1, events=EVENTS)
     assert [finding.rule for finding in outcome.findings] == ["ZeroDivisionError"]
     assert outcome.findings[0].replay == "python -m tests.simulation.sim replay 1 --events 400"
+
+
+def test_a_peer_that_drops_a_correct_message_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def reject(state: State, event: Event) -> list[Effect]:
+        if isinstance(event, RequestReceived):
+            return [Reject(request_id=event.request_id, reason=DropReason.MALFORMED)]
+        return step(state, event)
+
+    monkeypatch.setattr("raft_actors.peer.engine.step", reject)
+    with pytest.raises(WorldFailed) as failed:
+        Simulation(1).run(EVENTS)
+    assert failed.value.rule == "correct peers are obeyed"
 
 
 def test_a_simulation_that_never_converges_fails(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -22,7 +22,7 @@ from raft_actors.core.messages import (
     RequestVoteReply,
 )
 from raft_actors.core.state import State
-from raft_actors.core.types import EntryId, LogIndex, Role, Term
+from raft_actors.core.types import GENESIS_ID, EntryId, LogIndex, Role, Term
 from raft_actors.protocol.batches import SessionExpired, WindowExceeded
 from raft_actors.protocol.client_messages import Answer, Done, QueryAnswer
 from tests.support.model.store import CASES
@@ -40,6 +40,7 @@ MUST_BE_SEEN: Final = (
     "vote rejected by a leader's follower",
     "term learned in a pre-vote",
     "leader stepped down by check quorum",
+    "leader given up at the news of its end",
     "read rejected",
     "commit done",
     "commit rejected",
@@ -73,6 +74,8 @@ MUST_BE_SEEN: Final = (
     "snapshot failed",
     "snapshot asked for by hand",
     "snapshot found at a start",
+    "log reset by a start",
+    "snapshot of a changed configuration",
     "damaged snapshot passed over",
     "slice lost and asked for again",
     "transfer's source died",
@@ -96,6 +99,7 @@ MUST_BE_SEEN: Final = (
     "move begun",
     "annotations changed",
     "change rolled back",
+    "disk of a member lost",
     "directory set aside",
     "machine replaced that lives on",
     "successor met the lock of an old process",
@@ -189,11 +193,14 @@ class Watch:
 
     def snapshot_stored(self, state: State, snapshot: SnapshotMeta) -> None:
         """The core is about to hear of a durable snapshot."""
+        if snapshot.configuration_id != GENESIS_ID:
+            self.count("snapshot of a changed configuration")
         if snapshot.last.index > state.commit_index and state.log.matches(snapshot.last):
             self.count("snapshot of entries held and not known to be committed")  # rare: slow_installation.txt
 
     def committed(self, state: State) -> None:
         """A commit index rose."""
+        self.count("commit index rose")
         if len(state.configurations.in_force.voters()) == 1:
             self.count("single-member commit")
 
