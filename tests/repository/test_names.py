@@ -52,6 +52,12 @@ def test_no_identifier_of_the_product_has_a_private_word() -> None:
     assert {name for _, name in found} == set(EXCEPTIONS), "an exception is no longer needed"
 
 
+def test_the_tests_name_a_fault_and_a_slot_by_the_standard_terms() -> None:
+    word = re.compile(r"ambush|(?<![a-z])seat(?:s|ed)?(?![a-z])", re.IGNORECASE)
+    paths = set((ROOT / "tests").rglob("*.py")) - {ROOT / "tests/repository/test_names.py"}
+    assert sorted(str(path) for path in paths if word.search(path.read_text())) == []
+
+
 @pytest.mark.parametrize(
     ("source", "names"),
     [

@@ -1,4 +1,4 @@
-"""The steps of taking, sending and restoring a snapshot, at which a fault can be injected (sim/ambushes.py)."""
+"""The steps of taking, sending and restoring a snapshot, at which sim/snapshot_triggers.py can inject a fault."""
 
 from __future__ import annotations
 

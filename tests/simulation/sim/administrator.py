@@ -239,7 +239,7 @@ class Administrator:
             return
         match change:
             case AddMember(member=added):
-                count("place added" if added.is_empty else "directory seated")
+                count("place added" if added.is_empty else "directory added")
             case Promote():
                 count("member promoted")
             case RemoveMember(directory_id=directory_id, keep_slot=keep_slot):

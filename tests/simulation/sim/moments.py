@@ -35,7 +35,7 @@ class Moments:
         self._by_event: list[tuple[int, int, Trigger]] = []
         self._trigger_count = 0
         self._until_another_leads: list[Trigger] = []
-        self._ambush: Trigger | None = None
+        self._on_write: Trigger | None = None
         """The action to run as soon as a leader has an uncommitted entry."""
         self.due_event = NEVER
         """The event count at which `poll` must be called next."""
@@ -44,13 +44,13 @@ class Moments:
         """Schedules the actions that are due at the current event count, to run after this event."""
         while self._by_event and self._by_event[0][0] <= self._world.event_count:
             self.at_time(0, heapq.heappop(self._by_event)[2])
-        if self._ambush is not None and any(map(_is_writing, self._leaders())):
-            ambush, self._ambush = self._ambush, None
-            self.at_time(0, ambush)
+        if self._on_write is not None and any(map(_is_writing, self._leaders())):
+            on_write, self._on_write = self._on_write, None
+            self.at_time(0, on_write)
         self._set_due()
 
     def _set_due(self) -> None:
-        if self._ambush is not None:
+        if self._on_write is not None:
             self.due_event = 0
         else:
             self.due_event = self._by_event[0][0] if self._by_event else NEVER
@@ -78,7 +78,7 @@ class Moments:
 
     def _at_a_write(self, trigger: Trigger) -> None:
         """Schedules the action for when a leader has an uncommitted entry, in place of any earlier one."""
-        self._ambush = trigger
+        self._on_write = trigger
         self._set_due()
 
     def _until_succeeded(self, act: Callable[..., object], *arguments: object) -> None:

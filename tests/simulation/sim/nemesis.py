@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 
 from raft_actors.faults.model.rules import Node, Rule
 from tests.simulation.group.steps import Step
-from tests.simulation.sim.ambushes import Ambushes
 from tests.simulation.sim.client import ClientProcess
 from tests.simulation.sim.moments import Moments
+from tests.simulation.sim.snapshot_triggers import SnapshotTriggers
 from tests.simulation.sim.timeline import Process
 from tests.simulation.sim.trigger import Trigger
 
@@ -39,7 +39,7 @@ class Nemesis(Moments):
 
     def __init__(self, world: Simulation) -> None:
         super().__init__(world)
-        self.ambushes = Ambushes(world)
+        self.snapshot_triggers = SnapshotTriggers(world)
         if self._options.faults:
             self._later()
 
@@ -54,7 +54,7 @@ class Nemesis(Moments):
         if self._waits_for_a_leader() and self._rng.random() < POSTPONED:
             self._until_succeeded(self._later)
             return
-        if self.ambushes.outruns and self._rng.random() < POSTPONED:
+        if self.snapshot_triggers.outruns and self._rng.random() < POSTPONED:
             self._save(self._leader())  # else hardly anybody would ever be outrun
             self._later()
             return
@@ -91,7 +91,7 @@ class Nemesis(Moments):
         self._note("isolate", str(member.member_id))
         self._end_later(self._world.plan.isolate(int(member.member_id), held=self._holds()))
 
-    def ambush(self) -> None:
+    def hit_writing_leader(self) -> None:
         """Kills or cuts off a leader when it has an uncommitted entry."""
         strikes = (self.strand_leader, self.strand_leader, self.kill_leader, self.isolate_leader)
         self._at_a_write(Trigger(self._begin, (self._rng.choice(strikes),)))
@@ -145,11 +145,11 @@ class Nemesis(Moments):
         self._note("outrun", str(member.member_id))
         trigger = Trigger(self._end, (self._world.plan.isolate(int(member.member_id)),))
         self.at_time(OUTRUN_US, trigger)
-        self.ambushes.until_outrun(member, trigger)
+        self.snapshot_triggers.until_outrun(member, trigger)
         if self._rng.random() < 0.5:
             step = self._rng.choice((Step.SERVED, Step.FETCHED, Step.FETCHED))
             strike = self._rng.choice((self.kill_leader, self.strand_leader, self.isolate_leader))
-            self.ambushes.wait_for(step, lambda _: strike())
+            self.snapshot_triggers.wait_for(step, lambda _: strike())
 
     def partial_partition(self) -> None:
         """Two members do not reach each other; everybody else reaches both."""
@@ -195,11 +195,11 @@ class Nemesis(Moments):
     def strike_snapshot(self) -> None:
         """At a random step of a snapshot, kills the member's peer or application, cuts its power, or isolates it."""
         strikes = (self._kill, self._kill, self._cut_power, self._cut_power, self._kill_server, self._isolate)
-        self.ambushes.wait_for(self._rng.choice(list(Step)), self._rng.choice(strikes))
+        self.snapshot_triggers.wait_for(self._rng.choice(list(Step)), self._rng.choice(strikes))
 
     def strike_source(self) -> None:
         """Kills or isolates a member while it sends a snapshot."""
-        self.ambushes.wait_for(Step.SERVED, self._rng.choice((self._kill, self._cut_power, self._isolate)))
+        self.snapshot_triggers.wait_for(Step.SERVED, self._rng.choice((self._kill, self._cut_power, self._isolate)))
 
     def ask_for_snapshot(self) -> None:
         """Requests a snapshot from a random member."""

@@ -38,7 +38,7 @@ FAULTS: Final = (
     "isolate",
     "isolate_leader",
     "strand_leader",
-    "ambush",
+    "hit_writing_leader",
     "leave_behind",
     "partial_partition",
     "one_way",
@@ -273,7 +273,7 @@ def _draw_faults(rng: random.Random, *, files: bool) -> tuple[str, ...]:
     kinds = FAULTS + FILE_FAULTS if files else FAULTS
     chosen = [kind for kind in kinds if rng.random() < 0.35]
     if rng.random() < 0.5:  # what makes logs differ
-        chosen += ["strand_leader", "ambush", "ambush", "leave_behind"]
+        chosen += ["strand_leader", "hit_writing_leader", "hit_writing_leader", "leave_behind"]
     if rng.random() < 0.3:  # what makes snapshots travel, ends in the middle of that, and little else
         chosen = [*rng.sample(chosen, min(2, len(chosen))), *TRAVELS]
     if files and rng.random() < 0.3:

@@ -77,7 +77,15 @@ def test_leaders_that_are_cut_off_leave_logs_that_differ() -> None:
         sizes=(3, 5, 3, 4),
         spare=0,
         snapshot_log_bytes=1 << 29,
-        faults=("strand_leader", "isolate_leader", "isolate", "isolate", "ambush", "kill_leader", "report_end_falsely"),
+        faults=(
+            "strand_leader",
+            "isolate_leader",
+            "isolate",
+            "isolate",
+            "hit_writing_leader",
+            "kill_leader",
+            "report_end_falsely",
+        ),
         fault_every_us=300_000,
         fault_every_events=30,
         administered=True,
@@ -93,7 +101,7 @@ def test_every_membership_change_is_made_and_rejected_and_every_transfer_ends() 
     play_until_seen(
         [
             "place added",
-            "directory seated",
+            "directory added",
             "member promoted",
             "member removed",
             "leader removed itself",

@@ -156,7 +156,7 @@ def test_a_sample_of_seeds_covers_each_kind_of_membership_change() -> None:
         counts.update(world.watch.counts)
     for what in (
         "place added",
-        "directory seated",
+        "directory added",
         "directory joined",
         "member promoted",
         "member removed",

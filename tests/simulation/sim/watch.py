@@ -88,7 +88,7 @@ MUST_BE_SEEN: Final = (
     "application cut off behind a compaction",
     "state hash agreed",
     "place added",
-    "directory seated",
+    "directory added",
     "directory joined",
     "invitation for another directory ignored",
     "member promoted",

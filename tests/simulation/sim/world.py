@@ -291,7 +291,7 @@ class Simulation(World):
         return replace(config, snapshot_log_bytes=1 << 29) if number in self.options.hoarders else config
 
     def snapshot_step(self, step: Step, member: FaultyMember) -> None:
-        self.nemesis.ambushes.stepped(step, member)
+        self.nemesis.snapshot_triggers.stepped(step, member)
 
     def loses_a_reference(self) -> bool:
         probability = self.options.lost_reference

@@ -1,7 +1,7 @@
 """Times the simulator's faults by the progress of snapshots.
 
-An "ambush" is a fault that fires when a member reaches a given step of a snapshot (steps.py). A member is "outrun" when
-it stays isolated until another member has compacted the entries that it lacks, so that it needs a snapshot.
+A fault can wait until a member reaches a given step of a snapshot (steps.py). A member is "outrun" when it stays
+isolated until another member has compacted the entries that it lacks, so that it needs a snapshot.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from tests.simulation.sim.world import Simulation
 
 
-class Ambushes:
+class SnapshotTriggers:
     """The pending triggers. A triggered action runs as the next event, never inside the current one."""
 
     def __init__(self, world: Simulation) -> None:
