@@ -37,10 +37,10 @@ from raft_actors.kv.durable_actors.monitoring.measuring import RUN, UNMEASURED, 
 from raft_actors.kv.durable_actors.scheduling.call_states import (
     ENDED,
     RUNNING,
+    CallStage,
     CommitState,
     EarlierRuns,
     Sharing,
-    Stage,
 )
 from raft_actors.kv.durable_actors.settings import Method
 from raft_actors.kv.durable_actors.state.finalizers import has_finalizer
@@ -93,7 +93,7 @@ class ActorCall:
     measured: CallEvents = UNMEASURED
     """Is told what happens to the call, in all of its runs."""
 
-    stage: Stage = Stage.OPEN
+    stage: CallStage = CallStage.OPEN
     commit: CommitState = CommitState.UNCOMMITTED
     sharing: Sharing = Sharing.FORBIDDEN
     earlier_runs: EarlierRuns = EarlierRuns.NONE
@@ -169,7 +169,7 @@ class ActorCall:
 
     def close(self) -> None:
         if self.stage.is_open:
-            self.stage = ENDED if self.stage.has_run else Stage.SKIPPED
+            self.stage = ENDED if self.stage.has_run else CallStage.SKIPPED
 
     def note_committed(self) -> None:
         self.commit = CommitState.COMMITTED

@@ -5,7 +5,7 @@ that has shared a snapshot was allowed to, and an earlier run that has committed
 
 The tables are separate because different threads write them, and share no lock:
 
-- `Stage`: the thread that runs the call.
+- `CallStage`: the thread that runs the call.
 - `CommitState`: the thread that makes a commit, of which there is one at a time. Before the call is part of any
   checkpoint, also the thread that runs the call.
 - `Sharing`: the thread that runs the call, before it acquires the actor's mutex. Afterwards the holder of the mutex.
@@ -20,7 +20,7 @@ from enum import Enum
 from typing import Final
 
 
-class Stage(Enum):
+class CallStage(Enum):
     """How far the call has come. `OPEN` becomes `RUNNING` and then `ENDED`, or else `SKIPPED`."""
 
     OPEN = True, False, False
@@ -81,7 +81,7 @@ class EarlierRuns(Enum):
 
 
 # The call path sets these states by these names, because Python 3.11 takes 100 ns to look up a member of an enum.
-RUNNING: Final = Stage.RUNNING
-ENDED: Final = Stage.ENDED
+RUNNING: Final = CallStage.RUNNING
+ENDED: Final = CallStage.ENDED
 MAY_SHARE: Final = Sharing.ALLOWED
 HAS_SHARED: Final = Sharing.SHARED

@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raft_actors.kv import cpython
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.call_states import Stage
+from raft_actors.kv.durable_actors.scheduling.call_states import CallStage
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
 from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Suspending
 
@@ -62,7 +62,7 @@ class Scheduler:
 
     def __init__(self, actor: object, observer: StepObserver, *, is_async: bool) -> None:
         self.mutex: Final = BodyMutex(is_used_on_a_loop=is_async)
-        self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", stage=Stage.BACKGROUND)
+        self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", stage=CallStage.BACKGROUND)
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which an async object's code has run last."""
         self.generators: Final[dict[ActorCall, Any]] = {}
