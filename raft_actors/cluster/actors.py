@@ -374,6 +374,10 @@ class Actors:
         """Returns the membership if one of these members leads, and a majority confirms that."""
         return ask_membership({member_id: peer for member_id, peer in self.peers.items() if member_id in members})
 
+    def has_quorum(self) -> bool:
+        """Whether any member leads, and a majority confirms that."""
+        return self.membership(self.members) is not None
+
     def ask(self, member_id: MemberId, question: Callable[..., Question]) -> object:
         """Asks a leader for a change or a transfer. Returns None if the peer is missing or does not answer in time."""
         return answer_of(begin(self.peers.get(member_id), "ask", question, CHANGE_TIMEOUT_S), CHANGE_TIMEOUT_S)

@@ -26,9 +26,12 @@ IMPURE = (
 
 KEEPERS_DECISIONS = tuple(
     f"raft_actors/cluster/keeper/{name}.py"
-    for name in ("actions", "admission", "machine", "observations", "plan", "stages/*", "state")
+    for name in (
+        *("check", "context", "state", "describing", "evacuation", "starting", "admission", "first_members"),
+        *("locating", "surveying", "bootstrap", "lost_majority", "recovery", "plan"),
+    )
 )
-"""The keeper's state machine."""
+"""The keeper's check, which reaches Ray and the clock only through its ports."""
 
 PURE = (
     *KEEPERS_DECISIONS,

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 CLIENT = {"kv/client.py": "class Client: ..."}
 
 BROKEN = [
-    (rules.banned_uses, {"raft_actors/cluster/keeper/machine.py": "import time\ntime.monotonic()"}, "time arrives"),
+    (rules.banned_uses, {"raft_actors/cluster/keeper/check.py": "import time\ntime.monotonic()"}, "time arrives"),
     (
         rules.banned_uses,
         {"kv/server/machine.py": "from raft_actors import clock\nclock.monotonic_ms()"},

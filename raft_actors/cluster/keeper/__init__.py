@@ -3,8 +3,9 @@
 The keeper repeats one *check*: it lists the members' actors, asks each member for its state, and corrects what differs
 from the configuration in the Raft log. Read the files in this order:
 
-- actor.py is the Ray actor, and supervisor.py is its loop.
-- machine.py and stages/ decide how to start the group, and where to recreate a member that still has its data.
+- check.py is the check, from top to bottom. It names the file that holds each of its steps.
+- state.py is what the keeper knows, and context.py is what the steps share. ports.py connects the steps to Ray.
+- supervisor.py repeats the check, and actor.py makes that loop a Ray actor.
 - reconciler.py adds and removes members, as plan.py and repairs.py decide.
 - demand.py asks the autoscaler for a missing machine, and advice.py says what a person can do.
 

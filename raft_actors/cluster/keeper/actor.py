@@ -10,8 +10,7 @@ facts of its own, on Ray's head node (records.py).
 
 The keeper also serves as the mutex for starting a group. If several processes call `start` at once, each tries to
 create the keeper as a named actor, and Ray gives the name to only one actor. That actor's arguments become the group's
-options, and all callers wait for it. So a caller that crashes cannot leave a group permanently half created
-(hazards.md#bootstrap).
+options, and all callers wait for it. So a caller that crashes cannot leave a group permanently half created.
 """
 
 from __future__ import annotations
@@ -30,11 +29,10 @@ from raft_actors.cluster import release
 from raft_actors.cluster.actors import (
     kill_if_node_is_gone,
 )
-from raft_actors.cluster.keeper import observations as seen
 from raft_actors.cluster.keeper.metrics import MetricsExport, keeper_samples
 from raft_actors.cluster.keeper.ports import ray_ports
 from raft_actors.cluster.keeper.relays import Relays
-from raft_actors.cluster.keeper.supervisor import STOP_TIMEOUT_S, Supervisor
+from raft_actors.cluster.keeper.supervisor import Supervisor
 from raft_actors.cluster.nodes import group_resource
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.packages import OURS, supply_from
@@ -48,6 +46,8 @@ from raft_actors.network.keepalive import probe_idle_connections
 from raft_actors.network.logs import set_up_logging
 from raft_actors.network.names import faults_name, keeper_name, recorder_name, server_name
 
+STOP_TIMEOUT_S: Final = 15.0
+"""Seconds that `stop` waits for the running check to end."""
 RECORDER_S_MAX: Final = 60.0
 """Seconds after the keeper's start at which a recorder is no longer expected."""
 STOPPED_S_MAX: Final = 120.0
@@ -69,9 +69,11 @@ class Keeper(Supervisor):
         self._recorder_until_s = time.monotonic() + RECORDER_S_MAX
         self._process_id = os.urandom(8).hex()
         self._thread = threading.Thread(target=self._run, name="keeper", daemon=True)
-        started_s = time.time()
+        started_s, context = time.time(), self._context
         self._metrics = MetricsExport(
-            options.group, self._failures, lambda: keeper_samples(self._state, self.repair_counts, started_s)
+            options.group,
+            context.failures,
+            lambda: keeper_samples(self._copy_of_state(), context.repair_counts, started_s),
         )
         if self._metrics.is_read():
             self._metrics.start()
@@ -79,13 +81,13 @@ class Keeper(Supervisor):
 
     def options(self) -> RunningOptions:
         """Returns the group's options. Values from the members' logs override those given at the start."""
-        state = self._state
+        state = self._copy_of_state()
         public = state.options.public()
         if state.configuration is not None:
             public["members"] = len(state.configuration.slots())
         public["settings"] = None if state.settings is None else state.settings.hex()
         public["origin"] = origin_in(state.configuration)
-        public["likely_leader"] = self._reconciler.leader
+        public["likely_leader"] = self._context.reconciler.leader
         # True means that nobody should wait for the recorder any longer: it exists, or is no longer expected.
         public["recorded"] = self._recorded or time.monotonic() > self._recorder_until_s
         return public
@@ -123,14 +125,14 @@ class Keeper(Supervisor):
         self._stopped_again.set()
         self._wakeup.set()
 
-    def _list_actors(self) -> seen.ActorsListed:
+    def _check(self) -> None:
         """Also looks after the recorder and the fault injector."""
         if self._options.record_dir is not None and not self._recorded:
             self._recorded = find_actor(recorder_name(self._options.group)) is not None
         # If such an actor's node is gone, its driver is gone too: free the actor's name.
         for name in (recorder_name, faults_name):
             kill_if_node_is_gone(name(self._options.group))
-        return super()._list_actors()
+        super()._check()
 
 
 def end_forgotten(group: str, stopped_again: threading.Event) -> None:

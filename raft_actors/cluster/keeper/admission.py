@@ -1,7 +1,7 @@
 """Checks a start before any member is created, so that a rejected start leaves no member running. Does no I/O.
 
 For example, a start is rejected if its options contradict the stored data, or if its nodes cannot run a member.
-stages/admitting.py gathers the facts, and these functions judge them and word the errors.
+starting.py gathers the facts, and these functions judge them and word the errors.
 """
 
 from __future__ import annotations
@@ -66,11 +66,11 @@ def unfit_nodes(group: str, nodes: Mapping[MemberId, RayNode], unfit: Mapping[st
     )
 
 
-def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Holds | str]) -> ConfigError | str | None:
+def compare_with_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Holds | str]) -> str | None:
     """Compares the options that the caller passed with those in a stopped group's data directories.
 
-    Returns an error that rejects the start, a reason to wait, or None to proceed. `contents` maps the id of each
-    directory on a live node to what the directory holds, or to the reason why it could not be read.
+    Returns a reason to wait, or None to proceed. Raises `ConfigError` if the data contradicts the options. `contents`
+    maps the id of each directory on a live node to what the directory holds, or to the reason why it could not be read.
 
     A minority of the directories may be stale (a removed member's directory, for example), and could not start the
     group anyway. So a difference rejects the start only if a majority of the voters' directories was read. Unreadable
@@ -96,7 +96,7 @@ def judge_data(options: GroupOptions, contents: Mapping[DirectoryId | None, Hold
     cure = "leave them out to resume the store, or give another name or data_dir to create a new store"
     if options.expected.get("members", stored["members"]) != stored["members"]:
         cure += "; `raft-kv member add` and `raft-kv member remove` change its members while it runs"
-    return ConfigError(
+    raise ConfigError(
         f"store {options.group!r} was not started: its data has other options ({'; '.join(lines)}); {cure}",
         differences=lines,
     )

@@ -11,40 +11,42 @@ import math
 from collections.abc import Sequence
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.keeper.stages import queries
-from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.keeper.state import Answers, KeeperState
 from raft_actors.cluster.placement import members_named
 from raft_actors.core.configuration import majority
 from raft_actors.core.types import MemberId
 from raft_actors.network.names import shell_command
 
 
-def advise(state: KeeperState) -> str | None:
+def advise(state: KeeperState, answers: Answers) -> str | None:
     """Returns the advice at the end of a check, when the keeper has created every member whose data it has found."""
     if state.phase in (phases.AWAITING_NODES, phases.RECOVERING):
-        return None  # recovery.py says what happens next
+        return None  # lost_majority.py says what happens next
     if state.configuration is None:  # for example, the keeper has restarted after all members were lost
-        has_no_data = state.actors.displaced and state.actors.peers <= queries.empty_members(state)
-        is_lost = state.actors.is_start_recorded and has_no_data
-        return _without_majority(state, sorted(state.actors.members), ()) if is_lost else None
+        has_no_data = state.actors.displaced and state.actors.peers <= answers.empty
+        is_lost = state.is_start_recorded and has_no_data
+        return _without_majority(state, answers, sorted(state.actors.members), ()) if is_lost else None
     voters = [member.member_id for member in state.configuration.voters()]
-    unusable = {*state.health.stopped, *(member.member_id for member in queries.strays(state))}
+    unusable = {
+        *state.health.stopped,
+        *(member.member_id for member in state.configured_members if answers.is_stray(member)),
+    }
     lost = [each for each in voters if each in unusable or each not in state.actors.peers]
     others = [each for each in voters if each not in lost]
     if not lost:
         return None
-    if queries.does_majority_run(state, state.configuration):
-        return "; ".join(_replacement(state, member_id) for member_id in lost)
+    if answers.does_majority_run(state.configuration):
+        return "; ".join(_replacement(state, answers, member_id) for member_id in lost)
     if len(others) >= majority(len(voters)):
         return f"no member can be replaced until a majority runs: check {members_named(others)} first"
-    return _without_majority(state, lost, others)
+    return _without_majority(state, answers, lost, others)
 
 
-def _replacement(state: KeeperState, member_id: MemberId) -> str:
+def _replacement(state: KeeperState, answers: Answers, member_id: MemberId) -> str:
     options = state.options
     command = shell_command(options.group, f"member replace {member_id}")
     if options.replace_after_s is None:
-        is_automatic = options.placement is None and member_id in queries.gone(state)
+        is_automatic = options.placement is None and member_id in state.gone(answers)
     else:
         is_automatic = options.replace_after_s < math.inf
     if is_automatic:
@@ -55,13 +57,15 @@ def _replacement(state: KeeperState, member_id: MemberId) -> str:
     return f"if the data of member {member_id} is lost or damaged, run {command}"
 
 
-def _without_majority(state: KeeperState, lost: Sequence[MemberId], others: Sequence[MemberId]) -> str:
+def _without_majority(
+    state: KeeperState, answers: Answers, lost: Sequence[MemberId], others: Sequence[MemberId]
+) -> str:
     group = state.options.group
     if state.options.archive is not None:
         nodes = "" if state.options.placement is None else "add the nodes that the placement names, and "
         cure = f"{nodes}run {shell_command(group, 'recover --from-archive')}, which loses the unflushed writes"
     elif others:  # the command compares the survivors' logs before it asks for confirmation
-        survivor = min(others, key=lambda each: state.check.descriptions.get(each) is None)
+        survivor = min(others, key=lambda each: answers.descriptions.get(each) is None)
         command = shell_command(group, f"recover --from {survivor} --force-new-cluster")
         cure = f"run {command}, which loses the writes that member {survivor} lacks"
     else:

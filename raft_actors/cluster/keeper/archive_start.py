@@ -1,10 +1,10 @@
-"""The keeper's part in starting a group that has a `storage_path` or `restore_from` (docs/internals/adr/0039).
+"""The keeper's part in starting a group that has a `storage_path` or `restore_from`.
 
 The *archive* is the group's log and snapshots in a bucket. A *generation* is all that one owner writes to the archive.
 
 Before any member exists, the keeper compares the data directories on the nodes with the archive. It then resumes the
-local data, restores the archive, or creates an empty group. To write to the archive, the start acquires ownership of
-it, which begins a new generation.
+local data, restores the archive, or creates an empty group. For example, a new Ray cluster has empty disks, so the
+keeper restores the archive. To write to the archive, the start acquires ownership of it, which begins a new generation.
 
 The keeper never calls the bucket, because its node may lack the credentials or the mount. The *restorer*, an actor on a
 member's node, makes those calls (cluster/restore). Nothing is decided while any member has an actor: the group is
@@ -27,9 +27,9 @@ from raft_actors.archive.starting import Action, LocalData, Survivor
 from raft_actors.cluster import placement, repetition
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.keeper import admission
-from raft_actors.cluster.keeper.observations import ArchiveAcquired, ArchiveReviewed, LostMajoritySearched
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.ports import KeeperPorts
+from raft_actors.cluster.keeper.state import ReplacedMajority
 from raft_actors.cluster.nodes import (
     NOT_READ,
     NodeReport,
@@ -130,6 +130,25 @@ def _local_data(
     )
 
 
+class Review(NamedTuple):
+    """What the start would be if the keeper acquired ownership of the archive now."""
+
+    reports: Sequence[NodeReport]
+    """The survey, without the directories that would be quarantined."""
+    restored: GroupOptions | None = None
+    """The options of the group, if it would be restored."""
+
+
+class Ownership(NamedTuple):
+    """The reviewed decision is final, and the keeper owns the archive if the decision needs that."""
+
+    restores: bool
+    cluster: str | None = None
+    """The id of the cluster whose data is resumed or restored, in hexadecimal."""
+    loss: str | None = None
+    """If a recovery restores the group: what it continues from, and what may be lost."""
+
+
 class ReviewFindings(NamedTuple):
     """What `ArchiveStart.review` has found, for the steps that follow it."""
 
@@ -173,8 +192,8 @@ class DeadlineExtension:
 class ArchiveStart:
     """Reconciles a group's local data with its archive before any member exists. Used only by the keeper's thread.
 
-    The keeper's state machine asks for `review`, admits the start, and then asks for `acquire` and `apply`. Each of the
-    three raises `Undecided` if the keeper should try again, or the error that rejects the start.
+    starting.py calls `review`, admits the start, and then calls `acquire` and `apply`. Each of these three methods
+    raises `Undecided` if the keeper should try again, or the error that rejects the start.
     """
 
     def __init__(
@@ -242,7 +261,7 @@ class ArchiveStart:
 
     # -- before the members exist -------------------------------------------------------------------------------------
 
-    def review(self, reports: Sequence[NodeReport], replaced_cluster: str | None = None) -> ArchiveReviewed:
+    def review(self, reports: Sequence[NodeReport], replaced_cluster: str | None = None) -> Review:
         """Compares the local data with the archive, and changes neither."""
         self.abandon()
         self.decision, self.cluster, self.is_pending, self._findings = None, None, False, None
@@ -251,7 +270,7 @@ class ArchiveStart:
         with self._released_on_failure():
             return self._review(reports, replaced_cluster)
 
-    def _review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> ArchiveReviewed:
+    def _review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> Review:
         options = self._options
         held = placement.directories_with_data(reports)
         contents = self._nodes.read_contents(held, READ_S)
@@ -288,7 +307,7 @@ class ArchiveStart:
             raise admission.nothing_to_resume(options, reports)
         outdated = outdated_directories(local, preview)
         self._findings = ReviewFindings(reports, held, local, outdated, preview)
-        return ArchiveReviewed(placement.without(reports, outdated), restored)
+        return Review(placement.without(reports, outdated), restored)
 
     def _require_same_origin(self, contents: Sequence[Holds | str], resumed: Sequence[bytes | None]) -> None:
         """Raises `ConfigError` if another `restore_from` has created one of the `resumed` clusters."""
@@ -296,7 +315,7 @@ class ArchiveStart:
             if isinstance(holds, Holds) and bytes.fromhex(holds.cluster or "") in resumed:
                 repetition.require_same_origin(self._options, repetition.origin_in(holds.configuration))
 
-    def _open_unchecked(self, reports: Sequence[NodeReport], local: LocalState) -> ArchiveReviewed:
+    def _open_unchecked(self, reports: Sequence[NodeReport], local: LocalState) -> Review:
         """Lets the members open the local data without a decision about an archive."""
         self.abandon()
         if local.is_opaque and self._archive is not None:
@@ -305,12 +324,12 @@ class ArchiveStart:
                 "`raft-kv status` for each member's error"
             )
         self._warn_of_an_unread_source()
-        return ArchiveReviewed(reports)
+        return Review(reports)
 
-    def acquire(self) -> ArchiveAcquired:
+    def acquire(self) -> Ownership:
         """Acquires ownership of the archive, which makes the decision final."""
         if self._findings is None:
-            return ArchiveAcquired(restores=False)
+            return Ownership(restores=False)
         reports, _, local, _, preview = self._findings
         with self._released_on_failure():
             decision = self._call("acquire_ownership")
@@ -326,9 +345,7 @@ class ArchiveStart:
         )
         self._findings = self._findings._replace(decision=decision)
         cluster_id = decision.source_cluster_id or decision.cluster_id
-        return ArchiveAcquired(
-            decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss
-        )
+        return Ownership(decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss)
 
     def apply(self) -> None:
         """Quarantines every directory that the members must not open, and restores the archive if that was decided."""
@@ -363,7 +380,8 @@ class ArchiveStart:
             raise
 
     def _carry_out(self, decision: Decision, held: Sequence[Held], outdated: Sequence[Held]) -> None:
-        """Applies the decision. Writes the generation's record before any rename (hazards.md#archive-ahead)."""
+        """Applies the decision. Writes the generation's record before any rename, because a crash could otherwise
+        leave a directory that the archive does not know, and that every later start would reject."""
         cluster_id = decision.cluster_id
         if decision.action is Action.RESTORE:
             self.progress = "downloading"
@@ -557,22 +575,25 @@ class ArchiveStart:
         rows = self._actors.statuses(list(running)).values()
         return any(row.get("archive_pending") is False and not row.get("superseded") for row in rows)
 
-    def search_for_lost_majority(self, recovered: Member, replaced_cluster: str) -> LostMajoritySearched:
-        """Reads the nodes' directories again only after a node has joined, or has failed to answer."""
+    def search_for_replaced_majority(self, recovered: Member, replaced_cluster: str) -> ReplacedMajority:
+        """Asks the recovered member whether it awaits its first snapshot. If so, searches the nodes for the directories
+        of `replaced_cluster`. Reads the directories again only after a node has joined, or has failed to answer."""
         options, nodes = self._options, [node for node in self._nodes.live() if not node.draining]
         rows = self._actors.statuses([recovered.member_id]).values()
-        awaits_snapshot = all(row.get("archive_pending") and not row.get("superseded") for row in rows)
-        if not (rows and awaits_snapshot) or self._searched.issuperset(node.node_id for node in nodes):
-            return LostMajoritySearched(awaits_snapshot=awaits_snapshot)
+        if not all(row.get("archive_pending") and not row.get("superseded") for row in rows):
+            return ReplacedMajority.OUTDATED
+        if not rows or self._searched.issuperset(node.node_id for node in nodes):
+            return ReplacedMajority.MAY_RETURN
         reports = self._nodes.survey(nodes)
         held = [
             each for each in placement.directories_with_data(reports) if each[1].directory_id != recovered.directory_id
         ]
         local = local_state(held, self._nodes.read_contents(held, READ_S), options.members, replaced_cluster)
-        has_returned = any(data.has_majority and data.is_being_replaced for data in local.clusters)
-        if not has_returned and None not in local.directories:
+        if any(data.has_majority and data.is_being_replaced for data in local.clusters):
+            return ReplacedMajority.RETURNED
+        if None not in local.directories:
             self._searched = {report.node.node_id for report in reports if report.answered}
-        return LostMajoritySearched(awaits_snapshot=True, has_returned=has_returned)
+        return ReplacedMajority.MAY_RETURN
 
     def why_unfit(self, node: RayNode, members_nodes: Sequence[RayNode]) -> str | None:
         """Returns why `node` cannot host a member, or None if it can. The other members run on `members_nodes`.

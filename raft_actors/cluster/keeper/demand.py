@@ -1,10 +1,10 @@
-"""Asks Ray's autoscaler for a machine while a repair needs one (docs/internals/adr/0060).
+"""Asks Ray's autoscaler for a machine while a repair needs one.
 
 For example, Ray drains one of a cluster's two workers, and no machine is free. repairs.py reports the shortage, and the
 keeper submits an empty task that fits on no member's node. That pending task is the *demand*: the autoscaler launches a
 machine for the task, and the keeper then starts a member there.
 
-A *check* is one pass of the keeper's loop (machine.py). The demand ends with the first check that does not renew it.
+A *check* is one pass of the keeper's loop (check.py). The demand ends with the first check that does not renew it.
 """
 
 from __future__ import annotations

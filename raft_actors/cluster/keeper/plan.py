@@ -1,11 +1,12 @@
 """Decides the keeper's next steps: how to create a group, and how to make the running members match the log.
 
-These functions have no side effects: supervisor.py and reconciler.py take the steps. A *check* is one pass of the
-keeper's loop (machine.py). A *slot* is a member's number in the configuration, and is *empty* while it has no data
+These functions have no side effects: bootstrap.py and reconciler.py take the steps. A *check* is one pass of the
+keeper's loop (check.py). A *slot* is a member's number in the configuration, and is *empty* while it has no data
 directory. A *learner* receives the log, but does not vote yet.
 
-The log is the source of truth (docs/internals/adr/0013). An empty slot needs a member, a learner should become a voter,
-and no member should run on a directory that the configuration does not list.
+The log is the source of truth. An empty slot needs a member, a learner should become a voter, and no member should run
+on a directory that the configuration does not list. For example, a user replaces member 2, which empties slot 2. In the
+following checks, `next_steps` ends member 2's actors, fills the slot, adds the new directory, and promotes the learner.
 
 The keeper may forget everything between two checks, and may crash during any check. So each step is derived only from
 the current state, is harmless to repeat, and changes the log only under the configuration that it was derived from.
@@ -79,7 +80,7 @@ class Undecided(RuntimeError):
 
 
 def of_the_present_cluster(descriptions: Descriptions, cluster: str | None = None) -> Descriptions:
-    """Returns the descriptions with the genesis and configuration of superseded clusters removed (ADR 14).
+    """Returns the descriptions with the genesis and configuration of superseded clusters removed.
 
     Members can hold data of different Raft clusters. A node with a directory from before a restore may return at any
     time. So may a node that was away while its group was deleted and created again under the same name.

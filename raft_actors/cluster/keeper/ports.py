@@ -1,7 +1,8 @@
 """The keeper's *ports*: the objects through which it reaches the nodes, the actors, its records and the clock.
 
-The supervisor, the reconciler and the archive's start take a `KeeperPorts` as a parameter, and make no call to Ray or
-to a clock of their own. `ray_ports` connects them to Ray. tests/simulation/cluster connects them to a simulated Ray.
+For example, a check calls `ports.nodes.survey` to find the data directories, and `ports.actors.create` to create a
+member. The keeper's procedures make no call to Ray or to a clock of their own. `ray_ports` connects them to Ray.
+tests/simulation/cluster connects them to a simulated Ray, which can crash the keeper before any call.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.network.actors import this_node_id
 from raft_actors.network.head import ask_head
+from raft_actors.process import end_process
 from raft_actors.storage.inspection import Holds
 
 
@@ -88,6 +90,10 @@ class Nodes:
 
     def own_id(self) -> str | None:
         return this_node_id()
+
+    def leave(self) -> None:
+        """Ends the keeper's process. Ray starts the keeper again, on a node that is not draining."""
+        end_process()
 
     def request(self, pin: Mapping[str, Any]) -> object:
         """Submits an empty task with this pin. The pending task tells Ray's autoscaler that a node is needed."""

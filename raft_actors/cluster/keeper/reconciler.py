@@ -14,8 +14,9 @@ that runs Raft for a member. Each pass of the keeper's loop (a *check*) ends wit
 Safety depends on nothing that the reconciler remembers, because the keeper may restart at any time. To *quarantine* a
 directory is to rename it, so that its data is kept but no member uses it.
 
-**An empty slot gets an empty directory, and a directory that is in the configuration is never quarantined**
-(docs/internals/adr/0013). To fill a slot on a node, the reconciler takes these steps in order:
+**An empty slot gets an empty directory, and a directory that is in the configuration is never quarantined.**
+A directory from an earlier member would bring back that member's votes and log, and a quarantined directory of a voter
+would take acknowledged writes away. To fill a slot on a node, the reconciler takes these steps in order:
 
 1. It inspects the directory that the node has for the slot. An empty directory is used as it is.
 2. A directory with data once belonged to this group or to another group. Only *after* the inspection does the

@@ -1,9 +1,12 @@
 """The few facts that a keeper stores on Ray's head node: whether its start is complete, the progress of a recovery,
-and the group's cluster id, settings and rollbacks (docs/internals/adr/0051).
+and the group's cluster id, settings and rollbacks.
 
 Ray restarts a keeper with its original arguments. The records add what a restarted keeper cannot learn from the members
-if none of them is running. They are stored where Ray stores the arguments, and they name the keeper or its start, so a
-later keeper never reads them.
+if none of them is running. For example, a keeper crashes while it kills the old members of a recovery, and the next
+process reads that the remaining members must be killed too.
+
+The records are stored where Ray stores the arguments, and they name the keeper or its start, so a later keeper never
+reads them.
 """
 
 from __future__ import annotations

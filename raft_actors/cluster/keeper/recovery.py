@@ -1,136 +1,155 @@
-"""Decides when the keeper recovers a group whose majority is lost (docs/internals/adr/0051). Does no I/O.
+"""The steps of a *recovery*, which kills what is left of a group that has lost its majority and starts the group again.
 
-A *recovery* kills what is left of a group that has lost its majority, and starts the group again. For example, the
-nodes of two of three members die. `lost_majority` names the two voters, and `reason_to_begin` says when to stop waiting
-for their nodes. stages/recovering.py then takes the steps, and archive/starting.py chooses the data to continue from.
+For example, a group with an archive loses two of its three nodes, and a retried job calls `start`. The recovery spans
+several checks (check.py), which call these functions in order:
+
+1. `watch_majority` notices the loss, waits 30 s for the nodes, and asks the members once more for a quorum.
+2. `begin` records the recovery on Ray's head.
+3. `end_old_members` kills the third member. Once Ray lists no member, it records that too.
+4. The group starts like any stopped group (starting.py), from the archive or from the third member's log.
+   `record_loss` first records which writes may be lost.
+5. `search_for_replaced_majority` looks out for the two lost nodes until the recovered group has served. If they return,
+   their directories hold every write, so the keeper begins another recovery, which resumes those directories.
+6. `record_completion` records that the group serves again.
+
+A keeper that crashes continues from the record. The first record precedes the first kill, and the second precedes the
+first new member. So no keeper kills the new members, or keeps the old members.
 """
 
 from __future__ import annotations
 
-import math
-from collections.abc import Collection
+from dataclasses import replace
 from typing import Final
 
-from raft_actors.cluster.keeper import plan
-from raft_actors.cluster.keeper.actions import SearchForLostMajority
-from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.keeper import lost_majority, plan
+from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.records import RecoveryRecord
+from raft_actors.cluster.keeper.state import Answers, Generation, KeeperState, LostMajority, ReplacedMajority
 from raft_actors.cluster.nodes import pin_in_words
-from raft_actors.cluster.placement import is_draining, members_named
+from raft_actors.cluster.placement import is_draining
 from raft_actors.core.configuration import majority
-from raft_actors.core.types import MemberId
 from raft_actors.network.names import shell_command
 
-NODES_WAIT_S: Final = 30.0
-"""Seconds that the lost nodes get to return before a start recovers the group."""
 HAS_RETURNED: Final = "the lost majority has returned before the previous recovery was complete"
 
 
-def lost_majority(state: KeeperState, gone: Collection[MemberId]) -> list[MemberId]:
-    """Returns the voters that are lost with their nodes, if the others are no majority and the keeper may recover the
-    group. Otherwise returns an empty list.
-
-    `gone` holds the configured members whose directory is on no live node, and that have no peer on a node that they
-    have always run on. If none of them has an actor in a group that has started, no node has died: someone has removed
-    the members by hand.
-    """
-    options = state.options
-    if options.archive is None or (options.placement is not None and not options.recovers_by_itself):
-        return []
-    if state.is_pending and state.recovery is None and state.began != "created" and not state.actors.is_restorable:
-        return []  # the data that the first start has chosen may not be in the archive yet
-    if state.configuration is None:  # no member that holds a configuration has answered this keeper
-        voters = sorted({*plan.presumed_members(state.actors.members, options.members), *state.actors.members})
-        lost = [member_id for member_id in voters if _has_no_data_running(state, member_id)]
-        empty = {member_id for member_id, each in state.check.descriptions.items() if plan.is_empty(each)}
-        if state.actors.cluster is not None and state.actors.peers <= empty:  # the newcomers of a lost restored member
-            lost = voters
-    else:
-        voters = [member.member_id for member in state.configuration.voters()]
-        if state.recovery is not None and not state.has_run:  # a node may have died before its member was created
-            away = (
-                member.member_id for member in state.configuration.voters() if member.directory_id in state.not_found
-            )
-            gone = {*gone, *(each for each in away if plan.is_empty(state.check.descriptions.get(each)))}
-        lost = [member_id for member_id in voters if member_id in gone]
-    has_dead_node = not state.actors.members.isdisjoint(lost) or _have_nodes_died_in_the_start(state)
-    return lost if has_dead_node and len(voters) - len(lost) < majority(len(voters)) else []
+def watch_majority(context: Context, answers: Answers) -> str | None:
+    """Returns why a recovery must begin now, or None. Call it after recreating every member whose data was found."""
+    state, now_s = context.state, context.now_s()
+    if not (voters := lost_majority.lost_voters(state, answers)):
+        state.lost_majority = None
+        return None
+    if state.lost_majority is None:
+        context.log(lost_majority.what_happens_next(state, voters))
+        if state.has_started:  # a start that finds the group from now on has not created it
+            state.began = "resumed"
+    since_s = now_s if state.lost_majority is None else state.lost_majority.since_s
+    state.lost_majority = LostMajority(voters, since_s)
+    state.excused_s = min(now_s - since_s, lost_majority.NODES_WAIT_S)
+    reason = lost_majority.reason_to_recover(state, voters, now_s - since_s)
+    if reason is not None and context.ports.actors.has_quorum():  # the keeper's configuration is outdated
+        state.lost_majority = None
+        return None
+    return reason
 
 
-def _have_nodes_died_in_the_start(state: KeeperState) -> bool:
-    """Whether the directories that are missing now were found by the start that is under way, on nodes that have died
-    before the keeper could create their members."""
-    is_complete = state.actors.is_start_recorded if state.recovery is None else state.recovery.is_complete
-    has_found_a_majority = state.configuration is not None and state.actors.cluster is not None
-    return has_found_a_majority and not (is_complete or state.has_run or state.has_silent_node)
+def begin(context: Context, answers: Answers, reason: str, abandoned_cluster: str | None = None) -> None:
+    """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
+    state, previous = context.state, context.state.recovery
+    number, spread = 1 if previous is None else previous.number + 1, spread_before_the_loss(state, answers)
+    record = RecoveryRecord(number=number, reason=reason, spread=spread, abandoned_cluster=abandoned_cluster)
+    if previous is not None and not previous.is_complete:  # the cluster that it has restored may still be resumed
+        record = replace(record, loss=previous.loss, replaced_cluster=previous.replaced_cluster)
+    state.recovery, state.lost_majority, state.has_seen_majority = record, None, False
+    context.record_recovery(record)
+    context.log(f"a recovery begins, because {reason}")
 
 
-def _has_no_data_running(state: KeeperState, member_id: MemberId) -> bool:
-    """Whether the member has no actor, waits for a dead node, or is empty on a node that took over a dead node's
-    address."""
-    actors, actor = state.actors, state.check.actor_states.get(member_id)
-    if member_id not in actors.peers:
-        return member_id not in actors.members or member_id in actors.displaced
-    has_moved = actor is not None and bool(actor.ran_on - {node.node_id for node in actors.nodes})
-    return has_moved and plan.is_empty(state.check.descriptions.get(member_id))
-
-
-def spread_before_the_loss(state: KeeperState) -> int:
+def spread_before_the_loss(state: KeeperState, answers: Answers) -> int:
     """Returns the number of machines that the members were on, as far as their actors show it."""
-    running = {each["node"] for each in state.check.descriptions.values() if each is not None}
+    running = {each["node"] for each in answers.descriptions.values() if each is not None}
     dead = {pin_in_words(actor.pin) for actors in state.actors.misplaced.values() for actor in actors}
     return max(len(running) + len(dead), 0 if state.recovery is None else state.recovery.spread)
 
 
-def reason_to_begin(state: KeeperState, lost_for_s: float) -> str | None:
-    """Returns why the recovery of a group that has lost its majority must begin now, or None to keep waiting."""
-    after_s = state.options.recover_after_s
-    lost = f"the nodes of {members_named(state.lost)} have been dead for {lost_for_s:.0f} s"
-    if after_s is not None and lost_for_s >= after_s:
-        return f"{lost}, and recover_after_s={after_s:g}"
-    if is_requested(state) and lost_for_s >= NODES_WAIT_S:
-        return f"{lost}, and a start has asked for the store"
-    return None
+def end_old_members(context: Context, record: RecoveryRecord) -> None:
+    """Kills the listed members. Only a check that has listed no member records that the old members are gone."""
+    state, old_members = context.state, sorted(context.state.actors.members)
+    state.lost_majority, state.generation = None, Generation.SETTLED
+    state.waiting_for, state.placement_risks = {}, ()
+    context.surveyor.forget_delays()
+    context.start_over(old_members)
+    if not old_members:
+        context.record_recovery(replace(record, has_old_members=False))
 
 
 def cluster_being_replaced(state: KeeperState) -> str | None:
+    """Returns the id of the cluster whose data an incomplete recovery has begun to replace."""
     return None if state.recovery is None or state.recovery.is_complete else state.recovery.replaced_cluster
 
 
-def majority_resumes(group: str) -> str:
-    return (
-        "the lost majority resumes, and no write is lost; if the recovery has quarantined a surviving member's "
-        f"directory, that member counts as lost, and {shell_command(group, 'member replace ID')} replaces it at once"
-    )
+def record_loss(context: Context, loss: str | None, cluster: str | None) -> None:
+    """Records what a recovery may lose by continuing from the data of `cluster`. Does nothing in a plain start."""
+    state, record = context.state, context.state.recovery
+    if record is None:
+        return
+    if loss is not None:
+        first = record.replaced_cluster or cluster  # a second attempt may restore the first attempt's cluster
+        context.record_recovery(replace(record, loss=loss, replaced_cluster=first))
+    elif cluster is not None and cluster == record.replaced_cluster:
+        state.began = "resumed"
+        context.record_recovery(replace(record, loss=None, replaced_cluster=None))
+        command = shell_command(state.options.group, "member replace ID")
+        context.log(
+            "the lost majority resumes, and no write is lost; if the recovery has quarantined a surviving member's "
+            f"directory, that member counts as lost, and {command} replaces it at once"
+        )
 
 
-def search_for_lost_majority(state: KeeperState) -> SearchForLostMajority | None:
-    """Returns the search that must precede any change of a recovered group that still has only its first member.
+def search_for_replaced_majority(context: Context, answers: Answers) -> ReplacedMajority:
+    """Searches the nodes for the lost members' directories, while a recovered group has only its first member."""
+    state, members = context.state, context.state.configured_members
+    if state.recovery is None or (replaced := cluster_being_replaced(state)) is None or state.is_restorable:
+        return ReplacedMajority.OUTDATED
+    if state.recovery.abandoned_cluster == state.cluster:  # a cluster is abandoned at most once
+        return ReplacedMajority.OUTDATED
+    description = answers.descriptions.get(members[0].member_id) if len(members) == 1 else None
+    if description is None or is_draining(description["node"], state.actors.nodes):  # a drain needs a successor at once
+        return ReplacedMajority.OUTDATED
+    assert context.archive is not None, "only a store with an archive is recovered"
+    return context.archive.search_for_replaced_majority(members[0], replaced)
 
-    A cluster is abandoned at most once. And a member on a draining node needs its successor at once.
+
+def record_completion(context: Context) -> None:
+    record = context.state.recovery
+    if record is not None and not record.is_complete:
+        context.record_recovery(replace(record, is_complete=True))
+
+
+# -- a restore that fails before it is complete -----------------------------------------------------------------------
+
+
+def has_lost_restored_member(state: KeeperState, answers: Answers) -> bool:
+    """Whether a restored group has lost a voter that it cannot do without, before any start has returned.
+
+    For example, the archive was restored as member 0, whose node dies before members 1 and 2 have joined.
     """
-    record, served = state.recovery, () if state.configuration is None else state.configuration.served()
-    if record is None or (replaced := cluster_being_replaced(state)) is None:
-        return None
-    if state.actors.is_restorable or record.abandoned_cluster == state.actors.cluster:
-        return None
-    description = state.check.descriptions.get(served[0].member_id) if len(served) == 1 else None
-    if description is None or is_draining(description["node"], state.actors.nodes):
-        return None
-    return SearchForLostMajority(served[0], replaced)
+    if state.generation is not Generation.RESTORED:
+        return False
+    displaced = state.actors.displaced
+    if state.configuration is None:  # the restored member has not answered yet, and all other members are newcomers
+        return bool(displaced) and all(map(plan.is_empty, answers.descriptions.values()))
+    voters = state.configuration.voters()
+    if len(voters) > 1 and (state.recovery is not None or state.is_restorable):
+        return False  # another voter may hold acknowledged writes, which only a recovery from the lost majority keeps
+    lost = [member for member in voters if member.member_id in displaced or answers.is_stray(member)]
+    return len(voters) - len(lost) < majority(len(voters))
 
 
-def is_requested(state: KeeperState) -> bool:
-    """Whether a start is waiting to recover the group. With a `placement`, a start waits for the disks instead."""
-    return state.actors.is_recovery_requested and state.options.placement is None
-
-
-def what_happens_next(state: KeeperState) -> str:
-    """Returns one sentence for a group that is waiting for its lost nodes."""
-    after_s = [state.options.recover_after_s, NODES_WAIT_S if is_requested(state) else None]
-    soonest_s = min((each for each in after_s if each is not None and each < math.inf), default=None)
-    then = (
-        "bring those nodes back, or start the store again to recover it without its last unflushed writes"
-        if soonest_s is None
-        else f"unless those nodes return within {soonest_s:g} s of their loss, the store is recovered"
-    )
-    return f"the store has lost its majority with the nodes of {members_named(state.lost)}: {then}"
+def restore_again(context: Context, answers: Answers) -> None:
+    """Repeats the restore or the recovery whose restored member is lost."""
+    if context.state.recovery is None:
+        context.report_restart("the store is restored again, because it has lost its majority")
+        context.start_over(sorted(context.state.actors.members))
+    else:
+        begin(context, answers, "the recovered store has lost its majority before all members had joined")

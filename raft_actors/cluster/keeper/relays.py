@@ -1,4 +1,4 @@
-"""The relays of a group. The keeper creates a relay on a node when a client asks for one (docs/internals/adr/0035).
+"""The relays of a group. The keeper creates a relay on a node when a client asks for one.
 
 A *relay* (relay/actor.py) is an actor that forwards the requests of one node's clients to the group.
 relay/route.py decides when a client asks for one.

@@ -2,7 +2,7 @@
 
 In each pass of the keeper's loop (a *check*), reconciler.py gathers a `Situation`, calls `decide`, and executes the
 `RepairPlan`. `decide` has no side effects. It chooses a node (a *home*) for each new member, and then picks the first
-repair that `_repairs` yields. docs/internals/adr/0050 gives the reasons for the rules.
+repair that `_repairs` yields.
 
 For example, Ray drains the node of member 2. The keeper adds the empty slot 3 as the *target* of a *move* whose
 *source* is slot 2. It fills slot 3 on a free machine, promotes the learner there, and then removes member 2.

@@ -88,7 +88,7 @@ def test_a_store_outlives_its_disks(
     ray.kill(keeper_of(group_name), no_restart=False)
     eventually(lambda: ray.get(keeper_of(group_name).progress.remote())["began"] == "resumed")
     new_peers_get = keeper_of(group_name).__ray_call__
-    eventually(lambda: ray.get(new_peers_get.remote(lambda keeper: keeper._actors.archive)).pending_id is None)
+    eventually(lambda: ray.get(new_peers_get.remote(lambda keeper: keeper._ports.actors.archive)).pending_id is None)
     assert kv.start(group_name, archive=kv.ArchiveConfig(take_over=True), **options).began == "running"
     store.flush(timeout_s=PATIENCE_S)
     assert owner_of(group_name) == 3

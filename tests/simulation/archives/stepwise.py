@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from raft_actors.archive.layout import GENERATIONS, Name
 from raft_actors.archive.times import format_time
-from raft_actors.cluster.keeper.recovery import NODES_WAIT_S
+from raft_actors.cluster.keeper.lost_majority import NODES_WAIT_S
 from raft_actors.core.types import MemberId
 from raft_actors.errors import ArchiveInUse
 from tests.simulation.archives.bucket import CallEffect

@@ -16,8 +16,6 @@ from ray.exceptions import GetTimeoutError, RayActorError, RayError
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.actors import CHANGE_TIMEOUT_S, DESCRIBE_TIMEOUT_S, KILL_TIMEOUT_S
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.observations import Observation
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.keeper.state import KeeperState
@@ -30,6 +28,7 @@ from raft_actors.config import ArchiveOptions
 from raft_actors.core.events import TransferRequested
 from raft_actors.core.types import DirectoryId, MemberId
 from raft_actors.peer.membership import Membership
+from tests.simulation.cluster import calls
 from tests.simulation.cluster.processes import Process, VirtualClock, block_on, current_process, exit_if_killed, sleep
 
 if TYPE_CHECKING:
@@ -45,12 +44,16 @@ class Observer:
 
     keeper: SimulatedKeeper
 
-    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
-        """Wraps each action of the keeper's state machine."""
+    def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
+        """Wraps each call that calls.py lists as changing or as a question, such as "actors.create". The pseudo-call
+        "reconcile" encloses the calls that the reconciler makes."""
         return execute()
 
+    def after_check(self, failure: Exception | None) -> None:
+        """Called when a check has ended, and `progress` shows its outcome. `failure` is what the check has raised."""
+
     def on_call(self, moment: str, *details: Any) -> None:
-        """Called at the moments that the ports below name: for example, before "create" and after it, at "created"."""
+        """Called at the moments within a call that the ports below name: for example, at "create" and at "created"."""
 
 
 class SimulatedKeeper(Supervisor):
@@ -68,11 +71,26 @@ class SimulatedKeeper(Supervisor):
             "clock": VirtualClock(ray.world.loop),
             "restorers": SimulatedRestorers(self),
         }
+        for call in calls.CHANGING | calls.QUESTIONS:
+            port, _, method = call.partition(".")
+            self._observe(call, ports[port], method)
         super().__init__(options, KeeperPorts(**ports, pace=ray.pace))
+        self._observe("reconcile", self._context, "reconcile")
+        self.repair_counts = self._context.repair_counts
+        self._failure: Exception | None = None
+
+    def _observe(self, call: str, holder: object, method: str) -> None:
+        original = getattr(holder, method)
+
+        def observed(*arguments: Any, **keywords: Any) -> Any:
+            exit_if_killed()
+            return self.observer.around_call(call, arguments, partial(original, *arguments, **keywords))
+
+        setattr(holder, method, observed)
 
     @property
     def state(self) -> KeeperState:
-        return self._state
+        return self._context.state
 
     @property
     def is_replaced(self) -> bool:
@@ -86,15 +104,21 @@ class SimulatedKeeper(Supervisor):
         self.ray.world.loop.call_soon(self.process.kill if self.is_replaced else self.ray.restart_keeper)
         sleep(CALL_S)
 
-    def _execute(self, action: do.Action) -> Observation | None:
+    def _check(self) -> None:
+        self._failure = None
         try:
-            result = self.observer.on_action(action, partial(super()._execute, action))
-        except AssertionError as violation:  # the keeper would catch it, and retry
-            self.ray.world.fail(violation)
+            super()._check()
+        except Exception as failure:
+            self._failure = failure
+            if isinstance(failure, AssertionError):  # a rule is broken, but the keeper would only retry
+                self.ray.world.fail(failure)
             raise
-        if self.is_replaced and isinstance(action, do.FinishCheck):
+
+    def _check_and_report(self) -> None:
+        super()._check_and_report()
+        self.observer.after_check(self._failure)
+        if self.is_replaced:
             self.crash()
-        return result
 
 
 class _Port:
@@ -279,6 +303,9 @@ class SimulatedActors(_Port):
         actor = self.handles[member_id]
         return actor.peer.bootstrap(record) if actor.peer and actor.answers else None
 
+    def has_quorum(self) -> bool:
+        return SimulatedActors.membership(self, self.members) is not None
+
     def membership(self, members: Collection[MemberId]) -> Membership | None:
         sleep(CALL_S)
         for member_id, actor in self.peers.items():
@@ -358,7 +385,8 @@ class SimulatedRestorers(_Port):
 
     def ask(self, handle: RestorerHandle, method: str, timeout_s: float) -> Any:
         with suppress(RayError):
-            return self.result(call) if self.wait(call := self.begin(handle, method), timeout_s) else None
+            call = SimulatedRestorers.begin(self, handle, method)  # the observer has seen this call as `ask`
+            return self.result(call) if self.wait(call, timeout_s) else None
         return None
 
     def begin_probe(self, node: RayNode, witness: RayNode, options: GroupOptions) -> asyncio.Future[Any]:

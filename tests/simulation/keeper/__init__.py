@@ -1,1 +1,1 @@
-"""Worlds in which the keeper starts or recovers a group of modelled members, with a fault before any action."""
+"""Worlds in which the keeper starts or recovers a group of modelled members, with a fault before any call."""

@@ -1,4 +1,4 @@
-"""The safety rules of a start, judged by the true state of the disks before each action of the keeper.
+"""The safety rules of a start, judged by the true state of the disks before each call of the keeper.
 
 A keeper cannot know of a disk that is away, or that has just arrived. So the rules concern *visible* data: directories
 that had data when the keeper's check began, on nodes that have been alive since then, whether or not they answer.
@@ -6,10 +6,9 @@ that had data when the keeper's check began, on nodes that have been alive since
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper.plan import Undecided, is_empty
 from raft_actors.cluster.nodes import RayNode
 from raft_actors.core.entries import Genesis
@@ -41,29 +40,32 @@ class Checks:
         self._hanging: list[Machine] = []
         """The machines that were hanging during the last survey."""
 
-    def before(self, action: do.Action, keeper: SimulatedKeeper) -> None:
+    def before(self, call: str, arguments: Sequence[Any], keeper: SimulatedKeeper) -> None:
         ray = self._ray
-        match action:
-            case do.ListActors():
+        match call, *arguments:
+            case ("actors.refresh",):
                 self._nodes = {machine: machine.node for machine in ray.machines if machine.node}
                 self._data, self._had_members = list(self._model.data()), bool(ray.actors)
-            case do.SendGenesis(_, record):
+            case "actors.send_genesis", _, record:
                 self._before_sending(decode_genesis(record))
-            case do.CreateMember(member_id, pin):
+            case "actors.create", member_id, pin:
                 self._before_creating(member_id, ray.machine_for(pin))
-            case do.EndMember(member_id) if keeper.actors.handles.get(member_id) not in self._world.old_actors:
-                require(keeper.state.is_pending or not self._is_voter(member_id), "a voter is killed")
-            case do.ReviewArchive() | do.AcquireArchive() | do.ApplyArchive():
+            case "actors.end", member_id if keeper.actors.handles.get(member_id) not in self._world.old_actors:
+                require(keeper.state.generation.is_pending or not self._is_voter(member_id), "a voter is killed")
+            case "restorers.begin", _, "begin", _:
+                pass  # the generation of a new group is recorded while its empty members run
+            case "restorers.create" | "restorers.begin" | "nodes.quarantine", *_:
                 require(not self._had_members, "the archive is consulted while the group has members")
-            case do.Stop():
-                require(self._world.options.must_exist, "a valid start is rejected")
-                left = set(keeper.actors.handles.values()).intersection(ray.actors.values())
-                require(not left, "a rejected start leaves a member")
-            case do.FinishCheck(failure) if failure is not None:
-                is_expected = any(text in str(failure) for text in self._world.expected_failures)
-                require(is_expected and not isinstance(failure, Undecided), "a check fails", repr(failure))
             case _:
                 pass
+
+    def after_check(self, failure: Exception | None, keeper: SimulatedKeeper) -> None:
+        if keeper.state.rejection is not None:
+            require(self._world.options.must_exist, "a valid start is rejected")
+            left = set(keeper.actors.handles.values()).intersection(self._ray.actors.values())
+            require(not left, "a rejected start leaves a member")
+        elif failure is not None and not isinstance(failure, Undecided):
+            require(any(text in str(failure) for text in self._world.expected_failures), "a check fails", repr(failure))
 
     def surveyed(self) -> None:
         self._hanging = [machine for machine in self._ray.listed if not machine.answers]

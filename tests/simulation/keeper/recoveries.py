@@ -1,4 +1,4 @@
-"""Worlds in which a running group loses nodes, and may be recovered (ADR 51).
+"""Worlds in which a running group loses nodes, and may be recovered.
 
 Each world first completes a start under faults (world.py). Nodes then die, return or are replaced, while callers of
 `start` come and go and the bucket fails. In the end some nodes stay dead. The rules for each step of a recovery are in
@@ -8,44 +8,42 @@ tests/simulation/cluster/model/recovery_checks.py.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 from raft_actors.cluster import phases
 from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.observations import Observation, QuorumKnown
-from raft_actors.cluster.keeper.recovery import NODES_WAIT_S
+from raft_actors.cluster.keeper.lost_majority import NODES_WAIT_S
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.ports import SimulatedKeeper
 from tests.simulation.cluster.simulation import require
 from tests.simulation.keeper.world import HEALED_S, StartObserver, World
 
 ONLY_HERE: Final = {
-    "AskForQuorum",
-    "RecordRecovery",
-    "CONFIRMING_NO_QUORUM",
-    "SearchForLostMajority",
-    "SEARCHING_FOR_LOST_MAJORITY",
+    "actors.has_quorum",
+    "records.write_recovery",
+    "in end_old_members",
+    "in search_for_replaced_majority",
 }
-"""The actions and stages that a plain start never reaches."""
+"""The calls and procedures that a plain start never reaches."""
 RECOVERED_S: Final = 200.0
 """Seconds within which a group must serve again once the faults have stopped."""
 
 
 class RecoveryObserver(StartObserver):
-    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
+    def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
         world = self.world
-        if isinstance(action, do.Reconcile) and world.has_lost_nodes and not self.keeper.is_replaced:
-            require(action.options.recover_after_s == world.options.recover_after_s, "a changed setting is undone")
-        if isinstance(action, do.AskForQuorum) and world.has_unknown_majority:
-            return super().on_action(action, lambda: QuorumKnown(has_quorum=True))
-        return super().on_action(action, execute)
+        if call == "reconcile" and world.has_lost_nodes and not self.keeper.is_replaced:
+            after_s = self.keeper.state.options.recover_after_s
+            require(after_s == world.options.recover_after_s, "a changed setting is undone")
+        if call == "actors.has_quorum" and world.has_unknown_majority:
+            return super().around_call(call, arguments, lambda: True)
+        return super().around_call(call, arguments, execute)
 
 
 class RecoveryWorld(World):
-    """`crash_at` counts only the moments from the keeper's first question for a quorum on."""
+    """`crash_at` counts only the crash points from the keeper's first question for a quorum on."""
 
     has_unknown_majority = False
     """Whether members that the keeper's configuration does not list confirm a leader."""
@@ -113,7 +111,7 @@ class RecoveryWorld(World):
             self.counts["waits for its nodes"] += 1
             return
         record = self.recovery
-        if self.options.archive is None:  # empty nodes may have replaced all evidence of the old group (ADR 49)
+        if self.options.archive is None:  # empty nodes may have replaced all evidence of the old group
             return
         if self.model.serving() is old:
             self.counts["resumed in a recovery" if record else "never stopped, or returned"] += 1
@@ -137,7 +135,7 @@ class RecoveryWorld(World):
         return self._fault_rate if is_busy else self._fault_rate / 20
 
     def is_crash_due(self) -> bool:
-        return self.counts["AskForQuorum"] > 0 and super().is_crash_due()
+        return self.counts["actors.has_quorum"] > 0 and super().is_crash_due()
 
     def inject_fault(self) -> None:
         switches = (self, "is_start_waiting"), (self, "has_unknown_majority"), (self.model.archive, "is_down")

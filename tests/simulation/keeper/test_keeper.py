@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import get_args
 
 import pytest
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.state import Stage
+from tests.simulation.cluster import calls
+from tests.simulation.cluster.model.world import WITHIN_CREATE, calls_crashed_before
 from tests.simulation.keeper.recoveries import ONLY_HERE
 from tests.simulation.keeper.world import World
 
-NOT_MODELLED = {"Evacuate", "Exit"}
-"""No node drains in these worlds."""
+PROCEDURES = (
+    *("start_over", "_admit_data", "_survey_reviewed_nodes", "_directories_of_other_clusters", "_newest_directory"),
+    *("_open_directories", "_create_newcomers", "_create_empty_members", "_create_group_unless_data_exists"),
+    *("_wait_for_lost_data", "_take_newer_configuration", "_end_stray", "_recreate", "_complete_the_start"),
+    *("begin_new_group", "release"),
+)
 MUST_BE_SEEN = {
-    *({action.__name__ for action in get_args(do.Action)} - NOT_MODELLED),
-    *(stage.name for stage in Stage if stage is not Stage.REJECTING),  # it has no action of its own: see "rejected"
+    *calls.QUESTIONS,
+    *calls.CRASHED_IN_STARTS,
+    *(f"in {procedure}" for procedure in PROCEDURES),
     *(phases.CHECKING_ARCHIVE, phases.RESTORING, phases.STARTING_MEMBERS, phases.SUPERVISING, phases.STOPPED),
-    *("created", "resumed", "restored", "rejected", "action of a replaced keeper"),
+    *("created", "resumed", "restored", "rejected", "call of a replaced keeper"),
 }
 
 
@@ -32,7 +36,8 @@ def test_the_rules_hold_under_faults_and_the_start_completes() -> None:
 @pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change() -> None:
     counts = sum(map(World.crash_everywhere, (3, 4, 5, 8, 11, 13, 17, 20)), Counter[str]())
-    assert {"created", "resumed", "restored", "RecordGeneration", "EndMember"} <= counts.keys()
+    assert {"created", "resumed", "restored", "in begin_new_group"} <= counts.keys()
+    assert {*calls.CRASHED_IN_STARTS, *WITHIN_CREATE} - calls_crashed_before(counts) == set()
 
 
 def test_a_start_recovers_if_the_restored_members_node_dies_before_the_member_runs() -> None:

@@ -7,6 +7,8 @@ from collections import Counter
 import pytest
 
 from raft_actors.cluster import phases
+from tests.simulation.cluster import calls
+from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.keeper.recoveries import ONLY_HERE, RecoveryWorld
 
 
@@ -21,3 +23,4 @@ def test_a_lost_majority_is_recovered_only_when_that_is_allowed() -> None:
 def test_the_keeper_may_crash_before_every_change_of_a_recovery() -> None:
     counts = sum(map(RecoveryWorld.crash_everywhere, (6, 24)), Counter[str]())
     assert counts["recovered once"] > 40
+    assert calls.CRASHED_IN_RECOVERIES - calls_crashed_before(counts) == set()

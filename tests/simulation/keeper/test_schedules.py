@@ -21,7 +21,7 @@ class Schedule(ModelWorld):
         machines = [self.ray.add() for _ in range(size + free_machines)]
         group = self.model.add_group(machines[:size], self.options)
         self.ray.create_keeper(self.options)
-        assert self.wait(30, lambda: self.counts["RecordStart"])
+        assert self.wait(30, lambda: self.counts["records.write_start"])
         return group
 
 

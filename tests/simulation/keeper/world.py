@@ -1,14 +1,15 @@
 """One seeded start of a group: first under faults, then without faults until the start is complete.
 
-The disks are empty, or hold a stopped group, or only the archive is left. A fault may strike before any action of the
-keeper: a machine stops, hangs, joins or returns, the action fails, or the keeper crashes or is replaced.
+The disks are empty, or hold a stopped group, or only the archive is left. A fault may strike before any call of the
+keeper: a machine stops, hangs, joins or returns, the call fails, or the keeper crashes or is replaced.
 """
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final
 
@@ -16,9 +17,7 @@ from ray.exceptions import RayActorError
 
 from raft_actors.cluster import phases
 from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.keeper import actions as do
 from raft_actors.cluster.keeper import plan
-from raft_actors.cluster.keeper.observations import Observation
 from raft_actors.cluster.keeper.ports import Pace
 from raft_actors.protocol.entries import supersedes
 from tests.simulation.cluster.model.group import Directory
@@ -31,48 +30,53 @@ from tests.unit.cluster.options import options_of
 
 HEALED_S: Final = 90.0
 """Seconds within which a start must complete once the faults have stopped."""
-CRASH_MOMENTS: Final = ("create", "recreate", "created", "end", "bootstrap", "record", "restorer", "quarantine", "ask")
-"""Before each call that changes something, and between the two actors of a member. A crash at any other moment leaves
-the same state as a crash at the next of these."""
 
 
 class StartObserver(ModelObserver):
-    """Injects the faults between the keeper's actions, and checks each action."""
+    """Injects the faults between the keeper's calls, and checks each call."""
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._checks = Checks(world)
 
-    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
+    def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
         world, keeper = self.world, self.keeper
+        self._count_procedures()
         fault_rate = world.ray.late_rate = world.next_fault_rate(keeper)
         if world.rng.random() < fault_rate:
             world.loop.call_soon(world.inject_fault)
             sleep(world.rng.choice((CALL_S, CALL_S, 1.0)))
         if keeper.is_replaced:
-            world.counts["action of a replaced keeper"] += 1
+            world.counts["call of a replaced keeper"] += 1
             sleep(world.rng.uniform(0, 1))
-        name = "old keeper" if keeper.is_replaced else "keeper"
-        world.trace(f"{name}: {type(action).__name__} {getattr(action, 'member_id', '')} {getattr(action, 'pin', '')}")
-        self._checks.before(action, keeper)
-        if world.rng.random() < fault_rate / 8 and not isinstance(action, do.Warn | do.FinishCheck | do.Stop):
+        shown = [each for each in arguments if isinstance(each, int | str | dict)]
+        world.trace(f"{'old keeper' if keeper.is_replaced else 'keeper'}: {call} {shown or ''}")
+        if not self.is_reconciling:  # tests/simulation/repairs has the reconciler's rules
+            self._checks.before(call, arguments, keeper)
+        if world.rng.random() < fault_rate / 8 and keeper.state.rejection is None:
             raise ConnectionError("planted")
-        return super().on_action(action, execute)
+        return super().around_call(call, arguments, execute)
 
     def on_call(self, moment: str, *details: Any) -> None:
         if moment == "described":
             self._checks.described(*details)
         elif moment == "surveyed":
             self._checks.surveyed()
-        elif moment in CRASH_MOMENTS and self.world.is_crash_due():
-            if moment == "created":
-                self.world.ray.actors[details[0]].has_server = False
-            self.keeper.crash()
+        super().on_call(moment, *details)
+
+    def after_check(self, failure: Exception | None) -> None:
+        self._checks.after_check(failure, self.keeper)
+        super().after_check(failure)
+
+    def _count_procedures(self) -> None:
+        """Counts the functions from which the keeper makes this call, so that a test can tell what its worlds reach."""
+        frame = inspect.currentframe()
+        while frame := frame and frame.f_back:
+            if "/cluster/keeper/" in frame.f_code.co_filename:
+                self.world.counts[f"in {frame.f_code.co_name}"] += 1
 
 
 class World(ModelWorld):
-    """With `crash_at`, the keeper also crashes when it reaches that many `CRASH_MOMENTS`."""
-
     expected_failures = (
         "planted",
         "unrelated Raft clusters",
@@ -82,9 +86,8 @@ class World(ModelWorld):
     )
 
     def __init__(self, seed: int, crash_at: int | None = None) -> None:
-        super().__init__(seed)
+        super().__init__(seed, crash_at)
         rng = self.rng
-        self.crash_at, self.moments = crash_at, 0
         self.new_groups: set[bytes] = set()
         """The cluster ids of the empty groups that keepers have begun to create."""
         self._majorities: set[bytes] = set()
@@ -97,7 +100,7 @@ class World(ModelWorld):
             replace_after_s=math.inf,  # tests/simulation/repairs replaces members
             **(WITH_ARCHIVE if rng.random() < 0.4 else {}),
         )
-        self._faulty_actions = rng.choice((15, 30, 60, 120))
+        self._faulty_calls = rng.choice((15, 30, 60, 120))
         self._fault_rate = rng.choice((0.0, 0.05, 0.1, 0.25))
         self._reuses_addresses = rng.random() < 0.5
         """Whether another machine may get the address of a machine that is down."""
@@ -140,7 +143,7 @@ class World(ModelWorld):
 
     def script(self) -> None:
         self.ray.create_keeper(self.options)
-        self.wait(300, lambda: not (self._faulty_actions and self._fault_rate) or self.counts["Stop"])
+        self.wait(300, lambda: not (self._faulty_calls and self._fault_rate) or self.counts[phases.STOPPED])
         self._heal()
         if not self.wait(HEALED_S, self._outcome) and self._waits_for_a_lost_directory():
             self.trace("an operator shuts the group down and starts it again")
@@ -160,13 +163,9 @@ class World(ModelWorld):
     # -- faults -------------------------------------------------------------------------------------------------------
 
     def next_fault_rate(self, keeper: SimulatedKeeper) -> float:
-        """Returns the probability of a fault before the keeper's next action."""
-        self._faulty_actions = max(0, self._faulty_actions - 1)
-        return self._fault_rate if self._faulty_actions else 0.0
-
-    def is_crash_due(self) -> bool:
-        self.moments += 1
-        return self.moments == self.crash_at
+        """Returns the probability of a fault before the keeper's next call."""
+        self._faulty_calls = max(0, self._faulty_calls - 1)
+        return self._fault_rate if self._faulty_calls else 0.0
 
     def inject_fault(self) -> None:
         ray, rng = self.ray, self.rng
@@ -194,7 +193,7 @@ class World(ModelWorld):
     def _heal(self) -> None:
         """All machines return, and an operator deletes the image of a disk."""
         self.trace("the faults stop")
-        self._faulty_actions = 0
+        self._faulty_calls = 0
         if (image := self._disk_image) is not None and image.exists:
             self.ray.remove(image.machine)
             del image.machine.disk[image.member_id]
@@ -247,9 +246,3 @@ class World(ModelWorld):
             if ("on no live node" in why or "bring the old directory back" in why) and not exists:
                 return True
         return False
-
-    @classmethod
-    def crash_everywhere(cls, seed: int) -> Counter[str]:
-        """Plays the world once without a planned crash, and once more for each moment at which the keeper can crash."""
-        whole = cls(seed).run()
-        return sum((cls(seed, moment + 1).run().counts for moment in range(whole.moments)), whole.counts)

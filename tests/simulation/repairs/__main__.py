@@ -15,11 +15,17 @@ def main() -> int:
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--seeds", type=int, default=5000)
     parser.add_argument("--drains-with-archive", action="store_true", help="every world has a drain and an archive")
+    parser.add_argument("--every-crash", action="store_true", help="replay each world with a crash at each crash point")
     arguments = parser.parse_args()
+    options = {"drains_with_archive": arguments.drains_with_archive}
     counts: Counter[str] = Counter()
     for seed in range(arguments.first, arguments.first + arguments.seeds):
         try:
-            counts += World(seed, drains_with_archive=arguments.drains_with_archive).run().counts
+            counts += (
+                World.crash_everywhere(seed, **options)
+                if arguments.every_crash
+                else World(seed, **options).run().counts
+            )
         except WorldFailed as violation:
             counts["violations"] += 1
             print(violation, flush=True)

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.observations import Observation
 from raft_actors.core.events import ChangeRequested
 from tests.simulation.cluster.model.world import ModelObserver
 from tests.simulation.cluster.simulation import require
@@ -20,23 +18,20 @@ class RepairObserver(ModelObserver):
     def __init__(self, world: World) -> None:
         super().__init__(world)
         self._checks = Checks(world)
-        self._is_reconciling = False
 
-    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
-        self._is_reconciling = isinstance(action, do.Reconcile)
-        match action:
-            case do.ListActors():
-                self._checks.began_s = self.world.now_s
-            case do.RecordGeneration() | do.SendGenesis():
-                require(self.keeper.state.configuration, "the keeper creates a new, empty group")
-            case do.ReviewArchive() if not self.keeper.is_replaced:
-                require(not self.world.group.has_quorum, "the keeper starts a running group again")
-            case _:
-                pass
-        return super().on_action(action, execute)
+    def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
+        state = self.keeper.state
+        if call == "actors.refresh":
+            self._checks.began_s = self.world.now_s
+        elif call == "actors.send_genesis" or (call == "restorers.begin" and state.actors.members):
+            require(state.configuration, "the keeper creates a new, empty group")
+        elif call == "restorers.create" and not self.keeper.is_replaced:
+            require(not self.world.group.has_quorum, "the keeper starts a running group again")
+        return super().around_call(call, arguments, execute)
 
     def on_call(self, moment: str, *details: Any) -> None:
         self._note_answer(moment, *details)
+        super().on_call(moment, *details)
         self.world.disturb(self.keeper, moment)
         self._check_call(moment, *details)
 
@@ -58,10 +53,10 @@ class RepairObserver(ModelObserver):
         match call:
             case "survey", nodes:
                 world.probes += 1
-                checks.before_probing(nodes if self._is_reconciling else ())
+                checks.before_probing(nodes if self.is_reconciling else ())
             case "create", member_id, pin:
                 world.trace(f"keeper: creates member {member_id} with {pin}")
-                if is_current and self._is_reconciling:
+                if is_current and self.is_reconciling:
                     checks.before_filling(member_id, pin)
             case ("demand",):
                 checks.before_demand()
@@ -69,7 +64,7 @@ class RepairObserver(ModelObserver):
                 world.trace(f"keeper: ends member {member_id}")
                 if is_current and (actor := self.keeper.actors.handles[member_id]) not in world.old_actors:
                     checks.before_ending(actor)
-            case "quarantine", _, found if self._is_reconciling:
+            case "quarantine", _, found if self.is_reconciling:
                 checks.before_quarantine(world.model.directories[found.directory_id])
             case "ask", ChangeRequested(made_for=made_for, change=change):
                 checks.before_change(made_for, change)

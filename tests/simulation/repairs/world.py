@@ -42,8 +42,8 @@ MOMENTS = {
 class World(ModelWorld):
     """`drains_with_archive`: the group has an archive, and the first incident drains a member's node."""
 
-    def __init__(self, seed: int, *, drains_with_archive: bool = False) -> None:
-        super().__init__(seed)
+    def __init__(self, seed: int, crash_at: int | None = None, *, drains_with_archive: bool = False) -> None:
+        super().__init__(seed, crash_at)
         rng, self._drains_with_archive = self.rng, drains_with_archive
         size = rng.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
         labels = tuple({"slot": str(number)} for number in range(size)) if rng.random() < 0.12 else None
@@ -91,7 +91,7 @@ class World(ModelWorld):
     def __repr__(self) -> str:
         options = self.options
         return (
-            f"World({self.seed}, drains_with_archive={self._drains_with_archive}): "
+            f"World({self.seed}, crash_at={self.crash_at}, drains_with_archive={self._drains_with_archive}): "
             f"archive={options.archive is not None} "
             f"replace_after_s={options.replace_after_s} recover_after_s={options.recover_after_s}"
         )
@@ -204,7 +204,7 @@ class World(ModelWorld):
         homes = [each for each in self.ray.listed if each.answers and each not in victims]
         homes = [each for each in homes if each.is_persistent or not needs_disk]
         can_move = self.options.placement is None and bool(homes)
-        is_undisturbed = self._accident is None and not self.ray.late_rate
+        is_undisturbed = self._accident is None and self.crash_at is None and not self.ray.late_rate
         can_shrink = can_move and any(each in homes for each in staying)
         if 2 * len(staying) > len(members):
             self._promise = "the loss of a minority"

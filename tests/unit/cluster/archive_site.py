@@ -15,10 +15,9 @@ from raft_actors.application.machine import Succession
 from raft_actors.cluster import nodes
 from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
-from raft_actors.cluster.keeper.observations import ActorsListed
 from raft_actors.cluster.keeper.ports import KeeperPorts
-from raft_actors.cluster.keeper.stages.queries import has_lost_restored_member
-from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.keeper.recovery import has_lost_restored_member
+from raft_actors.cluster.keeper.state import ActorList, Answers, Generation, KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.ports import SESSION, RestorerPorts
@@ -164,7 +163,7 @@ class InProcess(ArchiveStart):
         self.waits: list[bool] = []
 
     def prepare(self, reports: list[NodeReport], admits: Callable[[], bool]) -> bool:
-        """Takes the steps in the order in which the keeper's state machine asks for them."""
+        """Takes the steps in the order in which the keeper's check takes them."""
         self.review(reports)
         with self._released_on_failure():
             assert admits()
@@ -173,17 +172,16 @@ class InProcess(ArchiveStart):
         return True
 
     def has_lost_restored_member(self, configuration: Configuration, is_gone: Callable[[Member], bool]) -> bool:
-        """Asks the state machine of a keeper that has taken these steps."""
+        """Asks the check of a keeper that has taken these steps."""
         waiting = ActorState(state="RESTARTING", node_id="gone", pin={})
-        actors = ActorsListed(
+        actors = ActorList(
             misplaced={member.member_id: [waiting] for member in configuration.members if is_gone(member)}
         )
+        state = KeeperState(options=self._options, actors=actors, configuration=configuration)
         archive = self.for_peers()
-        actors = replace(actors, is_restorable=archive is not None and archive.pending_id is None)
-        state = KeeperState(
-            options=self._options, actors=actors, configuration=configuration, is_pending=self.is_pending
-        )
-        return has_lost_restored_member(replace(state, is_restoring=self.restored is not None))
+        state.is_restorable = archive is not None and archive.pending_id is None
+        state.generation = Generation.RESTORED if self.restored and self.is_pending else Generation.SETTLED
+        return has_lost_restored_member(state, Answers())
 
     def _call(self, step: str, *arguments: Any) -> Any:
         self.site.step()

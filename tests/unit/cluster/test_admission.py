@@ -9,6 +9,7 @@ from raft_actors.cluster.keeper import admission
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.core.entries import Configuration, Member
 from raft_actors.core.types import EntryId, LogIndex, MemberId, Term
+from raft_actors.errors import ConfigError
 from raft_actors.storage.inspection import Holds
 from tests.simulation.rig.disks import directory_id
 from tests.support import error_cases
@@ -34,8 +35,12 @@ def node(address: str, **labels: str) -> NodeReport:
 
 
 def judged(expected: dict[str, Any], contents: list[Holds | str], *members: int) -> object:
+    """Returns the rejection, the reason to wait, or None."""
     found = dict(zip(map(directory_id, members), contents, strict=True))
-    return admission.judge_data(options_of(3, expected=expected), found)
+    try:
+        return admission.compare_with_data(options_of(3, expected=expected), found)
+    except ConfigError as rejection:
+        return rejection
 
 
 class TestStoppedData:

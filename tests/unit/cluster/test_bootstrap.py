@@ -8,25 +8,13 @@ from __future__ import annotations
 
 import contextlib
 from dataclasses import replace
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raft_actors.cluster.descriptions import ALIVE, SILENT
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.machine import step
-from raft_actors.cluster.keeper.observations import (
-    AcknowledgedKnown,
-    ActorsListed,
-    ContentsRead,
-    GenesisAnswered,
-    LastEntriesRead,
-    Observation,
-    Surveyed,
-)
 from raft_actors.cluster.keeper.plan import blocking_failures, newest_configuration, of_the_present_cluster, record_of
-from raft_actors.cluster.keeper.state import KeeperState, Stage
+from raft_actors.cluster.keeper.state import ActorList
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
@@ -37,57 +25,34 @@ from raft_actors.storage.inspection import Holds
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
-from tests.unit.cluster.stepped import SteppedKeeper
+from tests.unit.cluster.stepped import KeeperOnFakes, running
 
 SETTINGS = b"limits"
 
 
-class KeeperWithFakeMembers(SteppedKeeper):
-    """`says` holds the description of each member, and `handed` the genesis that each member was sent."""
+class KeeperWithFakeMembers(KeeperOnFakes):
+    """`says` holds the description of each member."""
 
     def __init__(self, says: dict[MemberId, dict[str, Any] | None], **options: Any) -> None:
-        self.says = says
-        self.listed = ActorsListed(members=frozenset(says), peers=frozenset(says), complete=frozenset(says))
+        super().__init__(replace(options_of(len(says), settings=SETTINGS), **options))
+        self.says = self.actors.says = says
+        self.actors.listed = running(*says)
+        self.made, self.ended, self.handed = self.actors.made, self.actors.ended, self.actors.handed
+        self.directories_found: dict[MemberId, DirectoryId] = {}
+        """Directories on the only live node."""
         self.holds = True
         """Whether they hold anything."""
-        self.handed: dict[MemberId, bytes] = {}
-        self.directories_found: dict[MemberId, DirectoryId] = {}
-        """Directories on live nodes."""
-        super().__init__(replace(options_of(len(says), settings=SETTINGS), **options))
-
-        self.ended: list[MemberId] = []
-        self.made: list[MemberId] = []
-        self._actors.end = self.ended.append
-        self._actors.create = lambda member_id, _: self.made.append(member_id)
-        self._actors.describe = lambda: {each: self.says[each] for each in self.says if each in self.listed.peers}
-
-    def _list_actors(self) -> ActorsListed:
-        return self.listed
-
-    def _execute(self, action: do.Action) -> Observation | None:
-        match action:
-            case do.SendGenesis(member_id, record):
-                self.handed[member_id] = record
-                return GenesisAnswered(None)
-            case do.SurveyNodes():
-                return Surveyed(self.survey())
-            case do.AwaitNoMembers() | do.UpdateArchiveOptions():
-                return None
-            case _:
-                return super()._execute(action)
 
     def run_check(self) -> dict[MemberId, bytes]:
         """Returns the genesis that each member was sent."""
-        self.check()
-        return self.handed
-
-    def survey(self) -> list[NodeReport]:
         found_here = tuple(
             FoundDirectory(member_id=number, directory_id=directory, path="/data", empty=not self.holds)
             for number, directory in self.directories_found.items()
         )
         node = RayNode(node_id="n", address="ten", labels={})
-        return [NodeReport(node=node, found=found_here, problem=None, group_path="/d")]
+        self.nodes.reports = [NodeReport(node=node, found=found_here, problem=None, group_path="/d")]
+        self.check()
+        return self.handed
 
 
 def empty(number: int, wipes: int = 0) -> dict[str, Any]:
@@ -145,18 +110,19 @@ def test_empty_members_are_killed_if_the_keeper_does_not_own_the_archive(archive
 
 def test_data_that_appears_sends_a_group_with_an_archive_back_to_its_decision(archived: dict[str, Any]) -> None:
     keeper = KeeperWithFakeMembers({member_id: empty(member_id) for member_id in MEMBERS}, **archived)
-    keeper._archive, keeper.directories_found = object(), {MemberId(1): directory_id(1, 1)}
+    keeper.context.archive.begin_new_group = lambda _: pytest.fail("a new group is recorded")
+    keeper.directories_found = {MemberId(1): directory_id(1, 1)}
     assert (keeper.run_check(), keeper.ended) == ({}, list(MEMBERS))
 
 
 def test_a_keeper_that_finds_a_member_leaves_the_archive_alone(archived: dict[str, Any]) -> None:
     """It would wait for its own group, or supersede it."""
     keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), **archived)
-    keeper._archive = SimpleNamespace(review=lambda *_: pytest.fail("it has asked the archive"))
+    keeper.context.archive.review = lambda *_: pytest.fail("it has asked the archive")
     displaced = {MEMBERS[0]: [ActorState(state="RESTARTING", node_id="gone", pin={})]}
-    keeper.listed = ActorsListed(members=frozenset(displaced), misplaced=displaced)
+    keeper.actors.listed = ActorList(members=frozenset(displaced), misplaced=displaced)
     keeper.run_check()
-    assert "on no live node" in keeper._state.waiting_for[MemberId(0)]
+    assert "on no live node" in keeper.state.waiting_for[MemberId(0)]
 
 
 def test_empty_members_get_a_genesis_that_names_their_directories() -> None:
@@ -204,10 +170,10 @@ def test_data_that_came_with_a_node_is_opened_before_a_new_group_is_made() -> No
 def test_members_that_lost_their_directories_together_make_no_new_group(monkeypatch: pytest.MonkeyPatch) -> None:
     """All their nodes were replaced at once by others with the same labels, and the keeper was on one of them."""
     keeper = KeeperWithFakeMembers({number: empty(number) for number in MEMBERS})
-    keeper.listed = replace(keeper.listed, nodes=[RayNode(node_id="new", address="ten", labels={})])
+    keeper.actors.listed = replace(keeper.actors.listed, nodes=[RayNode(node_id="new", address="ten", labels={})])
     ran_on = dict.fromkeys(MEMBERS, frozenset({"old", "new"}))
     monkeypatch.setattr(
-        keeper._actors,
+        keeper.actors,
         "state",
         lambda member_id: ActorState(state=ALIVE, node_id="new", pin={}, ran_on=ran_on[member_id]),
     )
@@ -220,7 +186,7 @@ def test_members_that_lost_their_directories_together_make_no_new_group(monkeypa
 def test_a_restarted_keeper_creates_no_group_after_a_recorded_start() -> None:
     """A replacement that is still empty has kept its node, so the members' nodes do not show that a group existed."""
     keeper = KeeperWithFakeMembers({each: empty(each, 1) for each in MEMBERS})
-    keeper.listed = replace(keeper.listed, is_start_recorded=True)
+    keeper.ports.records.write_start()
     assert keeper.run_check() == {}
     assert all("the member ran before" in why for why in keeper.progress()["waiting_for"].values())
 
@@ -239,25 +205,13 @@ def test_a_removed_member_that_starts_first_does_not_hide_the_members_that_have_
         configuration_index=12,
         stopped=None,
     )
-
-    class Reading(KeeperWithFakeMembers):
-        def _execute(self, action: do.Action) -> Observation | None:
-            match action:
-                case do.ReadContents(held):
-                    return ContentsRead([holds] * len(held))
-                case do.ReadLastEntries(held):
-                    return LastEntriesRead([holds.last] * len(held))
-                case do.AskLeader():
-                    return AcknowledgedKnown({})
-                case _:
-                    return super()._execute(action)
-
-    keeper = Reading({MEMBERS[0]: holding(0, ALL)})
+    keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL)})
+    keeper.nodes.holds = holds
     keeper.directories_found = {member.member_id: member.directory_id for member in moved.members}
     keeper.run_check()
     assert keeper.made == ([3, 4, 5] if is_same_cluster else [])
     keeper.run_check()
-    assert (keeper._state.configuration == moved) is is_same_cluster, "the removed member's answer is older"
+    assert (keeper.state.configuration == moved) is is_same_cluster, "the removed member's answer is older"
 
 
 def test_members_that_fail_block_the_start_whatever_their_ids_are() -> None:
@@ -269,7 +223,6 @@ def test_members_on_directories_that_the_configuration_does_not_list_are_no_majo
     """Ids are reused after moves, so the directories that earlier members have left may have the voters' ids."""
     left = {each: {**holding(each, ALL), "directory_id": directory_id(each, 1)} for each in MEMBERS[1:]}
     keeper = KeeperWithFakeMembers({MEMBERS[0]: holding(0, ALL), **left})
-    keeper._reconciler.learn = lambda _: None
     keeper.run_check()
     assert not keeper.progress()["started"]
 
@@ -287,20 +240,19 @@ def test_a_node_that_does_not_answer_may_hold_the_only_data_there_is() -> None:
     first, second = (RayNode(node_id=name, address=name, labels={}) for name in ("one", "two"))
     full = FoundDirectory(member_id=MEMBERS[0], directory_id=directory_id(0), path="/data", empty=False)
 
-    def seen(found: FoundDirectory, *, answered: bool) -> list[NodeReport]:
-        """By a keeper, beside a node that is not well."""
+    def check(found: FoundDirectory, *, answered: bool) -> tuple[str | None, list[MemberId]]:
+        """Returns the keeper's problem, and the members that it has created or delayed."""
+        keeper = KeeperOnFakes(options_of(1))
         ill = NodeReport(node=second, found=(), problem="node two is not well", answered=answered)
-        surveyed = Surveyed([NodeReport(node=first, found=(found,), problem=None), ill])
-        state, actions = step(KeeperState(options=options_of(1), stage=Stage.SEARCHING), surveyed, 0.0)
-        if state.problem is not None:
-            assert not any(isinstance(action, do.CreateMember) for action in actions)
-            raise RuntimeError(state.problem)
-        return list(state.check.reports)
+        keeper.nodes.reports = [NodeReport(node=first, found=(found,), problem=None), ill]
+        keeper.try_check()
+        delayed = [each for each, why in keeper.state.waiting_for.items() if "data directory was found" in why]
+        return keeper.state.problem, [*keeper.actors.made, *delayed]
 
-    assert [report.node for report in seen(full, answered=False)] == [first, second]
+    assert check(full, answered=False) == (None, [MEMBERS[0]])
     for found, answered in ((replace(full, empty=True), False), (full, True)):
-        with pytest.raises(RuntimeError, match="two is not well"):
-            seen(found, answered=answered)
+        problem, members = check(found, answered=answered)
+        assert ("two is not well" in str(problem), members) == (True, [])
 
 
 def test_a_leftover_of_an_earlier_attempt_stays_outside() -> None:
@@ -327,11 +279,10 @@ class TestMustExist:
         assert keeper.progress()["rejection"][1].searched == ["ten:/d"]
 
     @pytest.mark.parametrize("holds", [True, False])
-    def test_members_are_made_only_where_there_is_data(self, monkeypatch: pytest.MonkeyPatch, holds: bool) -> None:
+    def test_members_are_made_only_where_there_is_data(self, holds: bool) -> None:
         """An empty directory of an earlier start is none."""
-        monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=False))
         keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), must_exist=True)
-        keeper.listed = ActorsListed()
+        keeper.actors.listed = ActorList()
         keeper.directories_found = {MEMBERS[1]: directory_id(1)}
         keeper.holds = holds
         with contextlib.suppress(NotFound):
@@ -344,9 +295,9 @@ def test_a_restarted_keeper_does_not_hold_its_group_to_the_members_of_its_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Members were added since, and all actors are gone."""
-    monkeypatch.setattr("ray.get_runtime_context", lambda: SimpleNamespace(was_current_actor_reconstructed=True))
     keeper = KeeperWithFakeMembers(dict.fromkeys(MEMBERS), expected={"members": 2})
-    keeper.listed = ActorsListed()
+    keeper.actors.is_keeper_restarted = True
+    keeper.actors.listed = ActorList()
     keeper.directories_found = {number: directory_id(number) for number in MEMBERS}
     monkeypatch.setattr(keeper.ports.nodes, "read_contents", lambda *_: pytest.fail("the data is judged again"))
     keeper.run_check()

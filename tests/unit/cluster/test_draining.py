@@ -7,11 +7,7 @@ from typing import Any
 
 import pytest
 
-from raft_actors.cluster.keeper import machine
-from raft_actors.cluster.keeper.actions import Evacuate
-from raft_actors.cluster.keeper.observations import ActorsListed, Described
 from raft_actors.cluster.keeper.plan import leaves
-from raft_actors.cluster.keeper.state import KeeperState, Stage
 from raft_actors.cluster.nodes import ActorState, RayNode
 from raft_actors.core.entries import Configuration, Genesis, Member
 from raft_actors.core.types import MemberId
@@ -19,6 +15,7 @@ from raft_actors.peer.status import PeerState
 from raft_actors.protocol.entries import encode_genesis
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
+from tests.unit.cluster.stepped import KeeperOnFakes, running
 
 MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
 
@@ -72,16 +69,16 @@ def test_members_leave_if_a_majority_of_the_nodes_is_draining() -> None:
     assert leaves(one_away, nodes(1, 2), configuration())[0] == [1, 2]
 
 
-@pytest.mark.parametrize(("others", "leaving"), [("ALIVE", []), ("RESTARTING", [Evacuate([MEMBERS[1]], [])])])
-def test_a_late_answer_does_not_make_a_needed_voter_leave(others: str, leaving: list[Evacuate]) -> None:
-    actors, two = ActorsListed(nodes=nodes(1)), configuration(voters=(0, 1))
-    state = KeeperState(options=options_of(3), stage=Stage.DESCRIBING, actors=actors, configuration=two)
+@pytest.mark.parametrize(("others", "leaving"), [("ALIVE", []), ("RESTARTING", [([MEMBERS[1]], [])])])
+def test_a_late_answer_does_not_make_a_needed_voter_leave(others: str, leaving: list[Any]) -> None:
+    keeper, two = KeeperOnFakes(options_of(3)), configuration(voters=(0, 1))
     answers: Any = dict.fromkeys(MEMBERS)
     record = encode_genesis(Genesis(cluster_id=b"C" * 16, group="g", configuration=two, settings=b""))
     answers[1] = said(MEMBERS[1]) | {"node": "1", "genesis": record, "configuration": None, "error": None}
     states = {each: ActorState(state=others, node_id=str(each), pin={}) for each in MEMBERS[::2]}
-    state, actions = machine.step(state, Described(descriptions=answers, states=states), 0.0)
-    assert (state.stage, actions) == (Stage.EVACUATING, leaving)
+    keeper.actors.listed, keeper.actors.says, keeper.actors.states = running(*MEMBERS, nodes=nodes(1)), answers, states
+    keeper.check()
+    assert keeper.actors.evacuated == leaving
 
 
 def test_an_empty_member_leaves_before_there_is_a_group() -> None:

@@ -1,20 +1,15 @@
-"""Many checks of the keeper's state machine, while the nodes of members stay dead."""
+"""Many checks of the keeper, while the nodes of members stay dead."""
 
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from raft_actors.cluster.annotations import Annotations
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper import machine, searching
-from raft_actors.cluster.keeper import observations as seen
-from raft_actors.cluster.keeper.state import KeeperState, Stage
+from raft_actors.cluster.keeper.state import ActorList
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
 from raft_actors.core.entries import Configuration, Genesis, Member
@@ -23,6 +18,7 @@ from raft_actors.protocol.entries import encode_configuration, encode_genesis
 from raft_actors.storage.wal import FileStorage
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
+from tests.unit.cluster.stepped import KeeperOnFakes
 
 MEMBERS = [MemberId(number) for number in range(3)]
 VOTERS = Configuration(
@@ -36,66 +32,33 @@ class Scene:
     """The first `running` members run on nodes of their own, and the others wait for dead nodes."""
 
     def __init__(self, running: int, **options: Any) -> None:
-        self.running, self.now_s = running, 0
-        self.state = KeeperState(options=options_of(3, **options))
+        self.running, self.options = running, options_of(3, **options)
+        self.keeper = KeeperOnFakes(self.options)
+        self.keeper.ports.records.write_start()
         self.free: dict[str, tuple[FoundDirectory, ...]] = {"idle": ()}
         self.said: dict[str, Any] = {"state": "running", "genesis": GENESIS, "configuration": None, "error": None}
-        self.probes_s: dict[str, list[int]] = defaultdict(list)
-        self.actions: list[do.Action] = []
 
     def log(self, index: int, **settings: float) -> None:
         configuration = replace(VOTERS, annotations=Annotations(settings=settings).as_change().annotations)
         self.said |= {"configuration": encode_configuration(configuration), "configuration_index": index}
 
     def run(self, seconds: int) -> None:
-        observation: seen.Observation = seen.DONE
-        until_s = self.now_s + seconds
-        while self.now_s < until_s:
-            self.state, actions = machine.step(self.state, observation, self.now_s)
-            self.actions += actions
-            observation = self._answer(actions[-1]) if actions else seen.DONE
-            self.now_s += self.state.stage is Stage.IDLE
-            assert self.state.problem is None
-
-    def has(self, kind: type) -> bool:
-        return any(isinstance(action, kind) for action in self.actions)
-
-    def _answer(self, action: do.Action) -> seen.Observation:
-        up, down = MEMBERS[: self.running], MEMBERS[self.running :]
+        """Runs one check in each second."""
+        keeper, up, down = self.keeper, frozenset(MEMBERS[: self.running]), MEMBERS[self.running :]
         nodes = [RayNode(node_id=name, address=name, labels={}) for name in (*map(str, up), *self.free)]
-        match action:
-            case do.ListActors():
-                waiting = ActorState(state="RESTARTING", node_id="dead", pin=pin_to_address("dead"))
-                stored = (each.record for each in reversed(self.actions) if isinstance(each, do.RecordSettings))
-                return seen.ActorsListed(
-                    nodes=nodes,
-                    members=frozenset(MEMBERS),
-                    peers=frozenset(up),
-                    complete=frozenset(up),
-                    misplaced={each: [waiting] for each in down},
-                    is_start_recorded=True,
-                    settings=next(stored, None) if self.state.has_archive else None,
-                )
-            case do.Describe():
-                said: Any = {
-                    each: self.said | {"directory_id": directory_id(each), "node_id": str(each)} for each in up
-                }
-                return seen.Described(descriptions=said)
-            case do.SurveyNodes(known):
-                return seen.Surveyed(searching.survey_others(nodes, known, self._probe))
-            case _:
-                fixed: dict[type, seen.Observation] = {
-                    do.AskLeader: seen.AcknowledgedKnown({}),
-                    do.ReadLastEntries: seen.LastEntriesRead([None]),
-                    do.Reconcile: seen.Reconciled(frozenset()),
-                    do.AskForQuorum: seen.QuorumKnown(True),
-                }
-                return fixed.get(type(action), seen.DONE)
-
-    def _probe(self, nodes: Sequence[RayNode]) -> list[NodeReport]:
-        for node in nodes:
-            self.probes_s[node.node_id].append(self.now_s)
-        return [NodeReport(node=node, found=self.free.get(node.node_id, ()), problem=None) for node in nodes]
+        waiting = {each: [ActorState(state="RESTARTING", node_id="dead", pin=pin_to_address("dead"))] for each in down}
+        keeper.actors.listed = ActorList(
+            nodes=nodes, members=frozenset(MEMBERS), peers=up, complete=up, misplaced=waiting
+        )
+        keeper.actors.says = {
+            each: self.said | {"directory_id": directory_id(each), "node_id": str(each)} for each in up
+        }
+        keeper.nodes.reports = [
+            NodeReport(node=each, found=self.free.get(each.node_id, ()), problem=None) for each in nodes
+        ]
+        for _ in range(seconds):
+            keeper.check()
+            keeper.ports.clock.seconds += 1
 
 
 @pytest.mark.long
@@ -107,7 +70,7 @@ def test_an_idle_node_is_left_alone_while_other_nodes_come_and_go(running: int) 
     for number in range(7):
         scene.free = {"idle": (), f"passing {number}": ()}
         scene.run(100)
-    assert [at_s for at_s in scene.probes_s["idle"] if at_s > 60] == [660]
+    assert [at_s for at_s in scene.keeper.nodes.probes_s["idle"] if at_s > 60] == [660]
 
 
 @pytest.mark.long
@@ -116,23 +79,23 @@ def test_an_idle_node_is_left_alone_while_other_nodes_come_and_go(running: int) 
 def test_a_directory_that_appears_is_found(running: int, node: str, after_s: int, within_s: int) -> None:
     scene = Scene(running)
     scene.run(after_s)
-    assert not scene.has(do.CreateMember)
+    assert not scene.keeper.actors.made
     scene.free[node] = (LAST_DIRECTORY,)
     scene.run(within_s)
-    assert scene.has(do.CreateMember)
-    assert scene.has(do.ReportRestart)
+    assert scene.keeper.actors.made
+    assert scene.keeper.context.repair_counts["restart"]
 
 
 @pytest.mark.parametrize("survivors", [0, 1])
 def test_a_changed_setting_outlives_the_keeper_and_all_logs_that_hold_it(survivors: int) -> None:
     archive = ArchiveOptions(storage_path="/archive")
     scene = Scene(3, archive=archive, open_storage=FileStorage.open, recover_after_s=60)
-    restarted = scene.state
     scene.log(9, recover_after_s=math.inf, replace_after_s=300)
     scene.run(1)
     scene.log(5, recover_after_s=60)  # a survivor has missed the change
-    scene.state, scene.running = restarted, survivors
+    scene.keeper, scene.running = KeeperOnFakes(scene.options, scene.keeper.ports), survivors
     scene.run(100)
-    assert scene.state.lost
-    assert not scene.has(do.AskForQuorum)
-    assert (scene.state.options.recover_after_s, scene.state.options.replace_after_s) == (math.inf, 300)
+    state = scene.keeper.state
+    assert state.lost_majority
+    assert not scene.keeper.actors.quorum_questions
+    assert (state.options.recover_after_s, state.options.replace_after_s) == (math.inf, 300)

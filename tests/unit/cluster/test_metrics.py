@@ -7,7 +7,6 @@ from ray.util.metrics import Counter, Gauge
 
 from raft_actors.cluster.actors import MemberAnswers
 from raft_actors.cluster.keeper import metrics
-from raft_actors.cluster.keeper.actions import Evacuate, Exit
 from raft_actors.cluster.keeper.actor import Keeper
 from raft_actors.cluster.keeper.metrics import METRICS, MetricsExport, samples
 from raft_actors.core.types import MemberId
@@ -97,14 +96,12 @@ def test_repairs_before_the_first_export_are_counted(monkeypatch: pytest.MonkeyP
     assert risen == [2]
 
 
-def test_leaving_a_draining_node_is_reported(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
-    for name in ("supervisor.end_process", "actor.set_up_logging", "actor.Keeper._run", "ports.Actors.evacuate"):
+def test_leaving_a_draining_node_is_counted_across_recoveries(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("actor.set_up_logging", "actor.Keeper._run", "ports.Actors.evacuate"):
         monkeypatch.setattr(f"raft_actors.cluster.keeper.{name}", lambda *_: None)
     monkeypatch.setattr(MetricsExport, "start", lambda _: None)
     keeper = Keeper(options_of(3))
-    keeper._execute(Evacuate([MemberId(1)], []))
-    keeper._execute(Exit())
-    keeper._begin_start(None)  # as a recovery does
+    keeper._thread.join()
+    keeper._context.evacuate([MemberId(1)], [])
+    keeper._context._begin_start(None)  # as a recovery does
     assert ("raft_repairs_total", {"kind": "evacuate"}, 1) in keeper._metrics._own_samples()
-    assert "repair=evacuate members [1] are restarted, because Ray is draining" in caplog.text
-    assert "the keeper restarts on another node, because Ray is draining" in caplog.text

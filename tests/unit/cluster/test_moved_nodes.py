@@ -15,7 +15,9 @@ import pytest
 from raft_actors.cluster import actors
 from raft_actors.cluster.caller import backup
 from raft_actors.cluster.descriptions import ALIVE, Descriptions
-from raft_actors.cluster.keeper.stages import surveying
+from raft_actors.cluster.keeper import surveying
+from raft_actors.cluster.keeper.ports import ray_ports
+from raft_actors.cluster.keeper.records import KeeperRecords
 from raft_actors.cluster.nodes import GROUP_RESOURCE, ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.cluster.placement import is_unschedulable
 from raft_actors.core.entries import Configuration, Member
@@ -25,7 +27,7 @@ from raft_actors.network.names import member_of, recorder_name
 from raft_actors.peer.membership import Membership, MemberView
 from tests.simulation.rig.disks import directory_id
 from tests.unit.cluster.options import options_of
-from tests.unit.cluster.stepped import SteppedKeeper
+from tests.unit.cluster.stepped import MemoryStore, SteppedKeeper
 
 MEMBERS = (MemberId(0), MemberId(1), MemberId(2))
 CONFIGURATION = Configuration(
@@ -117,11 +119,13 @@ class KeeperOnFakeRay(SteppedKeeper):
     """Runs a check when the test asks for one; members answer what it says, and else nothing."""
 
     def __init__(self, played: FakeRay) -> None:
-        super().__init__(options_of(len(MEMBERS)))
+        options = options_of(len(MEMBERS))
+        super().__init__(options, replace(ray_ports(options), records=KeeperRecords(options, MemoryStore())))
         self._played = played
-        self._actors._application = played
+        self.ports.actors._application = played
         nodes = self.ports.nodes
         nodes.live, nodes.survey, nodes.own_id = lambda: played.nodes, played.survey, lambda: "id of the head"
+        nodes.read_settings = lambda held: []
         nodes.read_contents = lambda held: (
             [SimpleNamespace(last=EntryId(Term(1), LogIndex(played.last_index)))] * len(held)
         )
@@ -130,8 +134,8 @@ class KeeperOnFakeRay(SteppedKeeper):
         self, configuration: Configuration | None = CONFIGURATION, said: Descriptions | None = None
     ) -> dict[int, str]:
         """Runs a check, lets Ray start the actors, and returns the address of each peer."""
-        self._actors.describe = lambda: said or {}
-        self.assume(configuration=configuration)
+        self.ports.actors.describe = lambda: said or {}
+        self.state.configuration = configuration
         self.check()
         self._played.place()
         return {
@@ -234,7 +238,7 @@ def test_a_directory_is_not_opened_while_a_silent_node_may_have_a_newer_copy(
     assert keeper.run_check(configuration) == {0: "a", 1: "b"}
     assert "node d did not answer" in keeper.waits_for()[2]
     played.silent = []
-    keeper.assume(surveys=keeper._state.surveys.expired())  # some seconds later
+    keeper.context.surveyor.expire()  # some seconds later
     assert keeper.run_check(configuration) == {0: "a", 1: "b"}
     assert "(d:/data and e:/data)" in keeper.waits_for()[2]
 
@@ -249,7 +253,7 @@ def test_the_wait_for_a_silent_node_ends(
     keeper = KeeperOnFakeRay(played)
     assert keeper.run_check(configuration) == {0: "a", 1: "b"}
     assert not caplog.text
-    keeper.assume(surveys=keeper._state.surveys.expired())  # half a minute later
+    keeper.context.surveyor.expire()  # half a minute later
     monkeypatch.setattr(surveying, "SILENT_NODES_S_MAX", 0.0)
     assert keeper.run_check(configuration) == {0: "a", 1: "b", 2: "d"}
     assert "member=2 starts on the data directory that was found" in caplog.text
@@ -264,11 +268,11 @@ def test_the_wait_for_a_silent_node_also_ends_for_a_stray_member(
     played.silent = ["x"]
     keeper = KeeperOnFakeRay(played)
     assert keeper.run_check(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
-    began_s = keeper._state.surveys.delayed_since_s[MEMBERS[2]]
-    keeper.assume(surveys=keeper._state.surveys.expired())
+    began_s = keeper.context.surveyor._delayed_since_s[MEMBERS[2]]
+    keeper.context.surveyor.expire()
     assert keeper.run_check(said={MEMBERS[2]: EMPTY_ON_C})[2] == "c"
-    assert keeper._state.surveys.delayed_since_s == {MEMBERS[2]: began_s}
-    keeper.assume(surveys=keeper._state.surveys.expired())
+    assert keeper.context.surveyor._delayed_since_s == {MEMBERS[2]: began_s}
+    keeper.context.surveyor.expire()
     monkeypatch.setattr(surveying, "SILENT_NODES_S_MAX", 0.0)
     assert keeper.run_check(said={MEMBERS[2]: EMPTY_ON_C})[2] == "d"
 
@@ -289,11 +293,11 @@ def test_an_old_copy_is_not_started_in_the_place_of_what_is_gone(played: FakeRay
     played.place()
     played.last_index = 7
     keeper = KeeperOnFakeRay(played)
-    keeper._reconciler.held = {directory_id(2): 8}
+    keeper.context.reconciler.held = {directory_id(2): 8}
     assert keeper.run_check() == {0: "a", 1: "b"}
     assert "ends at entry 7" in keeper.waits_for()[2]
     played.last_index = 8
-    keeper.assume(surveys=keeper._state.surveys.expired())  # some seconds later
+    keeper.context.surveyor.expire()  # some seconds later
     assert keeper.run_check() == {0: "a", 1: "b", 2: "d"}
 
 
@@ -356,8 +360,8 @@ def test_an_actor_is_not_recreated_with_the_same_unmatched_pin(played: FakeRay) 
     played.disks = {"a": [], "b": []}
     played.place()
     keeper = KeeperOnFakeRay(played)
-    keeper._actors.refresh()
-    keeper._actors.create(MEMBERS[2], pin_to_address("c"))
+    keeper.ports.actors.refresh()
+    keeper.ports.actors.create(MEMBERS[2], pin_to_address("c"))
     assert played.killed == []
 
 

@@ -11,12 +11,11 @@ import pytest
 from raft_actors.archive.bucket import complete
 from raft_actors.archive.owners import Waiting
 from raft_actors.archive.starting import Action, LocalData, RecoveryStarter, StartPlan, Survivor
-from raft_actors.cluster.keeper import machine
-from raft_actors.cluster.keeper.observations import ActorsListed, ArchiveReviewed, Failed
+from raft_actors.cluster.keeper.lost_majority import lost_voters, reason_to_recover
 from raft_actors.cluster.keeper.plan import Undecided
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
-from raft_actors.cluster.keeper.recovery import lost_majority, reason_to_begin, spread_before_the_loss
-from raft_actors.cluster.keeper.state import Check, KeeperState, Stage
+from raft_actors.cluster.keeper.recovery import spread_before_the_loss
+from raft_actors.cluster.keeper.state import ActorList, Answers, KeeperState, SearchResult
 from raft_actors.cluster.nodes import ActorState, pin_to_address
 from raft_actors.cluster.restore import attempt
 from raft_actors.cluster.restore.ports import SESSION
@@ -191,10 +190,11 @@ def test_a_group_with_a_placement_waits_for_its_disks_unless_told_otherwise(
 ) -> None:
     options = replace(OPTIONS, placement=({},) * 3, recover_after_s=recover_after_s)
     gone = frozenset(map(MemberId, (1, 2)))
-    state = KeeperState(options=options, configuration=voters(3), actors=ActorsListed(members=gone))
-    assert bool(lost_majority(state, gone)) == is_lost
-    requested = replace(state, actors=replace(state.actors, is_recovery_requested=True), lost=sorted(gone))
-    assert reason_to_begin(requested, 59) is None
+    state = KeeperState(options=options, configuration=voters(3), actors=ActorList(members=gone))
+    state.last_search = SearchResult(frozenset(member.directory_id for member in voters(3).members[1:]))
+    assert bool(lost_voters(state, Answers())) == is_lost
+    state.is_recovery_requested = True
+    assert reason_to_recover(state, sorted(gone), 59) is None
 
 
 @pytest.mark.parametrize("ids", [(0, 1, 2), (1, 2, 3), (3, 4, 5)])
@@ -205,21 +205,13 @@ def test_without_a_configuration_the_voters_are_the_members_that_have_actors(ids
         member_id: [ActorState(state="RESTARTING", node_id="gone", pin=pin_to_address(f"10.0.0.{member_id}"))]
         for member_id in ids[:dead]
     }
-    actors = ActorsListed(members=frozenset(ids), peers=frozenset(ids[dead:]), misplaced=waiting)
+    actors = ActorList(members=frozenset(ids), peers=frozenset(ids[dead:]), misplaced=waiting)
     state = KeeperState(options=OPTIONS, actors=actors)
-    assert lost_majority(state, ()) == ([] if dead == 1 else list(ids[:2]))
+    assert lost_voters(state, Answers()) == ([] if dead == 1 else list(ids[:2]))
     survivor: Any = {"node": "head"}
-    assert spread_before_the_loss(replace(state, check=Check(descriptions={ids[2]: survivor}))) == dead + 1
+    assert spread_before_the_loss(state, Answers(descriptions={ids[2]: survivor})) == dead + 1
 
 
-def test_a_recovery_gives_up_only_if_another_cluster_owns_the_archive() -> None:
-    state = KeeperState(options=OPTIONS, stage=Stage.ACQUIRING_ARCHIVE, actors=ActorsListed(recovery=RECORD))
-    stages = [machine.step(state, Failed(each), 0.0)[0].stage for each in (ArchiveInUse("x"), ArchiveDamaged("x"))]
-    assert stages == [Stage.REJECTING, Stage.IDLE]
-
-
-def test_recover_after_s_needs_an_archive_and_some_seconds() -> None:
-    state = KeeperState(options=options_of(3, recover_after_s=60), stage=Stage.REVIEWING_ARCHIVE)
-    assert "give a storage_path" in str(machine.step(state, ArchiveReviewed([]), 0.0)[0].check.rejection)
+def test_recover_after_s_needs_some_seconds() -> None:
     with pytest.raises(ConfigError, match="at least 5 seconds"):
         replace(OPTIONS, recover_after_s=1)

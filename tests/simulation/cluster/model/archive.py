@@ -77,6 +77,7 @@ class ModelRestorer:
         else:
             size = len(self._model.groups[archive.restorable].committed.configuration.slots())
             decision = replace(decision, action=Action.RESTORE, members=size, needs_flush=archive.needs_first_snapshot)
+            decision = replace(decision, rollbacks=("an earlier restore point",))
             if survivors is not None:
                 decision = replace(decision, source_cluster_id=archive.restorable, loss="unflushed writes are lost")
         self._decision = decision

@@ -1,16 +1,15 @@
-"""The rules for recovering a group that has lost its majority (ADR 51), judged by the true state of the world."""
+"""The rules for recovering a group that has lost its majority, judged by the true state of the world."""
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.observations import Observation, QuorumKnown
+from raft_actors.cluster.keeper.lost_majority import NODES_WAIT_S
 from raft_actors.cluster.keeper.records import RecoveryRecord
-from raft_actors.cluster.keeper.recovery import HAS_RETURNED, NODES_WAIT_S
-from raft_actors.cluster.keeper.stages.queries import has_lost_restored_member
-from raft_actors.cluster.keeper.state import KeeperState
+from raft_actors.cluster.keeper.recovery import HAS_RETURNED, has_lost_restored_member
+from raft_actors.cluster.keeper.state import Answers, KeeperState
 from raft_actors.cluster.keeper.supervisor import REQUEST_TTL_S
 from tests.simulation.cluster.model.workload import directory_of
 from tests.simulation.cluster.ray import Actor
@@ -30,38 +29,40 @@ class RecoveryChecks:
         self._may_have_quorum = True
         self._intact: list[Actor] = []
         """The actors that had lost no node when the check began."""
+        self._answers = Answers()
 
-    def before(self, action: do.Action, state: KeeperState) -> None:
+    def before(self, call: str, arguments: Sequence[Any], state: KeeperState) -> None:
         world, record = self._world, self._world.recovery
-        match action:
-            case do.ListActors():
+        match call, *arguments:
+            case ("actors.refresh",):
                 self._check_began_s, self._may_have_quorum = world.now_s, True
                 self._requested_s = world.now_s if world.is_start_waiting else self._requested_s
                 self._intact = list(filter(self._is_intact, self._ray.actors.values()))
-            case do.RecordRecovery(new) if record is None or new.number != record.number:
+            case "records.write_recovery", new if record is None or new.number != record.number:
                 require(new.number == (0 if record is None else record.number) + 1, "a recovery's number is reused")
                 self._before_beginning(new, state)
-            case do.RecordRecovery(new) if not new.has_old_members:
+            case "records.write_recovery", new if not new.has_old_members:
                 require(
                     world.old_actors.isdisjoint(self._ray.actors.values()), "a member from before a recovery is kept"
                 )
-            case do.CreateMember() | do.ReviewArchive() if record is not None:
+            case "actors.create" | "restorers.create", *_ if record is not None:
                 require(not record.has_old_members, "a group is started before its old members are known to be gone")
-            case do.ApplyArchive() if record is not None and state.is_restoring:
+            case "restorers.begin", _, "stage" if record is not None:
                 require(record.loss, "a recovery replaces the data without recording what may be lost")
-            case do.Stop():
-                require(record is None, "the keeper gives up a recovery")
             case _:
                 pass
 
-    def after(self, action: do.Action, result: Observation | None) -> None:
+    def after(self, call: str, arguments: Sequence[Any], result: Any) -> None:
         world = self._world
-        if isinstance(result, QuorumKnown):
-            self._may_have_quorum = result.has_quorum
-        elif isinstance(action, do.RecordRecovery):
-            if world.recovery is None or world.recovery.number != action.record.number:
+        if call == "actors.describe":
+            self._answers = Answers(descriptions=result)
+        elif call == "actors.has_quorum":
+            self._may_have_quorum = result
+        elif call == "records.write_recovery":
+            (record,) = arguments
+            if world.recovery is None or world.recovery.number != record.number:
                 world.old_actors = set(self._ray.actors.values())
-            world.recovery = action.record
+            world.recovery = record
 
     def _is_intact(self, actor: Actor) -> bool:
         """Whether the actor runs on its first node, and is no empty stand-in for a directory that is away."""
@@ -77,7 +78,7 @@ class RecoveryChecks:
         if new.reason == HAS_RETURNED:
             require(world.recovery and not world.recovery.is_complete, "a complete recovery is abandoned")
             return
-        if world.recovery is not None and has_lost_restored_member(state):
+        if world.recovery is not None and has_lost_restored_member(state, self._answers):
             return
         was_requested = self._check_began_s < self._requested_s + REQUEST_TTL_S
         wait_s = min(world.options.recover_after_s or math.inf, NODES_WAIT_S if was_requested else math.inf)

@@ -3,45 +3,55 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Self
 
-from raft_actors.cluster.keeper import actions as do
-from raft_actors.cluster.keeper.observations import Observation
 from raft_actors.cluster.keeper.records import RecoveryRecord
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.config import ArchiveOptions
 from raft_actors.storage.wal import FileStorage
+from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.archive import Archive
 from tests.simulation.cluster.model.recovery_checks import RecoveryChecks
 from tests.simulation.cluster.model.workload import Model
 from tests.simulation.cluster.ports import Observer
 from tests.simulation.cluster.processes import Event, Process
 from tests.simulation.cluster.ray import Actor, SimulatedRay
-from tests.simulation.cluster.simulation import Simulation
+from tests.simulation.cluster.simulation import Simulation, require
 
 WITH_ARCHIVE: Final = {"archive": ArchiveOptions(storage_path="/archive"), "open_storage": FileStorage.open}
 """The options of a group with an archive."""
 NEEDS_THE_HEAD: Final = (
-    do.ReviewArchive
-    | do.AcquireArchive
-    | do.ApplyArchive
-    | do.RecordGeneration
-    | do.CreateMember
-    | do.RecordRecovery
-    | do.RecordCluster
+    "restorers.create",
+    "restorers.begin",
+    "actors.create",
+    "records.write_recovery",
+    "records.write_cluster",
 )
-"""What a replaced keeper is assumed to be unable to do in a group with an archive (ADR 49)."""
+"""What a keeper that Ray has replaced is assumed to be unable to do while it starts a group with an archive. Otherwise
+it could restore the archive under its successor's members."""
+WITHIN_CREATE: Final = ("recreate", "created")
+"""Crash points within `actors.create`: after it has killed the member's old actors, and between the two new actors."""
+
+
+def calls_crashed_before(counts: Counter[str]) -> set[str]:
+    """Returns the calls before which a planned crash has happened in the worlds with these counts."""
+    return {name.removeprefix("planned crash at ") for name in counts if name.startswith("planned crash at ")}
 
 
 class ModelWorld(Simulation):
-    """A subclass sets `options`, and defines `script` and `new_observer`."""
+    """A subclass sets `options`, and defines `script` and `new_observer`.
+
+    With `crash_at`, the keeper crashes at the crash point with that number. `crash_everywhere` tries every number.
+    """
 
     options: GroupOptions
     expected_failures = ("planted",)
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, crash_at: int | None = None) -> None:
         super().__init__(seed)
+        self.crash_at, self.crash_points = crash_at, 0
         self.model = Model(Archive(needs_first_snapshot=self.rng.random() < 0.5))
         self.ray = self.model.ray = SimulatedRay(self, self.model, self.new_observer)
         self.ray.watchers.append(self.model.upload)
@@ -67,6 +77,18 @@ class ModelWorld(Simulation):
         self.run_until_done(Process(self.ray).start_thread(self.script), repr(self))
         return self
 
+    @classmethod
+    def crash_everywhere(cls, seed: int, **options: Any) -> Counter[str]:
+        """Plays the world once without a planned crash, and once more for each of its crash points."""
+        whole = cls(seed, **options).run()
+        runs = (cls(seed, number + 1, **options).run() for number in range(whole.crash_points))
+        return sum((each.counts for each in runs), whole.counts)
+
+    def is_crash_due(self) -> bool:
+        """Called at each crash point."""
+        self.crash_points += 1
+        return self.crash_points == self.crash_at
+
     def wait(self, timeout_s: float, until: Callable[[], object] = bool) -> bool:
         """Lets the keeper work until the condition holds after one of its checks. Returns False on a timeout."""
         end_s = self.now_s + timeout_s
@@ -79,23 +101,48 @@ class ModelWorld(Simulation):
 
 
 class ModelObserver(Observer):
-    """Counts the keeper's actions, and applies the rules of a recovery to them."""
+    """Counts the keeper's calls, applies the rules of a recovery to them, and crashes the keeper where planned."""
 
     def __init__(self, world: Any) -> None:
         self.world = world
+        self.is_reconciling = False
         self._recovery_checks = RecoveryChecks(world)
 
-    def on_action(self, action: do.Action, execute: Callable[[], Observation | None]) -> Observation | None:
+    def around_call(self, call: str, arguments: Sequence[Any], execute: Callable[[], Any]) -> Any:
         world, keeper = self.world, self.keeper
-        for name in (type(action).__name__, keeper.state.stage.name, keeper.state.phase):
-            world.counts[name] += 1
-        if keeper.is_replaced and world.options.archive is not None and isinstance(action, NEEDS_THE_HEAD):
+        world.counts.update((call, keeper.state.phase))
+        if call == "reconcile":
+            self.is_reconciling = True
+            try:
+                return execute()
+            finally:
+                self.is_reconciling = False
+        if call in calls.CHANGING and world.is_crash_due():
+            self._crash(call)
+        if self.is_reconciling:
+            return execute()
+        if keeper.is_replaced and world.options.archive is not None and call in NEEDS_THE_HEAD:
             raise ConnectionError("planted: Ray's head does not serve a keeper that it has replaced")
-        if world.is_start_waiting and isinstance(action, do.ListActors):
+        if world.is_start_waiting and call == "actors.refresh":
             keeper.request_recovery()
-        self._recovery_checks.before(action, keeper.state)
+        self._recovery_checks.before(call, arguments, keeper.state)
         result = execute()
-        self._recovery_checks.after(action, result)
-        if isinstance(action, do.FinishCheck | do.Stop):
-            world.check_ended.set()
+        self._recovery_checks.after(call, arguments, result)
         return result
+
+    def on_call(self, moment: str, *details: Any) -> None:
+        if moment in WITHIN_CREATE and self.world.is_crash_due():
+            if moment == "created":
+                self.world.ray.actors[details[0]].has_server = False
+            self._crash(moment)
+
+    def after_check(self, failure: Exception | None) -> None:
+        world, state = self.world, self.keeper.state
+        world.counts[state.phase] += 1
+        require(state.rejection is None or world.recovery is None, "the keeper gives up a recovery")
+        world.check_ended.set()
+
+    def _crash(self, where: str) -> None:
+        self.world.counts[f"planned crash at {where}"] += 1
+        self.world.trace(f"the keeper reaches its planned crash at {where}")
+        self.keeper.crash()

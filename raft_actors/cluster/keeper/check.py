@@ -1,0 +1,118 @@
+"""One *check*: the keeper asks every member for its state, and corrects what differs from the group's configuration.
+
+For example, member 2's machine has returned under a new address. The check finds that member 2's actors wait for the
+old address, finds member 2's data directory on the new node, and creates the actors there. supervisor.py repeats the
+check every few seconds.
+
+A check begins by listing the actors and asking the members, and derives everything else from their answers. So the
+keeper may crash, or a call may raise, at any line: the next check begins from the top. The keeper follows these rules:
+
+- The newest configuration that any member reports defines the group's members. Until a member reports one, the options
+  define them (describing.py).
+- If any live node has an *initialised* data directory of the group, a member is created only on the node that has its
+  directory. If the directory is missing, the keeper waits: members with empty directories could form a majority that
+  has forgotten all writes (first_members.py, locating.py).
+- The genesis (the record of the group's first configuration) is computed from the members' answers, and is never
+  random. Either all members are uninitialised, or the keeper reuses the exact record that a member already holds
+  (bootstrap.py).
+- If the keeper rejects the start, it does so before it creates a member, reports the reason and stops (starting.py).
+- If the group has an archive, the keeper first compares the local data with the archive. It does so only while the
+  group has no member actors (starting.py).
+- A recovery kills what is left of a group that has lost its majority, and then starts it like any stopped group. It is
+  recorded before the first member is killed, and again before the first new one is created (recovery.py).
+- An empty directory replaces a member only if the log marks the member's slot as empty (reconciler.py).
+- If a member's node comes back under another address, the keeper recreates the member there, because Ray would wait for
+  the old address forever. A member that is only slow or paused is left alone (locating.py).
+"""
+
+from __future__ import annotations
+
+from raft_actors.cluster.keeper import advice, bootstrap, describing, evacuation, locating, recovery, starting
+from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.state import Answers, Generation, ReplacedMajority
+
+
+def run_check(context: Context) -> None:
+    """Raises `StartRejected`, `Undecided` if the keeper has to wait, or the error of a call that has failed."""
+    state = context.state
+    _list_actors_and_records(context)
+    if state.recovery is not None and state.recovery.has_old_members:
+        recovery.end_old_members(context, state.recovery)
+        state.advice = None
+    else:
+        answers = describing.ask_members(context)
+        _correct_the_group(context, answers)
+        state.advice = advice.advise(state, answers)
+
+
+def _correct_the_group(context: Context, answers: Answers) -> None:
+    state = context.state
+    evacuation.leave_draining_nodes(context, answers)
+
+    if recovery.has_lost_restored_member(state, answers):
+        recovery.restore_again(context, answers)
+        return
+    if state.configuration is None and state.cluster is not None and answers.superseded:
+        _end_superseded_members(context, answers)
+        return
+
+    # Create every missing member whose data can be found, or the empty members of a new group.
+    if state.configuration is None:
+        starting.start_members(context, answers)
+    else:
+        locating.recreate_members(context, answers)
+
+    # The members that are still missing may be a majority.
+    if reason := recovery.watch_majority(context, answers):
+        recovery.begin(context, answers, reason)
+        return
+
+    if not state.has_seen_majority:
+        bootstrap.initialise_empty_members(context, answers)
+
+    if state.has_seen_majority:
+        match recovery.search_for_replaced_majority(context, answers):
+            case ReplacedMajority.RETURNED:
+                recovery.begin(context, answers, recovery.HAS_RETURNED, abandoned_cluster=state.cluster)
+                return
+            case ReplacedMajority.MAY_RETURN:
+                pass  # to fill an empty slot now could quarantine a directory that has returned
+            case ReplacedMajority.OUTDATED:
+                context.reconcile(answers)
+
+    _complete_the_start(context)
+
+
+def _list_actors_and_records(context: Context) -> None:
+    """Lists the actors before it reads the records. So if a recovery's record says that old members may exist, then
+    all listed actors are old."""
+    state, actors, records = context.state, context.ports.actors, context.ports.records
+    actors.refresh()
+    state.recovery = context.read_recovery()
+    state.cluster = records.read_cluster()
+    state.recorded_settings = records.read_settings()
+    state.is_start_recorded = state.is_start_recorded or records.has_start()
+    state.is_restorable = actors.archive is not None and actors.archive.pending_id is None
+    state.is_recovery_requested = context.now_s() < context.recovery_requested_until_s
+    context.update_actor_list()  # last, so that `progress` never shows a recovery's members as those of a plain start
+
+
+def _end_superseded_members(context: Context, answers: Answers) -> None:
+    """Ray has restarted these members on directories from before a restore, and no reconciler runs yet to end them."""
+    context.end_members(answers.superseded)
+    context.report_restart(f"members {answers.superseded} are stopped, because their data is outdated")
+    context.surveyor.expire()
+
+
+def _complete_the_start(context: Context) -> None:
+    """Asks whether the archive's new generation is complete, and records a start or a recovery that has ended."""
+    state = context.state
+    if state.generation.is_pending and state.configuration is not None:
+        assert context.archive is not None, "only a start with an archive begins a generation"
+        context.archive.poll(state.configuration)
+        if not context.archive.is_pending:
+            state.generation = Generation.SETTLED
+    if state.has_started and not state.is_start_recorded:
+        context.ports.records.write_start()
+    if state.has_started and state.is_restorable:
+        recovery.record_completion(context)

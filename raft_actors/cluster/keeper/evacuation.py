@@ -1,0 +1,40 @@
+"""Makes members, and then the keeper itself, leave the nodes that Ray is about to stop (*draining* nodes).
+
+For example, the spot instance of member 2 gets its notice. Member 2 keeps voting while the reconciler moves it to
+another machine. If no successor can be ready in time, the reconciler puts member 2 into `state.leaving`. This file then
+makes member 2 transfer leadership, close its log and exit, before the machine is switched off.
+"""
+
+from __future__ import annotations
+
+from raft_actors.cluster import placement
+from raft_actors.cluster.descriptions import ALIVE
+from raft_actors.cluster.keeper import plan
+from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.state import Answers, KeeperState
+from raft_actors.core.types import MemberId
+
+
+def leave_draining_nodes(context: Context, answers: Answers) -> None:
+    """Does not return if the keeper's own node is draining, and another node is not."""
+    state, nodes = context.state, context.state.actors.nodes
+    going, successors = plan.leaves(answers.descriptions, nodes, state.configuration)
+    if going := [member_id for member_id in going if not _awaits_successor(state, answers, member_id)]:
+        context.evacuate(going, successors)
+    draining = [node.node_id for node in nodes if node.draining]
+    if context.ports.nodes.own_id() in draining and len(draining) < len(nodes):
+        context.log("the keeper restarts on another node, because Ray is draining its node")
+        context.ports.nodes.leave()
+
+
+def _awaits_successor(state: KeeperState, answers: Answers, member_id: MemberId) -> bool:
+    """Whether this member is a voter that keeps running on its draining node while the keeper tries to move it."""
+    configuration, description = state.configuration, answers.descriptions[member_id]
+    # A peer that has only answered late must not make the others give up the majority.
+    slow = [each for each, actor in answers.actor_states.items() if actor and actor.state == ALIVE]
+    if configuration is None or description is None or not answers.does_majority_run(configuration, slow):
+        return False
+    is_voter = any(member.directory_id == description["directory_id"] for member in configuration.voters())
+    # On a machine with another live node, Ray restarts the member there, with the same disk.
+    may_move = state.options.placement is None and placement.is_draining(description["node"], state.actors.nodes)
+    return is_voter and may_move and member_id not in state.leaving

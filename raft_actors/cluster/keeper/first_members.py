@@ -1,0 +1,181 @@
+"""Creates the members of an admitted start, while no configuration says which directory belongs to which member.
+
+For example, a stopped group of three starts again, and the nodes report directories for members 0 and 2. The keeper
+creates those two members on the nodes that have their directories, and waits for member 1's directory. An empty member
+1 is not created, because empty members could form a new group that has forgotten all writes.
+
+So members without a directory are created only if no directory can contain the group's *genesis*, the record of its
+first configuration. `reports` are the result of a survey: the group's directories on each live node (surveying.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+from raft_actors.cluster import placement
+from raft_actors.cluster.keeper import admission, plan
+from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.state import Answers
+from raft_actors.cluster.nodes import NodeReport, pin_to_address
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.placement import Held
+from raft_actors.core.types import MemberId
+from raft_actors.storage.inspection import Holds
+
+Pin = Mapping[str, Any]
+"""The actor options that tie a member to a node."""
+
+
+def create(
+    context: Context, answers: Answers, reports: Sequence[NodeReport], *, restored: GroupOptions | None = None
+) -> None:
+    """Creates the first members. `restored` holds the group's options if this check has restored the archive."""
+    state = context.state
+    pins = _open_directories(context, reports)
+    # A recovery may leave the first member on any node, so the reconciler places the others around it.
+    if restored is not None and state.actors.members and state.recovery is None:
+        pins += _create_newcomers(context, restored, reports)
+    _wait_for_absent_directories(context, reports)
+    if _may_create_empty_members(context, answers, reports):
+        _create_empty_members(context, answers, reports, pins)
+
+
+def create_remaining(context: Context, answers: Answers, reports: Sequence[NodeReport]) -> None:
+    """Like `create`, when some members exist. Nodes with outdated data may have joined since the start was admitted."""
+    if not (outdated := _directories_of_other_clusters(context, reports)):
+        create(context, answers, reports)
+        return
+    for _, found in outdated:
+        context.state.wait_for(found.member_id, plan.DIRECTORY_AWAY)
+    reports = placement.without(reports, outdated)
+    _open_directories(context, reports)
+    _wait_for_absent_directories(context, reports)
+
+
+# -- members that have a directory ------------------------------------------------------------------------------------
+
+
+def _directories_of_other_clusters(context: Context, reports: Sequence[NodeReport]) -> list[Held]:
+    """Returns the unopened directories that hold another cluster than the one this start has resumed or restored."""
+    state = context.state
+    unopened = [
+        each for each in placement.directories_with_data(reports) if each[1].member_id not in state.actors.peers
+    ]
+    if state.cluster is None or not unopened:
+        return []
+    read = zip(unopened, context.ports.nodes.read_contents(unopened), strict=True)
+    return [held for held, holds in read if isinstance(holds, Holds) and holds.cluster not in (None, state.cluster)]
+
+
+def _open_directories(context: Context, reports: Sequence[NodeReport]) -> list[Pin]:
+    """Creates each missing member on the node that has its directory. Returns the pins of those members."""
+    state = context.state
+    chosen = _choose_directories(context, reports)
+    has_data = any(found.directory_id is not None and not found.empty for _, found in chosen.values())
+    # An interrupted start leaves empty directories anywhere. The data's configuration says which are needed.
+    to_open = {
+        member_id: (node, found)
+        for member_id, (node, found) in sorted(chosen.items())
+        if member_id not in state.actors.complete and not (found.empty and has_data)
+    }
+    state.members_without_data -= {member_id for member_id, (_, found) in to_open.items() if not found.empty}
+    _note_members_without_data(context, (member_id for member_id, (_, found) in to_open.items() if found.empty))
+    pins: list[Pin] = []
+    for member_id, (node, _) in to_open.items():
+        if reason := context.surveyor.reason_to_delay(member_id, reports):
+            state.wait_for(member_id, reason)
+        else:
+            pins.append(context.pin_to(member_id, node, reports))
+            context.create_member(member_id, pins[-1])
+    return pins
+
+
+def _choose_directories(context: Context, reports: Sequence[NodeReport]) -> dict[MemberId, Held]:
+    """Returns one directory for each member. A member with two copies of the same directory gets neither."""
+    chosen, several = placement.directories_by_member(reports)
+    for member_id, held in several.items():
+        if member_id in context.state.actors.peers:
+            continue
+        if copies := placement.copies_among(held):
+            context.state.wait_for(member_id, placement.copied_directory(copies))
+        else:
+            chosen[member_id] = _newest_directory(context, member_id, held)
+    return chosen
+
+
+def _newest_directory(context: Context, member_id: MemberId, held: Sequence[Held]) -> Held:
+    """Returns the directory whose last log entry is the newest.
+
+    A wrong choice is harmless. The directory is then not in the configuration, so it is part of no quorum, and
+    locating.py switches to the directory that the members' logs name.
+    """
+    contents = context.ports.nodes.read_contents(held)
+    readable = [(holds.last, at) for at, holds in enumerate(contents) if not isinstance(holds, str)]
+    if not readable:
+        raise RuntimeError(placement.several_directories(member_id, held))
+    return held[max(readable)[1]]
+
+
+# -- members that have no directory -----------------------------------------------------------------------------------
+
+
+def _create_newcomers(context: Context, restored: GroupOptions, reports: Sequence[NodeReport]) -> list[Pin]:
+    """Creates the actors for a restored group's empty slots now, so that they start in parallel with the first member.
+    Returns their pins."""
+    pins: list[Pin] = []
+    for member_id, node in admission.first_nodes(restored, reports).items():
+        if member_id not in context.state.actors.members:
+            pins.append(placement.first_pin(member_id, restored.placement, reports))
+            context.reconciler.expect(member_id, node)
+            context.create_member(member_id, pins[-1])
+    return pins
+
+
+def _members_with_a_directory(reports: Sequence[NodeReport]) -> set[MemberId]:
+    one, several = placement.directories_by_member(reports)
+    return {*one, *several}
+
+
+def _absent_members(context: Context, reports: Sequence[NodeReport]) -> set[MemberId]:
+    """Returns the members that may have data on a node that is gone."""
+    state = context.state
+    return state.actors.displaced - _members_with_a_directory(reports) - state.members_without_data
+
+
+def _wait_for_absent_directories(context: Context, reports: Sequence[NodeReport]) -> None:
+    for member_id in _absent_members(context, reports):
+        context.state.wait_for(member_id, plan.DIRECTORY_AWAY)
+
+
+def _may_create_empty_members(context: Context, answers: Answers, reports: Sequence[NodeReport]) -> bool:
+    """A directory that is away, or that no peer has reported as empty, may contain the genesis."""
+    return not _absent_members(context, reports) and _members_with_a_directory(reports) <= answers.empty
+
+
+def _create_empty_members(context: Context, answers: Answers, reports: Sequence[NodeReport], pins: list[Pin]) -> None:
+    """`pins` are those of the members that this check has already created."""
+    state = context.state
+    pins = [*pins, *(actor.pin for actor in answers.actor_states.values() if actor is not None)]
+    missing = [member_id for member_id in state.slots if member_id not in state.actors.complete]
+    _note_members_without_data(context, missing)
+    for member_id in missing:
+        pins.append(_pin_of_new_member(state.options, member_id, reports, pins))
+        context.create_member(member_id, pins[-1])
+
+
+def _pin_of_new_member(
+    options: GroupOptions, member_id: MemberId, reports: Sequence[NodeReport], taken: Sequence[Pin]
+) -> Pin:
+    """Prefers a machine without a member, because nodes may have come or gone since the others were created."""
+    occupied = [each.node for each in reports if any(placement.takes(each.node, pin) for pin in taken)]
+    free = [each.node for each in reports if each.answered and each.node not in occupied]
+    if options.placement is None and (node := placement.best_node(free, occupied)):
+        return pin_to_address(node.address)
+    return placement.first_pin(member_id, options.placement, reports)
+
+
+def _note_members_without_data(context: Context, members: Iterable[MemberId]) -> None:
+    """Remembers members whose peer is about to be created empty, so that the start does not wait for their nodes if
+    those nodes die."""
+    context.state.members_without_data |= set(members) - context.state.actors.peers

@@ -1,0 +1,127 @@
+"""Starts a group while no member has reported a configuration: searches the nodes for data, and admits the start.
+
+For example, a new Ray cluster starts a group that has an archive. The keeper *surveys* the nodes: a task on each node
+reports the group's data directories there. No node has data, so the keeper checks that the nodes can run members,
+acquires ownership of the archive, and restores the archive on one node. first_members.py then creates the members.
+
+A start that is not *admitted*, such as one with `must_exist` that finds no data, is rejected before any member exists.
+admission.py has those rules, and archive_start.py has the steps on the archive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from raft_actors.cluster import keeper, placement
+from raft_actors.cluster.compatibility import judge_version
+from raft_actors.cluster.keeper import admission, first_members, plan, recovery
+from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.state import Answers, Generation
+from raft_actors.cluster.nodes import NodeReport
+from raft_actors.cluster.options import GroupOptions
+from raft_actors.cluster.placement import Held
+from raft_actors.errors import ConfigError, RaftActorsError
+
+
+def start_members(context: Context, answers: Answers) -> None:
+    """Looks for the missing members' directories. A directory that no peer has opened may contain the genesis."""
+    state, surveyor = context.state, context.surveyor
+    missing = frozenset(state.slots) - state.actors.complete
+    if not missing or not surveyor.begin_if_due((missing, answers.empty)):
+        return
+    # A start without members is admitted, and compared with the archive, only by fresh reports.
+    reports = surveyor.survey_again(answers) if state.actors.members else surveyor.survey(answers)
+    plan.require_enough_answers(reports)
+    if state.actors.members:  # an earlier check has admitted the start
+        first_members.create_remaining(context, answers, reports)
+    elif context.archive is not None:
+        _start_with_archive(context, context.archive, answers, reports)
+    elif _admit(context, reports):
+        first_members.create(context, answers, reports)
+
+
+def _start_with_archive(
+    context: Context, archive: keeper.ArchiveStart, answers: Answers, reports: Sequence[NodeReport]
+) -> None:
+    """Makes the directories on the nodes agree with the archive, and then creates the members."""
+    state = context.state
+    state.generation = Generation.SETTLED
+    try:
+        review = archive.review(reports, recovery.cluster_being_replaced(state))
+        if not _admit(context, review.reports, review.restored):
+            archive.release()
+            return
+        ownership = archive.acquire()
+        if ownership.restores:
+            state.generation = Generation.RESTORING
+        recovery.record_loss(context, ownership.loss, ownership.cluster)  # before any directory changes
+        archive.apply()
+        if archive.decision is not None and archive.decision.rollbacks:
+            context.ports.records.write_rollbacks(archive.decision.rollbacks)
+        context.ports.actors.archive = archive.for_peers()
+    except Exception as error:
+        archive.release()
+        if isinstance(error, RaftActorsError):  # such as a damaged archive; the next check retries any other error
+            context.reject(error)
+        raise
+
+    if archive.restored is not None:
+        state.generation, state.began = Generation.RESTORED, "restored"
+    elif archive.is_pending:
+        state.generation = Generation.AWAITING_SNAPSHOT
+    if state.options.archive is not None:  # before the first member, so that no keeper opens an outdated directory
+        state.cluster = archive.cluster
+        context.ports.records.write_cluster(archive.cluster)
+
+    reports_now = _survey_reviewed_nodes(context, answers, reports)
+    # If a node has died, the reconciler places the other members, because it can also use that node's replacement.
+    restored = archive.restored if len(reports_now) >= len(reports) else None
+    first_members.create(context, answers, reports_now, restored=restored)
+
+
+def _survey_reviewed_nodes(context: Context, answers: Answers, reviewed: Sequence[NodeReport]) -> list[NodeReport]:
+    """Surveys again, because applying the archive's decision may have created or moved directories.
+
+    Skips the nodes that have joined since the review, because their data was not compared with the archive.
+    """
+    reports = context.surveyor.survey(answers)
+    plan.require_enough_answers(reports)
+    nodes = [report.node for report in reviewed]
+    if not (remaining := [report for report in reports if report.node in nodes]):
+        raise plan.Undecided("all nodes that were compared with the archive have left; checking the new nodes")
+    return remaining
+
+
+def _admit(context: Context, reports: Sequence[NodeReport], restored: GroupOptions | None = None) -> bool:
+    """Rejects the start, or returns whether it may continue now. `restored`: the options of a group to be restored."""
+    options = context.state.options
+    if options.recovers_by_itself and options.archive is None:
+        context.reject(admission.nothing_to_recover_from(options))
+    if data := placement.directories_with_data(reports):
+        return _admit_data(context, restored or options, data)
+    if options.must_exist and restored is None:
+        context.reject(admission.nothing_to_resume(options, reports))
+    nodes = admission.first_nodes(restored or options, reports)
+    if unfit := context.ports.nodes.preflight(list(nodes.values())):
+        context.reject(admission.unfit_nodes(options.group, nodes, unfit))
+    return True
+
+
+def _admit_data(context: Context, options: GroupOptions, data: Sequence[Held]) -> bool:
+    """Compares the start's options with the directories that the members are to open."""
+    state, nodes = context.state, context.ports.nodes
+    if context.ports.actors.was_keeper_restarted() or state.recovery is not None:
+        return True  # the members may have changed since this keeper's start was admitted
+    if rejection := judge_version(options, nodes.read_settings(data)):
+        context.reject(rejection)
+    if not state.options.expected:  # the caller has named no option that the data could contradict
+        return True
+    contents = {found.directory_id: holds for (_, found), holds in zip(data, nodes.read_contents(data), strict=True)}
+    try:
+        reason_to_wait = admission.compare_with_data(options, contents)
+    except ConfigError as error:
+        context.reject(error)
+    if reason_to_wait is not None:
+        for member_id in state.slots:
+            state.wait_for(member_id, reason_to_wait)
+    return reason_to_wait is None
