@@ -139,7 +139,7 @@ class Review(NamedTuple):
     """The options of the group, if it would be restored."""
 
 
-class Ownership(NamedTuple):
+class AcquiredArchive(NamedTuple):
     """The reviewed decision is final, and the keeper owns the archive if the decision needs that."""
 
     restores: bool
@@ -326,10 +326,10 @@ class ArchiveStart:
         self._warn_of_an_unread_source()
         return Review(reports)
 
-    def acquire(self) -> Ownership:
+    def acquire(self) -> AcquiredArchive:
         """Acquires ownership of the archive, which makes the decision final."""
         if self._findings is None:
-            return Ownership(restores=False)
+            return AcquiredArchive(restores=False)
         reports, _, local, _, preview = self._findings
         with self._released_on_failure():
             decision = self._call("acquire_ownership")
@@ -345,7 +345,9 @@ class ArchiveStart:
         )
         self._findings = self._findings._replace(decision=decision)
         cluster_id = decision.source_cluster_id or decision.cluster_id
-        return Ownership(decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss)
+        return AcquiredArchive(
+            decision.action is Action.RESTORE, cluster_id.hex() if cluster_id else None, decision.loss
+        )
 
     def apply(self) -> None:
         """Quarantines every directory that the members must not open, and restores the archive if that was decided."""

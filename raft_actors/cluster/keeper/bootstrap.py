@@ -15,13 +15,13 @@ from collections.abc import Sequence
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import admission, plan
-from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, KeeperState
 from raft_actors.cluster.nodes import NodeReport
 from raft_actors.protocol.entries import encode_genesis
 
 
-def initialise_empty_members(context: Context, answers: Answers) -> None:
+def initialise_empty_members(context: KeeperContext, answers: Answers) -> None:
     """Sends the existing genesis if any member holds one, and a new genesis if all members are empty."""
     state = context.state
     if (record := plan.record_of(answers.descriptions)) is not None:
@@ -44,7 +44,7 @@ def _has_run_before(state: KeeperState, answers: Answers) -> bool:
     return state.is_start_recorded or all(map(state.actors.has_outlived_a_node, actors))
 
 
-def _wait_for_lost_data(context: Context, answers: Answers) -> None:
+def _wait_for_lost_data(context: KeeperContext, answers: Answers) -> None:
     """Shows the members as lost in `status`, and searches the nodes at intervals, because the disks may return."""
     for member_id in answers.descriptions:
         context.state.wait_for(member_id, plan.LOST)
@@ -52,7 +52,7 @@ def _wait_for_lost_data(context: Context, answers: Answers) -> None:
         _yield_to_existing_data(context, answers, context.surveyor.survey_again(answers))
 
 
-def _create_group_unless_data_exists(context: Context, answers: Answers) -> None:
+def _create_group_unless_data_exists(context: KeeperContext, answers: Answers) -> None:
     state, options = context.state, context.state.options
     reports = context.surveyor.survey(answers)  # a node may have joined with data since the members were created
     if _yield_to_existing_data(context, answers, reports):
@@ -72,7 +72,7 @@ def _create_group_unless_data_exists(context: Context, answers: Answers) -> None
     _send_genesis(context, answers, encode_genesis(genesis))
 
 
-def _yield_to_existing_data(context: Context, answers: Answers, reports: Sequence[NodeReport]) -> bool:
+def _yield_to_existing_data(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> bool:
     """Returns whether the survey has found data. If so, kills empty members, so that the next check opens that data.
 
     Killing an empty member is safe, because it has not yet voted or acknowledged anything.
@@ -89,7 +89,7 @@ def _yield_to_existing_data(context: Context, answers: Answers, reports: Sequenc
     return bool(members_with_data)
 
 
-def _send_genesis(context: Context, answers: Answers, record: bytes) -> None:
+def _send_genesis(context: KeeperContext, answers: Answers, record: bytes) -> None:
     """Sends the genesis to the empty members whose directories it names."""
     state = context.state
     named, unnamed = plan.empty_ones(record, answers.descriptions)

@@ -28,11 +28,11 @@ keeper may crash, or a call may raise, at any line: the next check begins from t
 from __future__ import annotations
 
 from raft_actors.cluster.keeper import advice, bootstrap, describing, evacuation, locating, recovery, starting
-from raft_actors.cluster.keeper.context import Context
-from raft_actors.cluster.keeper.state import Answers, Generation, ReplacedMajority
+from raft_actors.cluster.keeper.context import KeeperContext
+from raft_actors.cluster.keeper.state import Answers, GenerationState, ReplacedMajority
 
 
-def run_check(context: Context) -> None:
+def run_check(context: KeeperContext) -> None:
     """Raises `StartRejected`, `Undecided` if the keeper has to wait, or the error of a call that has failed."""
     state = context.state
     _list_actors_and_records(context)
@@ -45,7 +45,7 @@ def run_check(context: Context) -> None:
         state.advice = advice.advise(state, answers)
 
 
-def _correct_the_group(context: Context, answers: Answers) -> None:
+def _correct_the_group(context: KeeperContext, answers: Answers) -> None:
     state = context.state
     evacuation.leave_draining_nodes(context, answers)
 
@@ -83,7 +83,7 @@ def _correct_the_group(context: Context, answers: Answers) -> None:
     _complete_the_start(context)
 
 
-def _list_actors_and_records(context: Context) -> None:
+def _list_actors_and_records(context: KeeperContext) -> None:
     """Lists the actors before it reads the records. So if a recovery's record says that old members may exist, then
     all listed actors are old."""
     state, actors, records = context.state, context.ports.actors, context.ports.records
@@ -97,21 +97,21 @@ def _list_actors_and_records(context: Context) -> None:
     context.update_actor_list()  # last, so that `progress` never shows a recovery's members as those of a plain start
 
 
-def _end_superseded_members(context: Context, answers: Answers) -> None:
+def _end_superseded_members(context: KeeperContext, answers: Answers) -> None:
     """Ray has restarted these members on directories from before a restore, and no reconciler runs yet to end them."""
     context.end_members(answers.superseded)
     context.report_restart(f"members {answers.superseded} are stopped, because their data is outdated")
     context.surveyor.expire()
 
 
-def _complete_the_start(context: Context) -> None:
+def _complete_the_start(context: KeeperContext) -> None:
     """Asks whether the archive's new generation is complete, and records a start or a recovery that has ended."""
     state = context.state
     if state.generation.is_pending and state.configuration is not None:
         assert context.archive is not None, "only a start with an archive begins a generation"
         context.archive.poll(state.configuration)
         if not context.archive.is_pending:
-            state.generation = Generation.SETTLED
+            state.generation = GenerationState.SETTLED
     if state.has_started and not state.is_start_recorded:
         context.ports.records.write_start()
     if state.has_started and state.is_restorable:

@@ -2,7 +2,7 @@
 
 For example, `context.end_members([2])` kills member 2's actors, and removes member 2 from `context.state.actors`.
 
-A shutdown sets `Context.stop` from another thread, and waits until the running check has ended. From then on, the
+A shutdown sets `KeeperContext.stop` from another thread, and waits until the running check has ended. From then on, the
 methods here create, move and replace no member, and record no recovery.
 """
 
@@ -20,7 +20,7 @@ from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.reconciler import Reconciler, no_repairs
 from raft_actors.cluster.keeper.records import RecoveryRecord, options_after
 from raft_actors.cluster.keeper.state import ActorList, Answers, KeeperState
-from raft_actors.cluster.keeper.surveying import Surveyor
+from raft_actors.cluster.keeper.surveying import NodeSurveyor
 from raft_actors.cluster.nodes import NodeReport, RayNode, pin_in_words
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.core.types import DirectoryId, MemberId
@@ -41,13 +41,13 @@ class StartRejected(Exception):
         self.error = error
 
 
-class Context:
+class KeeperContext:
     """There is one context for each process of the keeper."""
 
     def __init__(self, options: GroupOptions, ports: KeeperPorts) -> None:
         self.ports, self.now_s = ports, ports.clock.now_s
         self.state = KeeperState(options=options)
-        self.surveyor = Surveyor(ports, self.state)
+        self.surveyor = NodeSurveyor(ports, self.state)
         self.stop = ports.clock.event()
         self.failures = Failures(f"store={options.group}", self.now_s)
         self.repair_counts = no_repairs()

@@ -13,7 +13,7 @@ from typing import Any
 from raft_actors.cluster.annotations import Annotations
 from raft_actors.cluster.descriptions import Descriptions
 from raft_actors.cluster.keeper import plan
-from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.records import SettingsRecord
 from raft_actors.cluster.keeper.state import Answers, Health, KeeperState
 from raft_actors.core.types import MemberId
@@ -21,7 +21,7 @@ from raft_actors.peer.status import PeerState
 from raft_actors.protocol.entries import decode_genesis
 
 
-def ask_members(context: Context) -> Answers:
+def ask_members(context: KeeperContext) -> Answers:
     state, actors = context.state, context.ports.actors
     descriptions = actors.describe()
     unsettled = [member_id for member_id, each in descriptions.items() if each is None or plan.is_empty(each)]
@@ -57,7 +57,7 @@ def _update_configuration(state: KeeperState, answers: Answers) -> None:
     state.settings = genesis.settings
 
 
-def update_settings(context: Context, answers: Answers) -> None:
+def update_settings(context: KeeperContext, answers: Answers) -> None:
     """Takes the dynamic settings, such as `recover_after_s`, from the log, and copies them to a record on Ray's head.
 
     The record supplies the settings where the log is lost, new, or older than the record.
@@ -120,7 +120,7 @@ def _health(
     )
 
 
-def _update_archive_options(context: Context, descriptions: Descriptions) -> None:
+def _update_archive_options(context: KeeperContext, descriptions: Descriptions) -> None:
     """Adds what the running peers know to the archive options that new peers are created with."""
     actors, archive = context.ports.actors, context.archive
     if archive is None or actors.archive is None:

@@ -10,12 +10,12 @@ from __future__ import annotations
 from raft_actors.cluster import placement
 from raft_actors.cluster.descriptions import ALIVE
 from raft_actors.cluster.keeper import plan
-from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, KeeperState
 from raft_actors.core.types import MemberId
 
 
-def leave_draining_nodes(context: Context, answers: Answers) -> None:
+def leave_draining_nodes(context: KeeperContext, answers: Answers) -> None:
     """Does not return if the keeper's own node is draining, and another node is not."""
     state, nodes = context.state, context.state.actors.nodes
     going, successors = plan.leaves(answers.descriptions, nodes, state.configuration)

@@ -15,7 +15,7 @@ from typing import Any
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import admission, plan
-from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers
 from raft_actors.cluster.nodes import NodeReport, pin_to_address
 from raft_actors.cluster.options import GroupOptions
@@ -28,7 +28,7 @@ Pin = Mapping[str, Any]
 
 
 def create(
-    context: Context, answers: Answers, reports: Sequence[NodeReport], *, restored: GroupOptions | None = None
+    context: KeeperContext, answers: Answers, reports: Sequence[NodeReport], *, restored: GroupOptions | None = None
 ) -> None:
     """Creates the first members. `restored` holds the group's options if this check has restored the archive."""
     state = context.state
@@ -41,7 +41,7 @@ def create(
         _create_empty_members(context, answers, reports, pins)
 
 
-def create_remaining(context: Context, answers: Answers, reports: Sequence[NodeReport]) -> None:
+def create_remaining(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> None:
     """Like `create`, when some members exist. Nodes with outdated data may have joined since the start was admitted."""
     if not (outdated := _directories_of_other_clusters(context, reports)):
         create(context, answers, reports)
@@ -56,7 +56,7 @@ def create_remaining(context: Context, answers: Answers, reports: Sequence[NodeR
 # -- members that have a directory ------------------------------------------------------------------------------------
 
 
-def _directories_of_other_clusters(context: Context, reports: Sequence[NodeReport]) -> list[Held]:
+def _directories_of_other_clusters(context: KeeperContext, reports: Sequence[NodeReport]) -> list[Held]:
     """Returns the unopened directories that hold another cluster than the one this start has resumed or restored."""
     state = context.state
     unopened = [
@@ -68,7 +68,7 @@ def _directories_of_other_clusters(context: Context, reports: Sequence[NodeRepor
     return [held for held, holds in read if isinstance(holds, Holds) and holds.cluster not in (None, state.cluster)]
 
 
-def _open_directories(context: Context, reports: Sequence[NodeReport]) -> list[Pin]:
+def _open_directories(context: KeeperContext, reports: Sequence[NodeReport]) -> list[Pin]:
     """Creates each missing member on the node that has its directory. Returns the pins of those members."""
     state = context.state
     chosen = _choose_directories(context, reports)
@@ -91,7 +91,7 @@ def _open_directories(context: Context, reports: Sequence[NodeReport]) -> list[P
     return pins
 
 
-def _choose_directories(context: Context, reports: Sequence[NodeReport]) -> dict[MemberId, Held]:
+def _choose_directories(context: KeeperContext, reports: Sequence[NodeReport]) -> dict[MemberId, Held]:
     """Returns one directory for each member. A member with two copies of the same directory gets neither."""
     chosen, several = placement.directories_by_member(reports)
     for member_id, held in several.items():
@@ -104,7 +104,7 @@ def _choose_directories(context: Context, reports: Sequence[NodeReport]) -> dict
     return chosen
 
 
-def _newest_directory(context: Context, member_id: MemberId, held: Sequence[Held]) -> Held:
+def _newest_directory(context: KeeperContext, member_id: MemberId, held: Sequence[Held]) -> Held:
     """Returns the directory whose last log entry is the newest.
 
     A wrong choice is harmless. The directory is then not in the configuration, so it is part of no quorum, and
@@ -120,7 +120,7 @@ def _newest_directory(context: Context, member_id: MemberId, held: Sequence[Held
 # -- members that have no directory -----------------------------------------------------------------------------------
 
 
-def _create_newcomers(context: Context, restored: GroupOptions, reports: Sequence[NodeReport]) -> list[Pin]:
+def _create_newcomers(context: KeeperContext, restored: GroupOptions, reports: Sequence[NodeReport]) -> list[Pin]:
     """Creates the actors for a restored group's empty slots now, so that they start in parallel with the first member.
     Returns their pins."""
     pins: list[Pin] = []
@@ -137,23 +137,25 @@ def _members_with_a_directory(reports: Sequence[NodeReport]) -> set[MemberId]:
     return {*one, *several}
 
 
-def _absent_members(context: Context, reports: Sequence[NodeReport]) -> set[MemberId]:
+def _absent_members(context: KeeperContext, reports: Sequence[NodeReport]) -> set[MemberId]:
     """Returns the members that may have data on a node that is gone."""
     state = context.state
     return state.actors.displaced - _members_with_a_directory(reports) - state.members_without_data
 
 
-def _wait_for_absent_directories(context: Context, reports: Sequence[NodeReport]) -> None:
+def _wait_for_absent_directories(context: KeeperContext, reports: Sequence[NodeReport]) -> None:
     for member_id in _absent_members(context, reports):
         context.state.wait_for(member_id, plan.DIRECTORY_AWAY)
 
 
-def _may_create_empty_members(context: Context, answers: Answers, reports: Sequence[NodeReport]) -> bool:
+def _may_create_empty_members(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> bool:
     """A directory that is away, or that no peer has reported as empty, may contain the genesis."""
     return not _absent_members(context, reports) and _members_with_a_directory(reports) <= answers.empty
 
 
-def _create_empty_members(context: Context, answers: Answers, reports: Sequence[NodeReport], pins: list[Pin]) -> None:
+def _create_empty_members(
+    context: KeeperContext, answers: Answers, reports: Sequence[NodeReport], pins: list[Pin]
+) -> None:
     """`pins` are those of the members that this check has already created."""
     state = context.state
     pins = [*pins, *(actor.pin for actor in answers.actor_states.values() if actor is not None)]
@@ -175,7 +177,7 @@ def _pin_of_new_member(
     return placement.first_pin(member_id, options.placement, reports)
 
 
-def _note_members_without_data(context: Context, members: Iterable[MemberId]) -> None:
+def _note_members_without_data(context: KeeperContext, members: Iterable[MemberId]) -> None:
     """Remembers members whose peer is about to be created empty, so that the start does not wait for their nodes if
     those nodes die."""
     context.state.members_without_data |= set(members) - context.state.actors.peers

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from raft_actors.cluster import placement
 from raft_actors.cluster.keeper import describing, surveying
-from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.state import Answers, SearchResult
 from raft_actors.cluster.nodes import NodeReport, RayNode
 from raft_actors.cluster.placement import Held
@@ -23,7 +23,7 @@ from raft_actors.core.entries import Member
 from raft_actors.storage.inspection import Holds
 
 
-def recreate_members(context: Context, answers: Answers) -> None:
+def recreate_members(context: KeeperContext, answers: Answers) -> None:
     """Looks for the directories of missing and stray members. Skips empty slots, which reconciler.py fills."""
     state, surveyor = context.state, context.surveyor
     missing = {member for member in state.configured_members if member.member_id not in state.actors.complete}
@@ -50,14 +50,14 @@ def recreate_members(context: Context, answers: Answers) -> None:
             _recreate(context, answers, member, reports)
 
 
-def _unlisted(context: Context, answers: Answers, reports: Sequence[NodeReport]) -> list[Held]:
+def _unlisted(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> list[Held]:
     """Returns the directories with data that the configuration does not list, and that no peer has opened."""
     known = {member.directory_id for member in context.state.configured_members}
     known_or_open = {*known, *(each["directory_id"] for each in answers.descriptions.values() if each is not None)}
     return [each for each in placement.directories_with_data(reports) if each[1].directory_id not in known_or_open]
 
 
-def _take_newer_configuration(context: Context, answers: Answers, unlisted: Sequence[Held]) -> None:
+def _take_newer_configuration(context: KeeperContext, answers: Answers, unlisted: Sequence[Held]) -> None:
     """The members may have moved since the known configuration. For example, a Ray cluster restarts, and the first node
     to join has only the directory of a member that was removed long ago."""
     state = context.state
@@ -68,7 +68,7 @@ def _take_newer_configuration(context: Context, answers: Answers, unlisted: Sequ
     describing.update_settings(context, answers)
 
 
-def _end_stray(context: Context, member: Member, reports: Sequence[NodeReport]) -> None:
+def _end_stray(context: KeeperContext, member: Member, reports: Sequence[NodeReport]) -> None:
     """Kills a stray member if the member can restart on its own directory."""
     held = _directories_of(member, reports)
     if len(held) == 1 and _reason_not_to_open(context, member, held[0], reports) is None:
@@ -77,7 +77,7 @@ def _end_stray(context: Context, member: Member, reports: Sequence[NodeReport]) 
         context.end_members([member.member_id])
 
 
-def _recreate(context: Context, answers: Answers, member: Member, reports: Sequence[NodeReport]) -> None:
+def _recreate(context: KeeperContext, answers: Answers, member: Member, reports: Sequence[NodeReport]) -> None:
     """Creates the member's missing actors, or notes why the member has to wait."""
     state, member_id = context.state, member.member_id
     held = _directories_of(member, reports)
@@ -95,7 +95,9 @@ def _recreate(context: Context, answers: Answers, member: Member, reports: Seque
         context.create_member(member_id, context.pin_to(member_id, node, reports))
 
 
-def _node_of_peer(context: Context, answers: Answers, member: Member, reports: Sequence[NodeReport]) -> RayNode | None:
+def _node_of_peer(
+    context: KeeperContext, answers: Answers, member: Member, reports: Sequence[NodeReport]
+) -> RayNode | None:
     """Returns the live node on which the member's peer has answered, unless this check has killed that peer since."""
     description = answers.descriptions.get(member.member_id)
     if description is None or member.member_id not in context.state.actors.peers:
@@ -103,7 +105,9 @@ def _node_of_peer(context: Context, answers: Answers, member: Member, reports: S
     return next((report.node for report in reports if report.node.node_id == description["node_id"]), None)
 
 
-def _reason_not_to_open(context: Context, member: Member, held: Held, reports: Sequence[NodeReport]) -> str | None:
+def _reason_not_to_open(
+    context: KeeperContext, member: Member, held: Held, reports: Sequence[NodeReport]
+) -> str | None:
     """Reads the only directory that was found for the member, and returns why the directory may be an outdated copy.
 
     On such a copy, the member would have forgotten votes and entries that the other members rely on.

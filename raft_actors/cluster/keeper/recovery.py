@@ -22,9 +22,9 @@ from dataclasses import replace
 from typing import Final
 
 from raft_actors.cluster.keeper import lost_majority, plan
-from raft_actors.cluster.keeper.context import Context
+from raft_actors.cluster.keeper.context import KeeperContext
 from raft_actors.cluster.keeper.records import RecoveryRecord
-from raft_actors.cluster.keeper.state import Answers, Generation, KeeperState, LostMajority, ReplacedMajority
+from raft_actors.cluster.keeper.state import Answers, GenerationState, KeeperState, LostMajority, ReplacedMajority
 from raft_actors.cluster.nodes import pin_in_words
 from raft_actors.cluster.placement import is_draining
 from raft_actors.core.configuration import majority
@@ -33,7 +33,7 @@ from raft_actors.network.names import shell_command
 HAS_RETURNED: Final = "the lost majority has returned before the previous recovery was complete"
 
 
-def watch_majority(context: Context, answers: Answers) -> str | None:
+def watch_majority(context: KeeperContext, answers: Answers) -> str | None:
     """Returns why a recovery must begin now, or None. Call it after recreating every member whose data was found."""
     state, now_s = context.state, context.now_s()
     if not (voters := lost_majority.lost_voters(state, answers)):
@@ -53,7 +53,7 @@ def watch_majority(context: Context, answers: Answers) -> str | None:
     return reason
 
 
-def begin(context: Context, answers: Answers, reason: str, abandoned_cluster: str | None = None) -> None:
+def begin(context: KeeperContext, answers: Answers, reason: str, abandoned_cluster: str | None = None) -> None:
     """Only records the decision. The next check acts on the record, whether or not the keeper crashes before it."""
     state, previous = context.state, context.state.recovery
     number, spread = 1 if previous is None else previous.number + 1, spread_before_the_loss(state, answers)
@@ -72,10 +72,10 @@ def spread_before_the_loss(state: KeeperState, answers: Answers) -> int:
     return max(len(running) + len(dead), 0 if state.recovery is None else state.recovery.spread)
 
 
-def end_old_members(context: Context, record: RecoveryRecord) -> None:
+def end_old_members(context: KeeperContext, record: RecoveryRecord) -> None:
     """Kills the listed members. Only a check that has listed no member records that the old members are gone."""
     state, old_members = context.state, sorted(context.state.actors.members)
-    state.lost_majority, state.generation = None, Generation.SETTLED
+    state.lost_majority, state.generation = None, GenerationState.SETTLED
     state.waiting_for, state.placement_risks = {}, ()
     context.surveyor.forget_delays()
     context.start_over(old_members)
@@ -88,7 +88,7 @@ def cluster_being_replaced(state: KeeperState) -> str | None:
     return None if state.recovery is None or state.recovery.is_complete else state.recovery.replaced_cluster
 
 
-def record_loss(context: Context, loss: str | None, cluster: str | None) -> None:
+def record_loss(context: KeeperContext, loss: str | None, cluster: str | None) -> None:
     """Records what a recovery may lose by continuing from the data of `cluster`. Does nothing in a plain start."""
     state, record = context.state, context.state.recovery
     if record is None:
@@ -106,7 +106,7 @@ def record_loss(context: Context, loss: str | None, cluster: str | None) -> None
         )
 
 
-def search_for_replaced_majority(context: Context, answers: Answers) -> ReplacedMajority:
+def search_for_replaced_majority(context: KeeperContext, answers: Answers) -> ReplacedMajority:
     """Searches the nodes for the lost members' directories, while a recovered group has only its first member."""
     state, members = context.state, context.state.configured_members
     if state.recovery is None or (replaced := cluster_being_replaced(state)) is None or state.is_restorable:
@@ -120,7 +120,7 @@ def search_for_replaced_majority(context: Context, answers: Answers) -> Replaced
     return context.archive.search_for_replaced_majority(members[0], replaced)
 
 
-def record_completion(context: Context) -> None:
+def record_completion(context: KeeperContext) -> None:
     record = context.state.recovery
     if record is not None and not record.is_complete:
         context.record_recovery(replace(record, is_complete=True))
@@ -134,7 +134,7 @@ def has_lost_restored_member(state: KeeperState, answers: Answers) -> bool:
 
     For example, the archive was restored as member 0, whose node dies before members 1 and 2 have joined.
     """
-    if state.generation is not Generation.RESTORED:
+    if state.generation is not GenerationState.RESTORED:
         return False
     displaced = state.actors.displaced
     if state.configuration is None:  # the restored member has not answered yet, and all other members are newcomers
@@ -146,7 +146,7 @@ def has_lost_restored_member(state: KeeperState, answers: Answers) -> bool:
     return len(voters) - len(lost) < majority(len(voters))
 
 
-def restore_again(context: Context, answers: Answers) -> None:
+def restore_again(context: KeeperContext, answers: Answers) -> None:
     """Repeats the restore or the recovery whose restored member is lost."""
     if context.state.recovery is None:
         context.report_restart("the store is restored again, because it has lost its majority")

@@ -15,15 +15,15 @@ from collections.abc import Sequence
 from raft_actors.cluster import keeper, placement
 from raft_actors.cluster.compatibility import judge_version
 from raft_actors.cluster.keeper import admission, first_members, plan, recovery
-from raft_actors.cluster.keeper.context import Context
-from raft_actors.cluster.keeper.state import Answers, Generation
+from raft_actors.cluster.keeper.context import KeeperContext
+from raft_actors.cluster.keeper.state import Answers, GenerationState
 from raft_actors.cluster.nodes import NodeReport
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.placement import Held
 from raft_actors.errors import ConfigError, RaftActorsError
 
 
-def start_members(context: Context, answers: Answers) -> None:
+def start_members(context: KeeperContext, answers: Answers) -> None:
     """Looks for the missing members' directories. A directory that no peer has opened may contain the genesis."""
     state, surveyor = context.state, context.surveyor
     missing = frozenset(state.slots) - state.actors.complete
@@ -41,11 +41,11 @@ def start_members(context: Context, answers: Answers) -> None:
 
 
 def _start_with_archive(
-    context: Context, archive: keeper.ArchiveStart, answers: Answers, reports: Sequence[NodeReport]
+    context: KeeperContext, archive: keeper.ArchiveStart, answers: Answers, reports: Sequence[NodeReport]
 ) -> None:
     """Makes the directories on the nodes agree with the archive, and then creates the members."""
     state = context.state
-    state.generation = Generation.SETTLED
+    state.generation = GenerationState.SETTLED
     try:
         review = archive.review(reports, recovery.cluster_being_replaced(state))
         if not _admit(context, review.reports, review.restored):
@@ -53,7 +53,7 @@ def _start_with_archive(
             return
         ownership = archive.acquire()
         if ownership.restores:
-            state.generation = Generation.RESTORING
+            state.generation = GenerationState.RESTORING
         recovery.record_loss(context, ownership.loss, ownership.cluster)  # before any directory changes
         archive.apply()
         if archive.decision is not None and archive.decision.rollbacks:
@@ -66,9 +66,9 @@ def _start_with_archive(
         raise
 
     if archive.restored is not None:
-        state.generation, state.began = Generation.RESTORED, "restored"
+        state.generation, state.began = GenerationState.RESTORED, "restored"
     elif archive.is_pending:
-        state.generation = Generation.AWAITING_SNAPSHOT
+        state.generation = GenerationState.AWAITING_SNAPSHOT
     if state.options.archive is not None:  # before the first member, so that no keeper opens an outdated directory
         state.cluster = archive.cluster
         context.ports.records.write_cluster(archive.cluster)
@@ -79,7 +79,9 @@ def _start_with_archive(
     first_members.create(context, answers, reports_now, restored=restored)
 
 
-def _survey_reviewed_nodes(context: Context, answers: Answers, reviewed: Sequence[NodeReport]) -> list[NodeReport]:
+def _survey_reviewed_nodes(
+    context: KeeperContext, answers: Answers, reviewed: Sequence[NodeReport]
+) -> list[NodeReport]:
     """Surveys again, because applying the archive's decision may have created or moved directories.
 
     Skips the nodes that have joined since the review, because their data was not compared with the archive.
@@ -92,7 +94,7 @@ def _survey_reviewed_nodes(context: Context, answers: Answers, reviewed: Sequenc
     return remaining
 
 
-def _admit(context: Context, reports: Sequence[NodeReport], restored: GroupOptions | None = None) -> bool:
+def _admit(context: KeeperContext, reports: Sequence[NodeReport], restored: GroupOptions | None = None) -> bool:
     """Rejects the start, or returns whether it may continue now. `restored`: the options of a group to be restored."""
     options = context.state.options
     if options.recovers_by_itself and options.archive is None:
@@ -107,7 +109,7 @@ def _admit(context: Context, reports: Sequence[NodeReport], restored: GroupOptio
     return True
 
 
-def _admit_data(context: Context, options: GroupOptions, data: Sequence[Held]) -> bool:
+def _admit_data(context: KeeperContext, options: GroupOptions, data: Sequence[Held]) -> bool:
     """Compares the start's options with the directories that the members are to open."""
     state, nodes = context.state, context.ports.nodes
     if context.ports.actors.was_keeper_restarted() or state.recovery is not None:

@@ -93,7 +93,7 @@ class Answers:
         return bool(voters) and sum(member.member_id in running for member in own) >= majority(len(voters))
 
 
-class Generation(Enum):
+class GenerationState(Enum):
     """How far the start is with its *generation*, the part of the archive that this start writes."""
 
     SETTLED = auto()
@@ -108,7 +108,7 @@ class Generation(Enum):
     @property
     def is_pending(self) -> bool:
         """Whether the start must wait for the generation even if a majority of the members runs."""
-        return self in (Generation.AWAITING_SNAPSHOT, Generation.RESTORED)
+        return self in (GenerationState.AWAITING_SNAPSHOT, GenerationState.RESTORED)
 
 
 class ReplacedMajority(Enum):
@@ -191,7 +191,7 @@ class KeeperState:
     """None unless the group has lost its majority and could be recovered (lost_majority.py)."""
 
     # -- what this keeper has done or decided
-    generation: Generation = Generation.SETTLED
+    generation: GenerationState = GenerationState.SETTLED
     began: Began = "resumed"
     """Where the group's data has come from. `start` returns this value."""
     members_without_data: frozenset[MemberId] = frozenset()
@@ -233,7 +233,7 @@ class KeeperState:
             return phases.SUPERVISING
         if not self.has_archive or self.actors.members:
             return phases.STARTING_MEMBERS
-        is_restoring = self.generation in (Generation.RESTORING, Generation.RESTORED)
+        is_restoring = self.generation in (GenerationState.RESTORING, GenerationState.RESTORED)
         return phases.RESTORING if is_restoring else phases.CHECKING_ARCHIVE
 
     @property

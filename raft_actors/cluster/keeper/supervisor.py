@@ -19,7 +19,7 @@ from ray.exceptions import RayError
 from raft_actors.cluster import phases
 from raft_actors.cluster.keeper import lost_majority, plan
 from raft_actors.cluster.keeper.check import run_check
-from raft_actors.cluster.keeper.context import Context, StartRejected
+from raft_actors.cluster.keeper.context import KeeperContext, StartRejected
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.state import KeeperState
 from raft_actors.cluster.options import GroupOptions, StartProgress
@@ -47,7 +47,7 @@ class Supervisor:
 
     def __init__(self, options: GroupOptions, ports: KeeperPorts) -> None:
         self._options, self._ports = options, ports
-        self._context = Context(options, ports)
+        self._context = KeeperContext(options, ports)
         self._stop, self._wakeup = self._context.stop, ports.clock.event()
 
     # -- called by other threads --------------------------------------------------------------------------------------

@@ -46,7 +46,7 @@ class Miss(NamedTuple):
         return self.last_s - self.first_s >= EAGER_S and now_s < self.last_s + REST_S
 
 
-class Surveyor:
+class NodeSurveyor:
     """Runs the surveys of the keeper's checks, and remembers what the earlier surveys have found."""
 
     def __init__(self, ports: KeeperPorts, state: KeeperState) -> None:

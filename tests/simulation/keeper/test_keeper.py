@@ -35,13 +35,9 @@ def test_the_rules_hold_under_faults_and_the_start_completes() -> None:
 
 @pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change() -> None:
-    counts = sum(map(World.crash_everywhere, (3, 4, 5, 8, 11, 13, 17, 20)), Counter[str]())
+    counts = sum(map(World.crash_everywhere, (2, 3, 4, 5, 6, 8, 11, 13, 14, 17, 20, 87)), Counter[str]())
     assert {"created", "resumed", "restored", "in begin_new_group"} <= counts.keys()
     assert {*calls.CRASHED_IN_STARTS, *WITHIN_CREATE} - calls_crashed_before(counts) == set()
-
-
-def test_a_start_recovers_if_the_restored_members_node_dies_before_the_member_runs() -> None:
-    assert World(365).run().counts["recovered in a start"], "the world has changed: find another seed"
 
 
 def test_a_seed_is_a_world() -> None:

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from raft_actors.cluster import phases
 from tests.simulation.cluster.model.group import Group
-from tests.simulation.cluster.model.world import ModelObserver, ModelWorld
+from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
 from tests.unit.cluster.options import options_of
 
 
@@ -78,6 +79,32 @@ def test_a_start_does_not_wait_for_a_new_member_whose_node_died_before_it_had_a_
             assert self.wait(30, self.model.serving)
 
     EarlyDeath(0).run()
+
+
+def test_a_start_recovers_if_the_restored_members_node_dies_before_the_member_runs() -> None:
+    """The restarted keeper finds no trace of that member, and creates empty members. One of those loses its node too.
+    The others have kept their nodes, but they hold no data, so the majority is lost."""
+
+    class LostRestore(Schedule):
+        def script(self) -> None:
+            self.options, self.ray.launch_s, ray = options_of(3, **WITH_ARCHIVE), 1.0, self.ray
+            machines = [ray.add() for _ in range(5)]
+            self.model.add_group(machines[:3], self.options)
+            for machine in machines:
+                machine.disk.clear()
+            ray.create_keeper(self.options)
+            assert ray.changes.wait_for(lambda: 0 in ray.actors, 30)
+            ray.remove(ray.actors[0].machine)
+            ray.restart_keeper()
+            self.first_loss_s = self.now_s
+            assert ray.changes.wait_for(lambda: 1 in ray.actors and ray.actors[1].phase == "starting", 30)
+            ray.remove(ray.actors[1].machine)
+            ray.restart_keeper()
+            assert self.wait(60, lambda: ray.keeper and ray.keeper.state.phase == phases.AWAITING_NODES)
+            self.is_start_waiting = True
+            assert self.wait(90, lambda: self.recovery and self.recovery.is_complete and self.model.serving())
+
+    LostRestore(0).run()
 
 
 def test_a_restarted_keeper_creates_no_empty_member_while_all_disks_are_away() -> None:

@@ -8,6 +8,8 @@ from typing import get_args
 import pytest
 
 from raft_actors.cluster.keeper.repairs import RepairKind
+from tests.simulation.cluster import calls
+from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.repairs.world import World
 
 MUST_BE_SEEN = {
@@ -31,6 +33,15 @@ def test_the_rules_hold_and_the_group_becomes_whole() -> None:
 def test_a_group_with_an_archive_is_moved_or_recovered_after_a_drain() -> None:
     counts = sum((World(seed, drains_with_archive=True).run().counts for seed in range(12)), Counter[str]())
     assert {"move", "shrink", "whole again after a recovery"} <= counts.keys()
+
+
+@pytest.mark.slow
+def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
+    counts = World.crash_everywhere(32) + World.crash_everywhere(50)
+    counts += World.crash_everywhere(11, drains_with_archive=True) + World.crash_everywhere(
+        132, drains_with_archive=True
+    )
+    assert calls.CRASHED_IN_REPAIRS - calls_crashed_before(counts) == set()
 
 
 def test_a_restarted_keeper_learns_the_kind_of_disk_from_a_member_that_was_just_removed() -> None:

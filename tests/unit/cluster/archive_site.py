@@ -17,7 +17,7 @@ from raft_actors.cluster.clock import BlockingClock
 from raft_actors.cluster.keeper.archive_start import ArchiveStart
 from raft_actors.cluster.keeper.ports import KeeperPorts
 from raft_actors.cluster.keeper.recovery import has_lost_restored_member
-from raft_actors.cluster.keeper.state import ActorList, Answers, Generation, KeeperState
+from raft_actors.cluster.keeper.state import ActorList, Answers, GenerationState, KeeperState
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode
 from raft_actors.cluster.options import GroupOptions
 from raft_actors.cluster.restore.ports import SESSION, RestorerPorts
@@ -180,7 +180,7 @@ class InProcess(ArchiveStart):
         state = KeeperState(options=self._options, actors=actors, configuration=configuration)
         archive = self.for_peers()
         state.is_restorable = archive is not None and archive.pending_id is None
-        state.generation = Generation.RESTORED if self.restored and self.is_pending else Generation.SETTLED
+        state.generation = GenerationState.RESTORED if self.restored and self.is_pending else GenerationState.SETTLED
         return has_lost_restored_member(state, Answers())
 
     def _call(self, step: str, *arguments: Any) -> Any:

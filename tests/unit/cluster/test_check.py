@@ -9,10 +9,10 @@ from typing import Any, NoReturn
 import pytest
 
 from raft_actors.cluster import phases
-from raft_actors.cluster.keeper.archive_start import Ownership, Review
+from raft_actors.cluster.keeper.archive_start import AcquiredArchive, Review
 from raft_actors.cluster.keeper.plan import NOT_CREATED, Undecided
 from raft_actors.cluster.keeper.records import RecoveryRecord
-from raft_actors.cluster.keeper.state import ActorList, Generation
+from raft_actors.cluster.keeper.state import ActorList, GenerationState
 from raft_actors.cluster.keeper.supervisor import SHUTTING_DOWN
 from raft_actors.cluster.nodes import ActorState, FoundDirectory, NodeReport, RayNode, pin_to_address
 from raft_actors.config import ArchiveOptions
@@ -50,8 +50,8 @@ class FakeArchive:
     def review(self, reports: Sequence[NodeReport], replaced_cluster: str | None) -> Review:
         return Review(reports, self.restored)
 
-    def acquire(self) -> Ownership:
-        return Ownership(restores=True)
+    def acquire(self) -> AcquiredArchive:
+        return AcquiredArchive(restores=True)
 
     def apply(self) -> None:
         """Changes no directory."""
@@ -165,7 +165,7 @@ def test_the_phase_follows_the_start() -> None:
     assert (during_download, keeper.actors.made, state.began) == ([phases.RESTORING], [FIRST], "restored")
     state.has_seen_majority = True
     assert state.phase == phases.STARTING_MEMBERS
-    state.generation = Generation.SETTLED
+    state.generation = GenerationState.SETTLED
     assert state.phase == phases.SUPERVISING
 
 
