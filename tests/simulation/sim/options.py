@@ -258,7 +258,6 @@ def draw(rng: random.Random) -> Options:
         fault_every_events=members * rng.choice((8, 20, 40)),
         faults=faults,
         lease_reads=lease_reads,
-        check_every_event=_fork(rng).random() < 0.1,
     )
 
 

@@ -105,6 +105,7 @@ class Simulation(World):
         self.timeline = Timeline()
         self.event_log = Trace(kept)
         self.watch = Watch()
+        self.count = self.watch.count
         self.checks = Checks()
         self.uses_codec = self.options.codec
         self.commands: RandomCommands | None = None
@@ -278,9 +279,6 @@ class Simulation(World):
 
     def failed(self, peer: TimedPeer, why: str) -> None:
         raise Violation("no member fails", f"member {peer.name}: {why}")
-
-    def count(self, what: str) -> None:
-        self.watch.count(what)
 
     def core_settings(self) -> CoreSettings:
         return replace(self.options.config.core(), promotion_lag_max=self.options.promotion_lag_max)
