@@ -116,7 +116,9 @@ class Client:
             InvalidArgument: `label` is not a valid name, or `consistency` is unknown.
         """
         self.group = group = stand_ins.resolve(check_group(group))
-        stand_in = stand_ins.find(group) if make_client is None else None
+        self._scope = stand_ins.scope_of(group) if make_client is None else None
+        """Set if the store belongs to a test. This client then ends with that store."""
+        stand_in = None if self._scope is None else self._scope.stand_in
         if stand_in is not None:
             self.group, limits = stand_in.name, stand_in.limits
         if label is not None:
@@ -134,11 +136,13 @@ class Client:
         records = Records(record, label)
         renewer = process_renewer
         if stand_in is not None:
-            shared, renewer = stand_ins.shared_caller(self.group), stand_ins.renewer_of(self.group)
+            shared, renewer = stand_ins.shared_caller(stand_in), lambda: stand_in.renewer
         elif make_client is None:
             shared = shared_caller(group, faults=faults, records=records, likely_leader=likely_leader)
         else:
             shared = SharedClient(group, make_client)
+        if self._scope is not None:
+            shared.require_usable = self._scope.require_open
         self._calls = Calls(self._requests, shared, records, timeout_s)
         self._leases = Leases(self._calls, label, renewer)
         self._waiter = ThreadWaiter(self._calls)

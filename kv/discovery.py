@@ -68,3 +68,12 @@ def connect(
             record=recorder_of(name, running, connect_timeout_s),
             likely_leader=running.get("likely_leader"),
         )
+
+
+def connect_again(store: Client, *, allow_pickle: bool = True) -> Client:
+    """Returns another client of the same store, never of a later test's store with that name. Raises like `connect`."""
+    try:
+        return connect(store.group, allow_pickle=allow_pickle)
+    finally:
+        if store._scope is not None:
+            store._scope.require_open()

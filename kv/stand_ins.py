@@ -1,7 +1,10 @@
-"""The registry of stand-ins: test stores that replace stores on Ray. It is empty outside such tests.
+"""The registry of the stores that belong to a test. It is empty outside such tests.
 
-`testing.memory_store` registers an in-memory store here. `kv.connect` and `kv.start` check the registry first, so the
-code under test gets that store without being changed.
+`testing.memory_store` registers a *stand-in* here: an in-memory store that replaces a store on Ray. `kv.connect` and
+`kv.start` check the registry first, so the code under test gets the stand-in without being changed.
+
+A test's store, in memory or on Ray, has a `StoreScope`. A client remembers the scope in which the client was created,
+and stops working when that scope ends. So a thread that outlives one test cannot write to the next test's store.
 
 In a run of `testing.assert_survives_crashes`, a store on Ray stands in for all others. Such a run has many processes,
 so the name of that store is not in the registry, but in the namespace of the run's Ray job.
@@ -11,11 +14,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
+import weakref
 from collections.abc import Callable, Iterator
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from raft_actors.client.sender import GroupClient
-from raft_actors.client.shared_client import SharedClient
+from raft_actors.client.shared_client import SharedClient, end_caller
 from raft_actors.errors import ConfigError, UnknownStore
 from raft_actors.kv.config import Limits
 from raft_actors.kv.recipes.renewal import Renewer
@@ -33,51 +38,105 @@ class StandIn(Protocol):
     def make_client(self) -> GroupClient: ...
 
 
+class StoreScope:
+    """The time for which one test's store exists. Thread-safe."""
+
+    def __init__(self, name: str, stand_in: StandIn | None) -> None:
+        """`stand_in`: None if the store is on Ray."""
+        self.name: Final = name
+        self.stand_in: Final = stand_in
+        self.has_ended = False
+        self._lock = threading.Lock()
+        self._at_end = weakref.WeakKeyDictionary[Any, Callable[[Any], None]]()
+
+    def require_open(self) -> None:
+        if self.has_ended:
+            raise UnknownStore(
+                f"this client or durable object belongs to the test store {self.name!r}, which has ended or is in "
+                "another process: call kv.connect, or create the object, again in each test. If your code caches a "
+                "client, clear that cache in a fixture. For several processes use the fixture kv_ray_store"
+            )
+
+    def at_end(self, owner: Any, end: Callable[[Any], None]) -> None:
+        """Has `end(owner)` called when the scope ends, unless `owner` is garbage by then."""
+        with self._lock:
+            self.require_open()
+            self._at_end[owner] = end
+
+    def end(self) -> None:
+        with self._lock:
+            self.has_ended = True
+            owners = list(self._at_end.items())
+        for owner, end in owners:
+            end(owner)
+
+
 _SHARING_KEY: Final = "\0in memory"
 """Not a valid label, so a stand-in never shares a `SharedClient` with a real store of the same name."""
-_stand_ins: Final[dict[str | None, StandIn]] = {}
-"""The stand-ins by name. The one under None is used for all other names."""
-os.register_at_fork(after_in_child=_stand_ins.clear)  # a child would write to its own copy, unseen by the test
+_in_memory: Final[dict[str | None, StoreScope]] = {}
+"""By name. The scope under None is used for all other names."""
+_on_ray: Final[dict[str, StoreScope]] = {}
+
+
+def _reset_after_fork() -> None:
+    """A child would write to its own copy of a stand-in, unseen by the test."""
+    for scope in _in_memory.values():
+        scope.has_ended = True
+    _in_memory.clear()
+    _on_ray.clear()
+
+
+os.register_at_fork(after_in_child=_reset_after_fork)
+
+
+def scope_of(name: str) -> StoreScope | None:
+    """Returns the scope of the store that `name` means now; None if that store belongs to no test."""
+    return _in_memory.get(name) or _in_memory.get(None) or _on_ray.get(name)
 
 
 def find(name: str) -> StandIn | None:
-    return _stand_ins.get(name) or _stand_ins.get(None)
+    return None if (scope := scope_of(name)) is None else scope.stand_in
 
 
-def shared_caller(name: str) -> SharedClient:
-    """Returns the stand-in's `SharedClient`. A client that outlives one test continues with the next test's store."""
-    return SharedClient(name, lambda: _require(name).make_client(), sharing_key=_SHARING_KEY)
-
-
-def renewer_of(name: str) -> Callable[[], Renewer]:
-    return lambda: _require(name).renewer
-
-
-def _require(name: str) -> StandIn:
-    if (stand_in := find(name)) is None:
-        raise UnknownStore(
-            f"this client belongs to the in-memory test store {name!r}, which has ended or is in another process: use "
-            "the client inside a test with the fixture kv_store, or use kv_ray_store for several processes"
-        )
-    return stand_in
+def shared_caller(stand_in: StandIn) -> SharedClient:
+    return SharedClient(stand_in.name, stand_in.make_client, sharing_key=_SHARING_KEY)
 
 
 @contextlib.contextmanager
 def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
     """Lets clients find the stand-in during the block. Raises `ConfigError` if its name is taken."""
     names = (stand_in.name, None) if any_name else (stand_in.name,)
-    if any(name in _stand_ins for name in names):
+    if any(name in _in_memory for name in names):
         raise ConfigError(
             f"cannot create the in-memory store {stand_in.name!r}, because another store in memory has that name "
             "already, or both have any_name=True: use the existing store, or choose another name and leave out "
             "any_name"
         )
-    _stand_ins.update(dict.fromkeys(names, stand_in))
+    scope = StoreScope(stand_in.name, stand_in)
+    _in_memory.update(dict.fromkeys(names, scope))
     try:
         yield
     finally:
+        # A client checks its scope and creates its sender under the lock that `end_caller` takes. So a sender either
+        # exists when `end_caller` runs, or is never created. Only then may another store take the name.
+        scope.end()
+        end_caller(stand_in.name, _SHARING_KEY)
         for name in names:
-            _stand_ins.pop(name, None)
+            _in_memory.pop(name, None)
+
+
+@contextlib.contextmanager
+def scoped_on_ray(name: str) -> Iterator[None]:
+    """Ends this process's clients of a test's store on Ray with the block. The caller then shuts the store down."""
+    outer, _on_ray[name] = _on_ray.get(name), (scope := StoreScope(name, None))
+    try:
+        yield
+    finally:
+        scope.end()
+        if outer is None:
+            _on_ray.pop(name, None)
+        else:
+            _on_ray[name] = outer
 
 
 # -- the store of a crash test ----------------------------------------------------------------------------------------

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from typing import Any
 
 from ray.exceptions import RayActorError, RayTaskError
@@ -93,7 +94,7 @@ class committed:
     def _ask(self, object_id: str | None) -> Any:
         with self._explaining_errors(is_exit=object_id is not None):
             if (local := self._local) is not None:  # in a thread, because a commit cannot be interrupted
-                answer = BackgroundThread().submit(lambda: run(local.confirm(Blocking(), object_id)))
+                answer = _submit_once(lambda: run(local.confirm(Blocking(), object_id)))
                 return answer.result(finite_s(self._timeout_s))
             with head_timeout(self._timeout_s):
                 return result_of(getattr(self._actor, CONFIRM).remote(object_id), self._timeout_s)
@@ -124,3 +125,9 @@ class committed:
                 "store with `raft-kv status`, or allow a longer timeout_s",
                 outcome="unknown" if is_exit else "not_done",
             ) from None
+
+
+def _submit_once(job: Callable[[], Any]) -> Future[Any]:
+    """Runs the job in a thread that ends with the job."""
+    (thread := BackgroundThread()).stop_lingering()
+    return thread.submit(job)

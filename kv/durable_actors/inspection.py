@@ -94,7 +94,7 @@ def delete_durable(store: Client, key: str) -> bool:
     """
     keys = ActorKeys(checked_key(key))
     existed = bool(store.commit(then={keys.manifest: MISSING, keys.head: MISSING}).versions[keys.manifest])
-    with discovery.connect(store.group, allow_pickle=False) as reader:  # the values' classes need not be here
+    with discovery.connect_again(store, allow_pickle=False) as reader:  # the values' classes need not be here
         while page := [each for each, _ in islice(reader.scan_iter(keys.data, limit=KEYS_AT_ONCE), KEYS_AT_ONCE)]:
             if not store.commit(compare=version_of(keys.head) == 0, then=dict.fromkeys(page, MISSING)).held:
                 break  # an instance has started, and removes the rest itself

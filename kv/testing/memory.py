@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-import weakref
 from collections.abc import Iterator
 from typing import Final
 
@@ -36,7 +35,8 @@ def memory_store(
     """Provides an empty store in this process, without Ray or a disk: `with memory_store("jobs") as store:`.
 
     During the block, `kv.connect(name)` and `kv.start(name)` return clients of this store in every thread, and
-    `kv.shutdown(name)` does nothing. Other processes cannot reach the store.
+    `kv.shutdown(name)` does nothing. Other processes cannot reach the store. The store's clients and durable objects
+    end with the block: their later calls raise, and never reach another store of the same name.
 
     Args:
         name: The store's name.
@@ -63,14 +63,12 @@ class _MemoryStore(MemoryServers):
         self.name = name
         self.limits = config.limits
         self.renewer = clock._renewer
-        self._senders = weakref.WeakSet[GroupClient]()
         # Versions begin as high as a real store's, so that no test comes to rely on 1, 2, 3.
         skip = encode_skip(time.time_ns() // 1000, from_a_state=False)
         self.group.append(Command(data=join_batches([raw_batch([skip])])))
 
     def make_client(self) -> GroupClient:
-        self._senders.add(sender := GroupClient(self.name, self))
-        return sender
+        return GroupClient(self.name, self)
 
     def applied(self) -> None:
         with self.lock:
@@ -79,7 +77,7 @@ class _MemoryStore(MemoryServers):
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Answers idle watchers during the block. Afterwards ends all leases, calls and threads of its clients."""
+        """Answers idle watchers during the block. Afterwards ends all leases and watches of its clients."""
         stop = threading.Event()
 
         def answer_watchers() -> None:
@@ -96,6 +94,4 @@ class _MemoryStore(MemoryServers):
             for lease in unsettled_leases():
                 if lease.renewer is self.renewer and lease.leases.group == self.name:
                     lease.cut_off()
-            for sender in list(self._senders):
-                sender.close()
             self.expire(NO_DEADLINE_MS)  # the watch hub's thread then notices the end at once

@@ -28,6 +28,7 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
     """Provides an empty store on Ray, and removes it with its data afterwards: `with ray_store("jobs") as store:`.
 
     It uses the Ray cluster that this process is connected to. If there is none, it starts a local Ray for the block.
+    The clients and durable objects that this process creates for the store end with the block.
 
     Args:
         name: The store's name.
@@ -48,16 +49,16 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
     with contextlib.ExitStack() as stack:
         data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-actors-"))
         stack.enter_context(connected_ray())
+        scope = stack.enter_context(contextlib.ExitStack())
+        scope.enter_context(stand_ins.scoped_on_ray(name))
         try:
             client = start(name, config=config, data_dir=data_dir, **options)
-        except (
-            BaseException
-        ):  # after a timeout or Ctrl-C its actors keep running, and would block the name for later tests
+        except BaseException:  # after a timeout or Ctrl-C the actors keep running, and would block the name
             with contextlib.suppress(RaftActorsError):
                 _remove(name, data_dir)
             raise
         stack.callback(_remove, name, data_dir)
-        with client:
+        with scope, client:  # the scope ends before the store is removed
             yield client
 
 

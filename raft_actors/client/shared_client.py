@@ -76,9 +76,11 @@ class SharedClient:
         self._make = make
         self._held: tuple[_Process, GroupClient] | None = None
         self._closed = False
+        self.require_usable: Callable[[], None] = lambda: None
+        """Called each time that this client needs another caller, and may raise to prevent that."""
 
     def get(self) -> GroupClient:
-        """Returns the caller. Raises `ClientClosed` after `close`, and any exception from `make`."""
+        """Returns the caller. Raises `ClientClosed` after `close`, and what `require_usable` and `make` raise."""
         if (present := self._present()) is not None:
             return present
         with _process.lock:
@@ -86,6 +88,7 @@ class SharedClient:
                 raise ClientClosed("this client is closed, so nothing happened: connect again to get a new client")
             if (present := self._present()) is not None:  # another thread was first, and has counted this client
                 return present
+            self.require_usable()
             entry = _process.entries.get(self._key)
             if entry is None or entry.caller.closed:
                 caller = self._make()
@@ -209,6 +212,14 @@ def end_clients(group: str, *, keep_unflushed: bool = False) -> None:
             _process.unflushed = {key: each for key, each in _process.unflushed.items() if key[0] != group}
     for caller in callers.values():
         caller.close()
+
+
+def end_caller(group: str, sharing_key: str) -> None:
+    """Close one caller, however many clients share it."""
+    with _process.lock:
+        entry = _process.entries.pop((group, sharing_key), None)
+    if entry is not None:
+        entry.caller.close()
 
 
 def close_all() -> None:

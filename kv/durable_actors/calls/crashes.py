@@ -22,7 +22,7 @@ from raft_actors.kv.durable_actors.advice import log_error
 from raft_actors.kv.durable_actors.errors import ChangesLost, DurableActorError, Interrupted
 from raft_actors.kv.durable_actors.hosts.host import Host
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 
 LOG: Final = logging.getLogger("raft_actors.kv")
 
@@ -87,11 +87,12 @@ class CrashHistory:
             )
             await waiter.wait(Latch(), self.pause_s)
 
-    def after_start(self) -> None:
+    def after_start(self, timers: Timers) -> None:
+        async def end_series(_: CallWaiter) -> None:
+            self._end_series()
+
         if self.is_restarted:
-            timer = threading.Timer(STABLE_AFTER_S, self._end_series)
-            timer.daemon = True
-            timer.start()
+            timers.run_later(None, STABLE_AFTER_S, end_series)
 
     def _end_series(self) -> None:
         with self._lock:

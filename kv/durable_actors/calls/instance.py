@@ -38,7 +38,7 @@ from raft_actors.kv.durable_actors.scheduling.arguments import Arguments, copy_a
 from raft_actors.kv.durable_actors.scheduling.call_states import MAY_SHARE
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
 from raft_actors.kv.durable_actors.scheduling.sharing import SharingPolicy
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 from raft_actors.kv.durable_actors.start.starting import Construction
 from raft_actors.kv.durable_actors.state.kinds import SCALARS
@@ -170,7 +170,7 @@ class DurableInstance(ObjectLifecycle):
                 assert isinstance(live, SharingObject)
                 await live.queue_shared(waiter, checkpoint.shared)
         except _STOPS:  # the call's changes are committed all the same
-            run_later(live.scheduler.loop, 0, lambda other: self._wait_for_commit(other, live, checkpoint))
+            live.timers.run_later(live.scheduler.loop, 0, lambda other: self._wait_for_commit(other, live, checkpoint))
             raise
         is_committed = await live.committer.wait(waiter, checkpoint)
         if self._host.takes_one_call_at_a_time():

@@ -32,7 +32,7 @@ from raft_actors.kv.durable_actors.layout import UNNAMED_OBJECTS
 from raft_actors.kv.durable_actors.monitoring.monitor import ActorMonitor
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, own_copy
 from raft_actors.kv.durable_actors.scheduling.mutex import BodyMutex
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.start.starting import ClassFailed, Construction, ObjectBuilder
@@ -94,11 +94,11 @@ class ObjectLifecycle:
             LOG.warning(
                 "%s could not load its durable state, and will try again at each call: %s", self._class_name, error
             )
-        self._crashes.after_start()
+        self._crashes.after_start(self._builder.timers)
         if self._start_failure is not None and not isinstance(self._start_failure, NO_STORE):
             self._monitor.report_start(self._crashes.restarts_s, self._crashes.was_planned, self._start_failure)
         if self._crashes.is_restarted and isinstance(self._start_failure, NO_STORE):
-            _build_later(weakref.ref(self), cpython.running_loop() if self._is_async else None)
+            _build_later(weakref.ref(self), self._builder.timers, cpython.running_loop() if self._is_async else None)
         if not self._builder.has_left_resources:
             self._start_failure = None
 
@@ -135,7 +135,7 @@ class ObjectLifecycle:
 
     def _is_worth_waiting(self, failure: Exception) -> bool:
         """Whether a build that has failed in this way can succeed once the store is back."""
-        if not self._host.has_own_process:  # the next store of this name may belong to another test
+        if not self._host.has_own_process:  # an ordinary object's caller should not wait for a store that is gone
             return isinstance(failure, OUTAGES)
         return isinstance(failure, NO_STORE) and (self._start_failure is None or self._host.will_restart())
 
@@ -208,6 +208,8 @@ class ObjectLifecycle:
         if old is None and (current := self.live.current).key.startswith(UNNAMED_OBJECTS):
             cleanup.delete_with(self, current.store, current.key)
         self._on_built(self.live.actor)
+        if (scope := self.live.current.store._scope) is not None:
+            scope.at_end(self.live, _end_with_test)
         watchdog.watch(self.live)
         self._monitor.follow(self.live)
         has_gone_back, self.live.current.has_gone_back = self.live.current.has_gone_back, False
@@ -221,15 +223,23 @@ class ObjectLifecycle:
         return self.live
 
 
+def _end_with_test(live: LiveObject) -> None:
+    """Cancels the tasks of an object whose test store has ended."""
+    live.discard()
+    watchdog.check_now()
+
+
 def _discard(live: LiveObject, instance: weakref.ref[ObjectLifecycle]) -> None:
     """Discards the object. Its background work would stay cancelled until the next call, so a timer builds the next."""
     has_background_work = live.has_background_work
     live.discard()
     if has_background_work:
-        _build_later(instance, live.scheduler.loop)
+        _build_later(instance, live.timers, live.scheduler.loop)
 
 
-def _build_later(instance: weakref.ref[ObjectLifecycle], loop: asyncio.AbstractEventLoop | None) -> None:
+def _build_later(
+    instance: weakref.ref[ObjectLifecycle], timers: Timers, loop: asyncio.AbstractEventLoop | None
+) -> None:
     """Builds the object by a timer, which tries again for as long as the store is missing."""
 
     async def build(waiter: CallWaiter) -> None:
@@ -239,8 +249,8 @@ def _build_later(instance: weakref.ref[ObjectLifecycle], loop: asyncio.AbstractE
             await alive.ready(waiter, ActorCall("the timer that restarts background work"))
         except Exception as failure:
             if alive._is_worth_waiting(failure):
-                _build_later(instance, loop)
+                _build_later(instance, timers, loop)
             else:
                 log_error("the background work of %s has stopped: %s", alive._class_name, failure)
 
-    run_later(loop, REBUILD_S, build)
+    timers.run_later(loop, REBUILD_S, build)

@@ -16,7 +16,7 @@ from typing import Final, Generic, TypeVar
 from raft_actors.kv.durable_actors.advice import RESTART_THE_WORK, RESUME_A_LOOP, warn_once
 from raft_actors.kv.durable_actors.commit.live import LiveObject
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter
 
 K = TypeVar("K", bound=Hashable)
 
@@ -53,7 +53,7 @@ class _Watch:
             else:
                 _warn_of_long_call(call)
         if suspended:
-            run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
+            live.timers.run_later(live.scheduler.loop, 0, partial(_warn_if_changed, live, suspended))
         if not hasattr(type(live.actor), "__setstate__"):
             ended = [call for call in live.starters() if call.method is not None and not call.is_open]
             for call in self._starters.overdue(ended, now_s):
@@ -92,32 +92,36 @@ def _warn_of_long_call(call: ActorCall) -> None:
     )
 
 
-_LOCK: Final = threading.Lock()
+_CHANGED: Final = threading.Condition()
 _WATCHES: Final[dict[weakref.ref[LiveObject], _Watch]] = {}
-"""The thread runs for as long as this is not empty."""
+"""The thread runs for as long as this is not empty. Only the thread removes a watch."""
 
 
 def watch(live: LiveObject) -> None:
     """Watches the object until it is discarded or freed."""
-    with _LOCK, contextlib.suppress(RuntimeError):  # a process that can start no thread only misses the warnings
+    with _CHANGED, contextlib.suppress(RuntimeError):  # a process that can start no thread only misses the warnings
         if not _WATCHES:
             threading.Thread(target=_run, name="kv-durable-watchdog", daemon=True).start()
         _WATCHES[weakref.ref(live)] = _Watch()
 
 
+def check_now() -> None:
+    """Wakes the thread, so that it ends at once if all objects are discarded."""
+    with _CHANGED:
+        _CHANGED.notify()
+
+
 def _run() -> None:
-    while True:
-        time.sleep(CHECK_EVERY_S)
-        if not _check_all():
-            return
+    with _CHANGED:
+        while _check_all():
+            _CHANGED.wait(CHECK_EVERY_S)
 
 
 def _check_all() -> bool:
     """Returns whether any object is left."""
-    with _LOCK:
-        for reference, each in list(_WATCHES.items()):
-            if (live := reference()) is None or live.is_discarded:
-                del _WATCHES[reference]
-            else:
-                each.check(live, time.monotonic())
-        return bool(_WATCHES)
+    for reference, each in list(_WATCHES.items()):
+        if (live := reference()) is None or live.is_discarded:
+            del _WATCHES[reference]
+        else:
+            each.check(live, time.monotonic())
+    return bool(_WATCHES)

@@ -29,7 +29,7 @@ from raft_actors.kv.durable_actors.monitoring.measuring import SnapshotCost, war
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scheduler
 from raft_actors.kv.durable_actors.scheduling.threads import ActorThreads
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, is_on_event_loop, run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers, is_on_event_loop
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.state import resources
 from raft_actors.kv.durable_actors.state.attributes import all_attributes, saved_attributes
@@ -57,8 +57,11 @@ class LiveObject:
     _snapshots: ObjectSnapshots
     _class_containers: ClassContainers
 
-    def __init__(self, cls: type, settings: DurableSettings, current: CurrentInstance, *, is_async: bool) -> None:
+    def __init__(
+        self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
+    ) -> None:
         self.current: Final = current
+        self.timers: Final = timers
         self.actor: Final[Any] = object.__new__(cls)
         self.is_async: Final = is_async
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
@@ -400,7 +403,7 @@ class LiveObject:
     def _schedule_autosave(self) -> None:
         if not (self._is_autosave_due or self.is_discarded or self.constructor.is_open):
             self._is_autosave_due = True
-            run_later(self.scheduler.loop, AUTOSAVE_S, self._autosave)
+            self.timers.run_later(self.scheduler.loop, AUTOSAVE_S, self._autosave)
 
     async def _autosave(self, waiter: CallWaiter) -> None:
         timer = ActorCall("the timer that saves background work")

@@ -126,7 +126,7 @@ class CurrentInstance:
     def require_store(self) -> None:
         """Raises `UnknownStore` if the store is not merely down, but gone."""
         try:
-            discovery.connect(self._settings.store).close()
+            discovery.connect_again(self.store).close()
         except OUTAGES:
             return
 
@@ -288,6 +288,8 @@ class CurrentInstance:
             except Superseded:  # this store will never answer, and its successor may have the commit
                 raise HeadChanged(is_in_doubt=True) from None
             except (OperationError, UnknownStore) as failure:
+                if self.store._scope is not None and self.store._scope.has_ended:  # a test's store never comes back
+                    raise HeadChanged(is_in_doubt=True) from None
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):
             raise HeadChanged(is_in_doubt=True)

@@ -24,7 +24,7 @@ from raft_actors.kv.durable_actors.commit.owner import CurrentInstance
 from raft_actors.kv.durable_actors.hosts.ray_objects import ACTOR_EXITS
 from raft_actors.kv.durable_actors.scheduling.actor_call import ActorCall, BodyEnding
 from raft_actors.kv.durable_actors.scheduling.call_states import ENDED, HAS_SHARED, MAY_SHARE
-from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import CallWaiter, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings, Method
 
 GRACE_S: Final = 5.0
@@ -42,8 +42,10 @@ UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
 class WriteBehindObject(LiveObject):
     """Only the holder of the mutex changes the attributes, except where a method says otherwise."""
 
-    def __init__(self, cls: type, settings: DurableSettings, current: CurrentInstance, *, is_async: bool) -> None:
-        super().__init__(cls, settings, current, is_async=is_async)
+    def __init__(
+        self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
+    ) -> None:
+        super().__init__(cls, settings, current, timers, is_async=is_async)
         assert settings.write_behind_s is not None
         self.id: Final = os.urandom(16).hex()
         """No other object has this id, in any process."""
@@ -142,7 +144,7 @@ class WriteBehindObject(LiveObject):
         if not self._is_timer_set or (self._timer_loop is not None and self._timer_loop.is_closed()):
             self._timer_loop = cpython.running_loop() if self.is_async else None
             try:
-                run_later(self._timer_loop, max(self._delay_s, self._paced_delay_s), self._commit_on_time)
+                self.timers.run_later(self._timer_loop, max(self._delay_s, self._paced_delay_s), self._commit_on_time)
             except RuntimeError:  # the process can start no thread
                 return False
             self._is_timer_set = True

@@ -78,6 +78,13 @@ class BackgroundThread:
         self._changed = threading.Condition()
         self._jobs: deque[tuple[Callable[[], Any], Future[Any]]] = deque()
         self._is_running = False
+        self._may_linger = True
+
+    def stop_lingering(self) -> None:
+        """From now on, the thread ends as soon as it has no job."""
+        with self._changed:
+            self._may_linger = False
+            self._changed.notify()
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
@@ -92,7 +99,8 @@ class BackgroundThread:
     def _run(self) -> None:
         while True:
             with self._changed:
-                if not self._changed.wait_for(lambda: self._jobs, IDLE_S):
+                self._changed.wait_for(lambda: self._jobs or not self._may_linger, IDLE_S)
+                if not self._jobs:
                     self._is_running = False
                     return
                 job, future = self._jobs.popleft()
@@ -151,19 +159,35 @@ _TIMER_TASKS: Final[set[asyncio.Task[None]]] = set()
 """An event loop refers to its tasks only weakly."""
 
 
-def run_later(
-    loop: asyncio.AbstractEventLoop | None, delay_s: float, job: Callable[[CallWaiter], Coroutine[Any, Any, Any]]
-) -> None:
-    """Runs the job after a delay, outside any call: on the actor's event loop, or in a thread if the actor has none."""
-    if loop is None:
-        timer = threading.Timer(delay_s, lambda: run(job(Blocking())))
-        timer.daemon = True
-        timer.start()
-        return
+class Timers:
+    """The delayed jobs of one instance, which run outside any call. Thread-safe."""
 
-    def begin() -> None:
-        _TIMER_TASKS.add(task := loop.create_task(job(Suspending())))
-        task.add_done_callback(_TIMER_TASKS.discard)
+    def __init__(self) -> None:
+        self._closed = threading.Event()
 
-    with contextlib.suppress(RuntimeError):  # the loop is closed, and the actor's tasks have ended with it
-        loop.call_soon_threadsafe(loop.call_later, delay_s, begin, context=Context())
+    def close(self) -> None:
+        """Drops the jobs that have not begun, and all later ones."""
+        self._closed.set()
+
+    def run_later(
+        self,
+        loop: asyncio.AbstractEventLoop | None,
+        delay_s: float,
+        job: Callable[[CallWaiter], Coroutine[Any, Any, Any]],
+    ) -> None:
+        """Runs the job after a delay: on the actor's event loop, or in a thread if the actor has none."""
+
+        def run_in_thread() -> None:
+            if not self._closed.wait(delay_s):
+                run(job(Blocking()))
+
+        def begin_task() -> None:
+            if not self._closed.is_set():
+                _TIMER_TASKS.add(task := asyncio.create_task(job(Suspending())))
+                task.add_done_callback(_TIMER_TASKS.discard)
+
+        if loop is None:
+            threading.Thread(target=run_in_thread, name="kv-durable-timer", daemon=True).start()
+            return
+        with contextlib.suppress(RuntimeError):  # the loop is closed, and the actor's tasks have ended with it
+            loop.call_soon_threadsafe(loop.call_later, delay_s, begin_task, context=Context())

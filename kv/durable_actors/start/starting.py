@@ -34,7 +34,7 @@ from raft_actors.kv.durable_actors.layout import FORMAT, UNNAMED, ActorManifest,
 from raft_actors.kv.durable_actors.monitoring.measuring import ActorMeter, CommitMeasurement, stored_bytes
 from raft_actors.kv.durable_actors.monitoring.recording import ActorRecording
 from raft_actors.kv.durable_actors.scheduling.scheduler import Scope
-from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch
+from raft_actors.kv.durable_actors.scheduling.waiting import BackgroundThread, CallWaiter, Latch, Timers
 from raft_actors.kv.durable_actors.settings import DurableSettings
 from raft_actors.kv.durable_actors.start import cleanup
 from raft_actors.kv.durable_actors.start.installing import StateInstaller
@@ -89,6 +89,7 @@ class ObjectBuilder:
         self._class_name = construction.cls.__name__
         self._settings = settings
         self._host = host
+        self.timers: Final = Timers()
         self._thread = BackgroundThread()
         self._store_lock = threading.Lock()
         """Needed because a load continues after the call that started it is cancelled."""
@@ -114,7 +115,7 @@ class ObjectBuilder:
             await before_init(waiter)
             assert self.current is not None
             live = self._object_class(
-                self._construction.cls, self._settings, self.current, is_async=self._construction.is_async
+                self._construction.cls, self._settings, self.current, self.timers, is_async=self._construction.is_async
             )
             with live.scheduler.scoped(Scope(live.constructor)):
                 await live.scheduler.enter(waiter, live.constructor.name)
@@ -258,6 +259,9 @@ class ObjectBuilder:
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
         current = CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
+        if (scope := current.store._scope) is not None:
+            scope.at_end(self.timers, Timers.close)
+            scope.at_end(self._thread, BackgroundThread.stop_lingering)
         if (recorder := current.store._calls.records.recorder).enabled:
             self.meter.record_with(ActorRecording(recorder, self._host, current.key, self._class_name))
         return current

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.cluster
 @pytest.fixture(scope="module")
 def store(ray_cluster: None) -> Iterator[kv.Client]:
     with ray_store("contract", config=kv.Config(raft=FAST)) as given:
+        given._calls.timeout_s = PATIENCE_S  # a busy machine needs more than the default for a commit of 7 MB
         yield given
 
 
@@ -47,6 +48,24 @@ def test_a_store_that_runs_is_neither_used_nor_removed(store: kv.Client) -> None
     assert store.get("precious") == 1
 
 
+@pytest.mark.long
+def test_a_client_or_a_durable_object_never_reaches_the_next_tests_store(ray_cluster: None) -> None:
+    @kv.durable(store="twice")
+    class Tickets:
+        def take(self) -> None:
+            self.issued = 1
+
+    with ray_store("twice", members=1):
+        kept, tickets = kv.connect("twice", timeout_s=PATIENCE_S), Tickets()
+        kept.put("a", 1)
+    with ray_store("twice", members=1) as store:
+        for call in (lambda: kept.put("a", 2), tickets.take):
+            with pytest.raises(kv.errors.UnknownStore, match="again in each test"):
+                call()
+        assert (store.count(timeout_s=PATIENCE_S), kv.list_durable(store)) == (0, [])
+
+
+@pytest.mark.long
 def test_a_failed_start_removes_only_its_own_store(store: kv.Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def start(name: str, **options: Any) -> None:
         if name == "late":

@@ -123,7 +123,6 @@ class DurableRig:
         self.hosts: list[PlayedHost] = []
         self.actor = 1
         """The Ray actor whose process the next object is."""
-        self.senders: list[GroupClient] = []
         self._crashed: list[Calls] = []
 
     def crash(self, actor: object) -> None:
@@ -132,8 +131,7 @@ class DurableRig:
         live(actor).discard()
 
     def make_client(self) -> GroupClient:
-        self.senders.append(GroupClient(self.name, self.servers))
-        return self.senders[-1]
+        return GroupClient(self.name, self.servers)
 
     def choose_host(self, _: object) -> PlayedHost:
         is_restarted = any(int(host.actor_id, 16) == self.actor for host in self.hosts)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import os
 import pickle
 import threading
@@ -69,16 +71,62 @@ class TestWithOptions:
             kv.connect("jobs").put("a", bytes(11))
 
 
-def test_a_client_that_the_code_keeps_continues_with_the_next_tests_store() -> None:
+def test_a_client_never_reaches_the_next_tests_store() -> None:
+    connect = functools.cache(kv.connect)
     with memory_store():
-        kept = kv.connect()
+        kept, unused = connect(), kv.connect()
         kept.put("a", 1)
-        held = kept.lock("x").acquire()
+        held, counter = kept.lock("x").acquire(), kept.counter("n")
     assert not held.alive
-    with pytest.raises(UnknownStore, match="fixture"):
-        kept.get("a")
-    with memory_store() as store, kept.lock("x"):
-        assert (kept.get("a"), store.lock("x").locked()) == (None, True)
+    with memory_store() as store:
+        calls = [lambda: unused.put("a", 2), lambda: asyncio.run(kept.aio.put("a", 2)), counter.add, kept.watch]
+        for call in (*calls, kept.lock("x").acquire, lambda: kv.delete_durable(kept, "a"), lambda: connect().get("a")):
+            with pytest.raises(UnknownStore, match="clear that cache"):
+                call()
+        assert store.count() == 0
+        connect.cache_clear()
+        connect().put("a", 3)
+        assert store.get("a") == 3
+
+
+def test_every_store_is_empty_beside_a_thread_that_keeps_connecting() -> None:
+    """A client that connected while a store ended used to leave its sender open, for all later stores of that name."""
+    stop = threading.Event()
+
+    def keep_reading() -> None:
+        while not stop.is_set():
+            with contextlib.suppress(kv.RaftActorsError):
+                kv.connect().get("a")
+
+    with ThreadPoolExecutor(1) as thread:
+        reading = thread.submit(keep_reading)
+        try:
+            for _ in range(100):
+                with memory_store() as store:
+                    assert store.count() == 0
+                    store.put("a", 1)
+        finally:
+            stop.set()
+        reading.result(LONG_S)
+
+
+@pytest.mark.parametrize("write_behind_s", [None, 3600])
+def test_a_durable_object_ends_with_its_store(write_behind_s: float | None) -> None:
+    @kv.durable(write_behind_s=write_behind_s)
+    class Tickets:
+        issued = 0
+
+        def take(self) -> None:
+            self.issued += 1
+
+    threads = set(threading.enumerate())
+    with memory_store():
+        (tickets := Tickets()).take()
+    until(lambda: set(threading.enumerate()) <= threads)
+    with memory_store() as store:
+        with pytest.raises(UnknownStore, match="create the object, again"):
+            tickets.take()
+        assert (tickets.issued, kv.list_durable(store), Tickets().issued) == (1, [], 0)
 
 
 def test_closing_the_store_ends_all_waits_and_threads() -> None:

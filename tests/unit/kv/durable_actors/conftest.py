@@ -30,8 +30,6 @@ def rig(servers: WatchedServers, monkeypatch: pytest.MonkeyPatch) -> Iterator[Du
     monkeypatch.setattr(Calls, "wait", rig.intercept(Calls.wait))
     with stand_ins.installed(rig, any_name=False):
         yield rig
-    for sender in rig.senders:
-        sender.close()
     servers.pass_time()
 
 
@@ -45,7 +43,6 @@ def as_on_ray(rig: DurableRig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PlayedHost, "write_history", history.append)
     monkeypatch.setattr(crashes, "PAUSE_S_MIN", 0.001)
     monkeypatch.setattr(crashes, "PAUSE_S_MAX", 0.005)
-    monkeypatch.setattr(crashes.CrashHistory, "after_start", lambda _: None)  # its timer would outlast the test
     monkeypatch.setattr(lifecycle, "EXIT_AFTER_S", 0)
 
 

@@ -24,7 +24,7 @@ from raft_actors.kv.durable_actors import probing
 from raft_actors.kv.durable_actors.calls import answering_early, ray_methods
 from raft_actors.kv.durable_actors.calls.wrappers import instance_of
 from raft_actors.kv.durable_actors.commit import staging, write_behind
-from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, run_later
+from raft_actors.kv.durable_actors.scheduling.waiting import Blocking, Timers
 from tests.support.kv.durable import (
     DurableRig,
     Exited,
@@ -41,15 +41,6 @@ from tests.support.kv.durable import (
 from tests.support.kv.waiters import until
 
 NEVER_S = 3600
-
-
-@pytest.fixture(autouse=True)
-def no_sleeping_timers(monkeypatch: pytest.MonkeyPatch) -> None:
-    def unless_never(loop: Any, delay_s: float, job: Any) -> None:
-        if delay_s != NEVER_S:
-            run_later(loop, delay_s, job)
-
-    monkeypatch.setattr(write_behind, "run_later", unless_never)
 
 
 class Jobs:
@@ -146,7 +137,7 @@ def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
     rig: DurableRig, monkeypatch: pytest.MonkeyPatch, snapshot_s: float, next_delay_s: float
 ) -> None:
     timers: list[tuple[float, Any]] = []
-    monkeypatch.setattr(write_behind, "run_later", lambda _, *timer: timers.append(timer))
+    monkeypatch.setattr(Timers, "run_later", lambda _, loop, *timer: timers.append(timer))
     monkeypatch.setattr(write_behind, "time", mock.Mock(monotonic=itertools.count(0, snapshot_s).__next__))
     jobs = durable(write_behind_s=0.05)()
     jobs.add("a")
@@ -155,6 +146,7 @@ def test_a_slow_snapshot_delays_the_next_one_by_a_bounded_time(
     assert [delay_s for delay_s, _ in timers] == pytest.approx([0.05, next_delay_s])
 
 
+@pytest.mark.long
 def test_the_timer_commits_the_calls_of_many_threads_without_a_further_call(rig: DurableRig) -> None:
     jobs = durable(write_behind_s=0.001)()
     with ThreadPoolExecutor(4) as pool:
@@ -220,6 +212,7 @@ def test_reads_push_out_no_once_id_and_other_ids_only_at_ten_times_keep_calls(ri
     assert restarted(rig, jobs).add_once("a") == 1
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_a_loaded_state_is_an_earlier_one_and_knows_exactly_its_calls(rig: DurableRig, seed: int) -> None:
     rng, jobs = random.Random(seed), durable()()
