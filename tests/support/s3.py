@@ -19,7 +19,7 @@ import struct
 import sys
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
@@ -119,6 +119,7 @@ class S3(ThreadingHTTPServer):
         self.rejections: dict[str, tuple[int, str] | tuple[int, str, str] | bytes] = {**REJECTIONS}
         """A test may add answers, and use their names as faults. Bytes are the body of a 200."""
         self.hangs_up = False
+        self._connections: list[socket.socket] = []
 
     def __enter__(self) -> S3:
         threading.Thread(target=self.serve_forever, args=(0.02,), daemon=True).start()
@@ -126,7 +127,14 @@ class S3(ThreadingHTTPServer):
 
     def __exit__(self, *_: object) -> None:
         self.shutdown()
+        for connection in self._connections:  # a client's pool keeps idle connections open, and each has a thread here
+            with suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
         self.server_close()
+
+    def process_request(self, request: Any, client_address: Any) -> None:
+        self._connections.append(request)
+        super().process_request(request, client_address)
 
     @contextmanager
     def fault(self, name: str, methods: tuple[str, ...] = ALL_METHODS) -> Iterator[None]:

@@ -17,6 +17,7 @@ def context(monkeypatch: pytest.MonkeyPatch) -> Iterator[Context]:
     """Fakes Ray's runtime context, shortens retries, and undoes the actor's process-wide settings."""
     context, interval_s = Context(), sys.getswitchinterval()
     monkeypatch.setattr(actor_module.ray, "get_runtime_context", lambda: context)
+    monkeypatch.setenv("RAY_WARN_BLOCKING_GET_INSIDE_ASYNC", "0")
     monkeypatch.setattr(actor_module, "ATTACH_RETRY_S", (0.001, 0.002))
     monkeypatch.setattr(actor_module, "PEER_TIMEOUT_S", LONG_S)
     monkeypatch.setattr(actor_module, "EXPIRE_S", 0.001)

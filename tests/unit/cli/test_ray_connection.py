@@ -56,6 +56,8 @@ def listener() -> Iterator[Any]:
 
     yield listen
     for each in sockets:
+        with contextlib.suppress(OSError):
+            each.shutdown(socket.SHUT_RDWR)  # unlike `close`, this ends a thread's wait in `accept`
         each.close()
 
 

@@ -7,6 +7,7 @@ While `servers.holding` is set, requests wait unanswered until the test releases
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import threading
 from collections.abc import Callable, Coroutine, Iterator
@@ -339,6 +340,9 @@ class TestALoopThatEnds:
         assert not client._deliveries._ended
         for task in tasks:
             task._log_destroy_pending = False  # type: ignore[attr-defined]
+            task.get_coro().close()
+        del task, tasks
+        gc.collect()
 
     def test_operations_cancelled_by_asyncio_run_free_their_capacity(
         self, client: GroupClient, servers: FakeServers

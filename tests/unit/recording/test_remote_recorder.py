@@ -54,6 +54,7 @@ sys.exit(3)
 """A driver that ends long before the next batch is due."""
 
 
+@pytest.mark.long
 def test_a_process_that_ends_sends_its_last_rows() -> None:
     ended = subprocess.run([sys.executable, "-c", LAST_ROWS], capture_output=True, text=True, timeout=60, check=False)
     assert (ended.returncode, ended.stdout) == (3, "xxxxx"), ended.stderr
@@ -134,6 +135,7 @@ class TestFindRecorder:
         assert second is not first
         monkeypatch.setattr(remote_recorder, "connection", lambda: "another Ray")
         assert find_recorder("twice") not in (first, second)
+        remote_recorder.close_recorders("twice")
 
     def test_a_remote_recorder_that_stops_answering_raises_recorder_unreachable(
         self, monkeypatch: pytest.MonkeyPatch

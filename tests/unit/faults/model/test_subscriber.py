@@ -50,7 +50,6 @@ class FakeRay:
         self._pool = ThreadPoolExecutor()
 
     def is_initialized(self) -> bool:
-        # recorder threads left by earlier tests also call this
         if threading.current_thread().name.startswith("faults for"):
             self.looks.put(time.monotonic())
         return self.connected
@@ -81,6 +80,12 @@ class FakeRay:
             raise answer
         return answer
 
+    def close(self) -> None:
+        """Ends the polls that no test has answered."""
+        self._pool.shutdown(wait=False)
+        for _ in self._pool._threads:
+            self.answers.put(RayError())
+
     def next_report(self) -> Report:
         return self.asked.get(timeout=DEADLINE_S)
 
@@ -97,6 +102,7 @@ def fixture_ray(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRay]:
         if thread.name.startswith("faults for"):
             thread.join(DEADLINE_S)
             assert not thread.is_alive()
+    ray.close()
 
 
 @pytest.fixture(name="wire")
@@ -231,7 +237,6 @@ def test_closing_the_wire_after_a_reconnect_does_not_call_the_old_injector(ray: 
     assert ray.left.empty()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("problem", "answer"),
     [
