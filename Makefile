@@ -81,11 +81,16 @@ verify: lint ## Run lint and the short tests that need no Ray.
 
 ##@ Tests
 
-test: $(STAMP) ## Run the quick tests, which cover every public call, also on a real Ray cluster.
-	$(MAKE) --no-print-directory --jobs --keep-going part-quick part-quick-on-ray
+test: $(STAMP) ## Run the quick tests, which cover every public call, also on a real Ray cluster. ## ARGS=--shuffle=7
+	@$(call run-parts,quick quick-on-ray)
 
 test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
-	$(MAKE) --no-print-directory --jobs --keep-going $(REST)
+	@$(call run-parts,$(REST:part-%=%))
+
+# Runs the parts side by side, and ends with one line for all. A part leaves its report, and a file `.ok` if it passes.
+run-parts = start=$$(date +%s); rm -f $(1:%=build/tests/%.*); \
+	$(MAKE) --no-print-directory --jobs --keep-going $(1:%=part-%); \
+	$(RUN) tests.summary $$(($$(date +%s) - start)) $(1:%=build/tests/%.xml)
 
 # The parts run in parallel, because the tests on Ray spend much of their time waiting. `make part-long` runs one part.
 # Only one part at a time uses Ray: on two cores, two of them slow each other down until starts time out.
@@ -93,14 +98,15 @@ test-rest: $(STAMP) ## Run the long tests, which `make test` leaves out.
 CPU_ONLY := tests/simulation tests/unit/analysis/test_figures.py
 REST := part-long part-long-on-ray part-cpu-only
 ON_RAY := tests/integration/cluster tests/repository
-part.quick        = $(PYTEST) -n 2 -m 'quick and not cluster' --ignore=tests/integration/cluster
-part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
+part.quick        = $(PYTEST) -n 2 --dist loadfile -m 'quick and not cluster' --ignore=tests/integration
+part.quick-on-ray = $(PYTEST) -m 'quick and cluster and not catalogue and not slow_cluster' tests/integration/cluster
 part.long         = $(PYTEST) -m 'not quick and not cluster' $(addprefix --ignore=,tests/integration/cluster $(CPU_ONLY))
 part.long-on-ray  = $(PYTEST) -m 'not quick and cluster and not catalogue and not slow_cluster' $(ON_RAY)
 part.cpu-only     = nice -n 19 $(SIMULATE) -m 'not quick and not catalogue' $(CPU_ONLY)
 
 part-%: $(STAMP)
-	$(or $(part.$*),$(error There is no part '$*'. The Makefile lists the parts)) --durations=25
+	$(or $(part.$*),$(error There is no part '$*'. The Makefile lists the parts)) -q --junitxml=build/tests/$*.xml $(ARGS)
+	@touch build/tests/$*.ok
 
 test-floor: build/floor.txt ## Run all tests with the oldest supported version of Ray.
 	$(MAKE) test test-rest VENV=build/floor CONSTRAINTS=$<

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import secrets
@@ -21,24 +22,44 @@ for variable in [name for name in os.environ if name.startswith(("AWS_", "AZURE_
     del os.environ[variable]
 os.environ.update(azurite.CREDENTIALS if SERVER == "azurite" else CREDENTIALS)
 
-pytest_plugins = ["raft_actors.kv.pytest_plugin"]  # pyproject.toml turns the loading of installed plugins off
+# pyproject.toml turns the loading of installed plugins off.
+pytest_plugins = ["raft_actors.kv.pytest_plugin", "tests.support.leaks", "tests.support.reporting"]
 
 settings.register_profile("repeatable", deadline=None, derandomize=True)  # a failure must repeat on any machine
 settings.load_profile("repeatable")
 
 
-QUICK = ("unit", "repository", "simulation/rig", "simulation/scenarios", "integration/cluster")
-"""The folders of `make test`."""
+TESTS = Path(__file__).parent
+QUICK_ON_RAY = (
+    *("every_call", "store", "cli", "faults", "fixtures", "ray_internals", "workers"),
+    *("durable_actors", "durable_methods", "durable_restarts"),
+)
+QUICK = (
+    *(TESTS / folder for folder in ("unit", "simulation/rig", "simulation/scenarios")),
+    *(TESTS / f"integration/cluster/test_{name}.py" for name in QUICK_ON_RAY),
+)
+"""The folders and files of `make test`, which leaves out their tests with the marker `long`."""
 CLUSTER_TIMEOUT_S = 600
 """The time limit of a test on Ray. A busy machine takes minutes to start a few groups."""
+
+
+@functools.cache
+def is_in_quick(path: Path) -> bool:
+    return any(path.is_relative_to(each) for each in QUICK)
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """A run of only quick tests does not even import the other files, which would cost each worker many seconds."""
+    if config.getoption("markexpr").startswith("quick and ") and not is_in_quick(collection_path):
+        return None if any(each.is_relative_to(collection_path) for each in QUICK) else True
+    return None
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Adds the markers by which the Makefile selects tests, and a longer time limit for the tests on Ray."""
-    folders = tuple(f"{Path(__file__).parent / folder}/" for folder in QUICK)
     for item in items:
-        if str(item.path).startswith(folders) and not item.get_closest_marker("long"):
+        if is_in_quick(item.path) and not item.get_closest_marker("long"):
             item.add_marker("quick")
         if "s3_endpoint" in getattr(item, "fixturenames", ()):
             item.add_marker("s3")

@@ -12,8 +12,6 @@ import pytest
 from tests.repository import rules
 from tests.support.repository.sources import ROOT, Sources
 
-pytestmark = pytest.mark.slow
-
 WITHOUT_RAY = (
     "raft_actors",
     "raft_actors._version",

@@ -134,7 +134,6 @@ assert not ray.is_initialized()
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_on_macos_a_start_rejects_at_once_and_names_a_container() -> None:
     done = subprocess.run([sys.executable, "-c", AS_ON_MACOS], capture_output=True, text=True, timeout=100, check=False)
     sentence = "raft-actors needs Linux, and this is macOS: run Ray and your program in a Linux container"

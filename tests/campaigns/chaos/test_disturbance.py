@@ -83,7 +83,6 @@ def test_a_kind_that_is_put_back_is_dealt_before_the_next_shuffle() -> None:
     assert {name_of(deck.deal()) for _ in range(3)} == {"brief", "lasting", "ineffective"}
 
 
-@pytest.mark.slow
 def test_every_kind_is_started_and_only_effective_faults_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     log, loop = played(monkeypatch, brief, ineffective)
     effective = loop.effective()
@@ -92,14 +91,12 @@ def test_every_kind_is_started_and_only_effective_faults_are_counted(monkeypatch
     assert loop.count == len(log.events)
 
 
-@pytest.mark.slow
 def test_every_lasting_fault_is_ended_and_frees_its_members(monkeypatch: pytest.MonkeyPatch) -> None:
     log, _ = played(monkeypatch, lasting)
     assert log.events.count("end") == log.events.count("lasting") > 0
     assert log.hit == set()
 
 
-@pytest.mark.slow
 def test_a_fault_without_a_target_does_not_block_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
     log, loop = played(monkeypatch, rejected, brief)
     assert loop.postponed["rejected: no member is running"] == log.events.count("rejected") > 0
@@ -107,7 +104,6 @@ def test_a_fault_without_a_target_does_not_block_the_others(monkeypatch: pytest.
     assert set(loop.effective()) == {"brief"}
 
 
-@pytest.mark.slow
 def test_injector_errors_are_recorded_and_a_failed_start_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     _, loop = played(monkeypatch, failing, clumsy)
     assert any(failure.startswith("failing: the injector is gone") for failure in loop.failures)

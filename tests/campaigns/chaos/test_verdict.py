@@ -22,8 +22,6 @@ from tests.campaigns.chaos.driver import FAREWELL, KEYS, WINDOW_S, keys_since
 from tests.campaigns.chaos.verdict import PAGE_KEYS, check_final_state, check_history
 from tests.support.client.world import FakeGroup, FakeServers
 
-pytestmark = pytest.mark.slow
-
 MEMBERS = 3
 CLIENT = "c0"
 WINDOWS = 16

@@ -46,7 +46,6 @@ def reaches(network: Network, src: int, dst: int) -> bool:
         return listening.wait() == 0
 
 
-@pytest.mark.slow
 def test_a_link_drops_packets_until_each_of_its_cuts_is_repaired(network: Network) -> None:
     assert reaches(network, 0, 1)
     assert reaches(network, 1, 0)
@@ -62,7 +61,6 @@ def test_a_link_drops_packets_until_each_of_its_cuts_is_repaired(network: Networ
     assert network.lost_packets(0, 1) == 0
 
 
-@pytest.mark.slow
 def test_kill_all_kills_a_hosts_processes(network: Network) -> None:
     with subprocess.Popen(network.on(0, "sleep", "60")) as sleeping:
         while network.kill_all(0) == 0:  # the process has not entered the namespace yet
@@ -71,7 +69,6 @@ def test_kill_all_kills_a_hosts_processes(network: Network) -> None:
     assert network.kill_all(0) == 0
 
 
-@pytest.mark.slow
 def test_closing_the_network_removes_its_namespaces(network: Network) -> None:
     prefix = f"gone{os.getpid()}"
     with Network(1, prefix=prefix):

@@ -18,7 +18,7 @@ from raft_actors.storage.directory import write_stopped
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import all_running, eventually, kill_process, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")

@@ -107,6 +107,7 @@ def full(store: kv.Client) -> Iterator[None]:
         store.set_quota(2**30)
 
 
+@pytest.mark.long
 def test_an_actor_without_options_and_with_large_arguments_survives_a_deadly_call(
     store: kv.Client, tmp_path: Path
 ) -> None:
@@ -138,6 +139,7 @@ def test_an_actor_without_options_and_with_large_arguments_survives_a_deadly_cal
     eventually(lambda: counter._actor_id.hex() not in kept_arguments._KEPT)
 
 
+@pytest.mark.long
 def test_the_users_own_options_win(store: kv.Client) -> None:
     counter = counter_class().options(max_restarts=0, max_task_retries=-1).remote()
     assert get(counter.fail_until.remote(2)) == 2
@@ -164,6 +166,7 @@ def test_a_detached_actor_that_loads_from_a_path_restarts_without_its_creator(st
     ray.kill(counter)
 
 
+@pytest.mark.long
 def test_a_rejected_commit_restarts_an_actor_with_a_thread_after_the_error(store: kv.Client) -> None:
     actor = threaded_class().remote()
     assert get(actor.add.remote("a")) == (["a"], 1)

@@ -164,6 +164,7 @@ class TestLinks:
         kept = [1 - legs[part, "dropped"] / legs[part, "offered"] for part in Part]
         assert 0.75 < kept[0] * kept[1] < 0.85
 
+    @pytest.mark.long
     def test_a_member_that_comes_up_in_a_partition_does_not_talk_across_it(self, injector: Faults) -> None:
         """The rules apply even to the member's first message, its hello."""
         apart = others_of_three(leader_of(NAME))[0]
@@ -411,6 +412,7 @@ class TestFaultRecords:
         assert [row["fault_id"] for row in rejection.value.faults] == [fault]
 
 
+@pytest.mark.long
 def test_the_injector_does_not_wait_long_for_a_process_that_it_did_not_suspend(injector: Faults) -> None:
     pid = row_of(NAME, others_of_three(leader_of(NAME))[0]).pid
     assert pid is not None
@@ -434,6 +436,7 @@ def left_behind(injector: Faults, client: kv.Client) -> tuple[int, int]:
     return behind, ended
 
 
+@pytest.mark.long
 def test_a_follower_catches_up_although_the_snapshots_sender_dies(injector: Faults, c1: kv.Client) -> None:
     """The sender dies after answering, before its bytes are fetched. The follower must request a snapshot again."""
     behind, ended = left_behind(injector, c1)

@@ -25,7 +25,7 @@ from raft_actors.network.names import keeper_name, peer_name
 from tests.support.cluster.shell import Shell
 from tests.support.cluster.world import PATIENCE_S, all_running, eventually, shutting_down
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+pytestmark = pytest.mark.cluster
 
 STORE = "private-names"
 OPTIONAL = [ability for ability in internals.ABILITIES if not ability.is_essential]

@@ -248,6 +248,7 @@ class TestServers:
         assert ray.get(server.delete.remote("direct"), timeout=10) is True
 
 
+@pytest.mark.long
 class TestSharedClient:
     """One client object in 50 tasks and 50 threads, 100 appends each: all 10,000 are there, once."""
 
@@ -354,6 +355,7 @@ class TestFailures:
         store.append("paused", ["after"], timeout_s=SLOW_S)
         assert store.get("paused", timeout_s=SLOW_S) in (["before", "after"], ["before", "during", "after"])
 
+    @pytest.mark.long
     def test_a_stopped_leader_answers_no_lease_read_from_its_old_state(self, store: kv.Client) -> None:
         def leased_count() -> int:
             assert store.get("leased", consistency="lease", timeout_s=SLOW_S) == "old"
@@ -377,6 +379,7 @@ class TestFailures:
                 os.kill(pid or 0, signal.SIGCONT)
         assert store.get("leased", consistency="lease", timeout_s=SLOW_S) == "new"
 
+    @pytest.mark.long
     def test_the_store_restarts_from_its_data_directories(self, store: kv.Client, module_data_dir: str) -> None:
         versions = store.put_many({f"kept {number}": [number, "x" * number] for number in range(50)})
         kv.shutdown(NAME)
@@ -404,6 +407,7 @@ def put_command(number: int) -> bytes:
     return encode_put(f"state_hash {number % 7}", value, limits=limits)
 
 
+@pytest.mark.long
 class TestMembersStayEqual:
     """The state hash covers commands and results; members differ in nothing but their hash seeds."""
 
@@ -420,6 +424,7 @@ class TestMembersStayEqual:
         assert [member.error for member in kv.status(NAME).members] == [None] * 3
 
 
+@pytest.mark.long
 class TestCost:
     """An append costs what is appended, however long the value is already."""
 
@@ -492,6 +497,7 @@ class LeaseHolder:
         return str(store.get(key, timeout_s=SLOW_S))
 
 
+@pytest.mark.long
 class TestLeases:
     def test_a_killed_holders_keys_expire_in_an_idle_store_across_a_failover(self, store: kv.Client) -> None:
         """No client writes, so only the leaders can carry log time forward."""
@@ -510,6 +516,7 @@ class TestLeases:
         eventually(lambda: store.get_many(["outlives", "another"], timeout_s=SLOW_S) == {})
 
 
+@pytest.mark.long
 class TestWatching:
     def test_a_watch_misses_no_change_while_servers_are_killed_in_turn(self, store: kv.Client) -> None:
         with store.watch("watched/") as changes:

@@ -17,8 +17,6 @@ from tests.simulation.archives.stepwise import EPISODES, OPTIONS
 from tests.simulation.archives.world import World
 from tests.simulation.cluster.simulation import WorldFailed
 
-pytestmark = pytest.mark.slow
-
 SAMPLE = [
     *((RANDOM, seed) for seed in range(1, 5)),
     *((DRAINS, seed) for seed in range(1, 4)),

@@ -24,7 +24,6 @@ MUST_BE_SEEN = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("primitive", USERS)
 def test_reported_outcomes_agree_with_the_model(primitive: str) -> None:
     counts: Counter[str] = Counter()
@@ -35,7 +34,6 @@ def test_reported_outcomes_agree_with_the_model(primitive: str) -> None:
     assert [case for case in MUST_BE_SEEN[primitive] if not counts[case]] == []
 
 
-@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run() -> None:
     worlds = [World(seed) for seed in (5, 5, 6)]
     for world in worlds:

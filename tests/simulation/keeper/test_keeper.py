@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
-
 from raft_actors.cluster import phases
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import WITHIN_CREATE, calls_crashed_before
@@ -27,13 +25,11 @@ MUST_BE_SEEN = {
 }
 
 
-@pytest.mark.slow
 def test_the_rules_hold_under_faults_and_the_start_completes() -> None:
     counts = sum((World(seed).run().counts for seed in range(200)), Counter[str]())
     assert MUST_BE_SEEN - ONLY_HERE - counts.keys() == set()
 
 
-@pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change() -> None:
     counts = sum(map(World.crash_everywhere, (2, 3, 4, 5, 6, 8, 11, 13, 14, 17, 20, 87)), Counter[str]())
     assert {"created", "resumed", "restored", "in begin_new_group"} <= counts.keys()

@@ -4,22 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
-
 from raft_actors.cluster import phases
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import calls_crashed_before
 from tests.simulation.keeper.recoveries import ONLY_HERE, RecoveryWorld
 
 
-@pytest.mark.slow
 def test_a_lost_majority_is_recovered_only_when_that_is_allowed() -> None:
     counts = sum((RecoveryWorld(seed).run().counts for seed in range(120)), Counter[str]())
     outcomes = {"waits for its nodes", "recovered once", "recovered twice", "resumed in a recovery"}
     assert {*ONLY_HERE, *outcomes, phases.AWAITING_NODES, phases.RECOVERING} - counts.keys() == set()
 
 
-@pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change_of_a_recovery() -> None:
     counts = sum(map(RecoveryWorld.crash_everywhere, (6, 24, 29)), Counter[str]())
     assert counts["recovered once"] > 40

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import get_args
 
-import pytest
-
 from raft_actors.cluster.keeper.repairs import RepairKind
 from tests.simulation.cluster import calls
 from tests.simulation.cluster.model.world import calls_crashed_before
@@ -22,20 +20,17 @@ MUST_BE_SEEN = {
 }
 
 
-@pytest.mark.slow
 def test_the_rules_hold_and_the_group_becomes_whole() -> None:
     counts = sum((World(seed).run().counts for seed in range(60)), Counter[str]())
     assert MUST_BE_SEEN - counts.keys() == set()
     assert {name.split()[0] for name in counts} >= {"crash", "stall"}
 
 
-@pytest.mark.slow
 def test_a_group_with_an_archive_is_moved_or_recovered_after_a_drain() -> None:
     counts = sum((World(seed, drains_with_archive=True).run().counts for seed in range(12)), Counter[str]())
     assert {"move", "shrink", "whole again after a recovery"} <= counts.keys()
 
 
-@pytest.mark.slow
 def test_the_keeper_may_crash_before_every_change_of_a_repair() -> None:
     counts = World.crash_everywhere(32) + World.crash_everywhere(50)
     counts += World.crash_everywhere(11, drains_with_archive=True) + World.crash_everywhere(

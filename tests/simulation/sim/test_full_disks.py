@@ -216,7 +216,6 @@ class Crowded(Simulation):
 TINY_BYTES = (32 * 1024, 128 * 1024)
 
 
-@pytest.mark.slow
 def test_simulations_with_randomly_filling_disks_lose_nothing_and_converge() -> None:
     pressures: set[Pressure] = set()
     for seed in range(1, 9):

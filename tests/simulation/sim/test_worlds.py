@@ -32,13 +32,11 @@ from tests.support.model.store import CASES
 EVENTS = 400
 
 
-@pytest.mark.slow
 def test_a_sample_of_seeds_passes_all_checks() -> None:
     for world in each_world(range(1, 11)):
         world.run(EVENTS)
 
 
-@pytest.mark.slow
 def test_a_long_simulation_passes_all_checks() -> None:
     Simulation(5).run(4_000)
 

@@ -76,6 +76,7 @@ def test_the_report_answers_three_questions(run: analysis.Run, tmp_path: Path) -
     assert "<b>" not in section
 
 
+@pytest.mark.long
 def test_the_summary_command_has_the_same_tables(run: analysis.Run) -> None:
     assert CliRunner().invoke(main, ["summary", str(run.path)]).stdout.count("durable actors: ") == 3
     document = json.loads(CliRunner().invoke(main, ["summary", str(run.path), "--format=json"]).stdout)

@@ -74,6 +74,7 @@ class TestInputOfTheCheckers:
         source = Path(history.__file__).read_text()
         assert {column.name for column in OPS.columns if f'"{column.name}"' in source} <= set(check._COLUMNS)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("parquet", [False, True])
     @pytest.mark.parametrize(("leased", "judgement"), [(True, Judgement.OK), (None, Judgement.ILLEGAL)])
     def test_a_key_may_go_with_its_lease(
@@ -83,6 +84,7 @@ class TestInputOfTheCheckers:
         assert not parquet or analysis.close_run(run)
         assert checked(run).judgement is judgement
 
+    @pytest.mark.long
     @pytest.mark.parametrize("parquet", [False, True])
     @pytest.mark.parametrize(("seen", "judgement"), [(2, Judgement.OK), (1, Judgement.ILLEGAL)])
     def test_two_commits_on_one_version_are_a_lost_update(
@@ -94,6 +96,7 @@ class TestInputOfTheCheckers:
         assert not parquet or analysis.close_run(run)
         assert checked(run).judgement is judgement
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("lifetime", "judgement"),
         [({"expires": True}, Judgement.OK), ({"leased": True}, Judgement.OK), ({}, Judgement.ILLEGAL)],
@@ -119,6 +122,7 @@ class TestInputOfTheCheckers:
         rows = [PUT | {"expires": True}, *rows, op("get", 20, found=False)]
         assert checked(recorded(tmp_path / "run", rows)).judgement is judgement
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("other", "judgement"),
         [
@@ -169,6 +173,7 @@ class TestVerdicts:
         late = [*TORN[:2], op("get_many", 8, None, parts={"a": [3, B], "b": [4, B]})]
         assert checked(recorded(tmp_path / "twin", late)).judgement is Judgement.OK
 
+    @pytest.mark.long
     @pytest.mark.parametrize("half", [{"a": [3, A], "b": [0, None]}, {"b": [0, None]}], ids=["one read", "two reads"])
     def test_a_half_visible_batch_is_illegal_even_after_a_delete(self, tmp_path: Path, half: Row) -> None:
         before = [op("put", 0, "b", version=1, value=A), op("delete", 10, "b", found=True)]
@@ -178,6 +183,7 @@ class TestVerdicts:
         verdict = checked(recorded(tmp_path / "run", [*rows, op("get_many", 28, None, parts=half)]))
         assert (verdict.illegal, verdict.judgement) == ((), Judgement.ILLEGAL)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("found", [{"a": [1, A]}, {}], ids=["one of two", "none"])
     def test_a_scan_that_omits_an_acknowledged_key_is_illegal(self, tmp_path: Path, found: Row) -> None:
         rows = [op("put", 0, "a", version=1, value=A), op("put", 10, "b", version=2, value=A)]
@@ -186,6 +192,7 @@ class TestVerdicts:
         whole = scan | {"parts": {"a": [1, A], "b": [2, A]}}
         assert checked(recorded(tmp_path / "twin", [*rows, whole])).judgement is Judgement.OK
 
+    @pytest.mark.long
     def test_a_scan_whose_keys_were_not_recorded_gives_unknown(self, tmp_path: Path) -> None:
         scan = op("scan", 30, None, parts=None, consistency="linearizable")
         verdict = checked(recorded(tmp_path / "run", [*GOOD, scan]))
@@ -235,6 +242,7 @@ class TestVerdicts:
         assert checked(recorded(tmp_path / "run", [*rows, *seen])).judgement is Judgement.ILLEGAL
         assert checked(recorded(tmp_path / "twin", [*rows, seen[1]])).judgement is Judgement.OK
 
+    @pytest.mark.long
     def test_keys_that_were_checked_only_individually_are_named(self, tmp_path: Path) -> None:
         """Two reads of both keys saw one of them missing each, in the one order and in the other. The deletes
         have no numbers."""
@@ -248,6 +256,7 @@ class TestVerdicts:
         assert "2 keys were checked only individually" in invoke(path).stdout
         assert checked(recorded(tmp_path / "apart", rows[:4])).judged_alone == ()
 
+    @pytest.mark.long
     def test_a_store_that_was_there_before_may_have_held_anything(self, tmp_path: Path) -> None:
         read = op("get", 0, version=7, value=A, found=True)
         verdict = checked(recorded(tmp_path / "run", [read, op("put", 10, version=8, value=B)]))
@@ -255,6 +264,7 @@ class TestVerdicts:
         verdict = checked(recorded(tmp_path / "made", [read, op("put", 10, "l", version=1, value=B)]))
         assert (verdict.judgement, verdict.begins_empty) == (Judgement.ILLEGAL, True)
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("began", "judgement"),
         [("created", Judgement.ILLEGAL), ("resumed", Judgement.OK), ("running", Judgement.OK), ("", Judgement.OK)],
@@ -297,6 +307,7 @@ class TestVerdicts:
 class TestIncompleteRuns:
     """A read may have seen a write whose row is missing, so the verdict is UNKNOWN."""
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("change", "reason"),
         [
@@ -316,6 +327,7 @@ class TestIncompleteRuns:
         assert verdict.judgement is Judgement.UNKNOWN
         assert reason in verdict.reasons[0]
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("bound_ns", "judgement"), [(1, Judgement.ILLEGAL), (4, Judgement.UNKNOWN), (100, Judgement.UNKNOWN)]
     )
@@ -358,6 +370,7 @@ class TestIncompleteRuns:
             ("1 lines of ops cannot be read and are left out",),
         )
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("numbers", "judgement"),
         [((1, 2, 3), Judgement.OK), ((1, 2, 4), Judgement.UNKNOWN), ((2, 3, 4), Judgement.UNKNOWN)],
@@ -416,6 +429,7 @@ class TestTheCommand:
         assert document["judgement"] == said.partition(":")[0].lower()
         assert bool(document["failing"]) is (code == 1)
 
+    @pytest.mark.long
     def test_figures_and_history_are_written_where_they_are_wanted(self, tmp_path: Path) -> None:
         path = recorded(tmp_path / "run", [*GOOD, LATE])
         result = invoke(path, "--figures", tmp_path / "figures", "--export", tmp_path / "history.jsonl")
@@ -423,6 +437,7 @@ class TestTheCommand:
         assert (tmp_path / "figures" / "illegal-0.png").read_bytes().startswith(b"\x89PNG")
         assert len((tmp_path / "history.jsonl").read_text().splitlines()) == 4
 
+    @pytest.mark.long
     @pytest.mark.parametrize("option", ["--export", "--figures"])
     def test_a_failed_export_does_not_hide_an_illegal_verdict(self, tmp_path: Path, option: str) -> None:
         path = recorded(tmp_path / "run", [*GOOD, LATE])
@@ -447,6 +462,7 @@ class TestTheCommand:
             assert ("The calls that have no order" in page) == is_shown
             assert (">late</td>" in page) == (name == "bad")
 
+    @pytest.mark.long
     def test_an_anomaly_across_keys_also_gets_a_figure(self, tmp_path: Path) -> None:
         assert invoke(recorded(tmp_path / "run", TORN), "--figures", tmp_path / "figures").exit_code == 1
         (figure,) = (tmp_path / "figures").iterdir()
@@ -498,6 +514,7 @@ class TestTheCommand:
         assert (alone.exit_code, "the memory ran out" in alone.stdout) == (3, True)
         assert invoke(recorded(tmp_path / "both", [*GOOD, LATE, *endless])).exit_code == 1
 
+    @pytest.mark.long
     @pytest.mark.parametrize("failure", [MemoryError(), RecursionError(), KeyboardInterrupt(), ValueError("a bug")])
     def test_a_crash_before_the_verdict_exits_with_2(
         self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, failure: BaseException

@@ -43,6 +43,7 @@ def invoke(*args: object) -> Result:
 
 
 class TestSummary:
+    @pytest.mark.long
     def test_the_table_says_conditions_latencies_and_gaps_on_stdout(self, run_path: Path) -> None:
         result = invoke(run_path)
         assert result.exit_code == 0, result.output
@@ -75,6 +76,7 @@ class TestSummary:
         rows = json.loads(invoke(run_path, "--by", "client", "--by", "status", "--format", "json").stdout)["summary"]
         assert [(row["client"], row["status"], row["count"]) for row in rows] == [("c1", "ok", 3), ("c1", "unknown", 1)]
 
+    @pytest.mark.long
     def test_include_failed_also_times_failed_operations(self, run_path: Path) -> None:
         with RunWriter(run_path.parent / "slow", FACTS) as writer:
             for number, status in enumerate(["ok", "unknown"]):

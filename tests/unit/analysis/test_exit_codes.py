@@ -82,7 +82,7 @@ class TestAQuestion:
         assert exit_code(lambda: ask(0))[0] == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("code", "seen"), [(1, 1), (0, 2)])
 @pytest.mark.parametrize("to", ["| head -c 1", "> /dev/full"])
 def test_a_closed_pipe_or_full_disk_never_gives_a_wrong_answer(to: str, code: int, seen: int) -> None:

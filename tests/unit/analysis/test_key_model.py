@@ -73,7 +73,7 @@ FAULTS: Final[dict[str, tuple[str, Callable[..., object]]]] = {
 
 
 class TestAgainstTheOracle:
-    @pytest.mark.slow
+    @pytest.mark.long
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))
     def test_judge_and_oracle_agree(self, rng: random.Random) -> None:
@@ -92,7 +92,6 @@ class TestAgainstTheOracle:
         assert reordered > RANDOM_COUNT // 30, "the order of versions decides, not that of invocations"
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_judge_and_oracle_agree_on_keys_that_only_grow(self) -> None:
         """For such keys the search prunes values that are longer than a later read."""
         told = {True: 0, False: 0}
@@ -103,7 +102,6 @@ class TestAgainstTheOracle:
         assert min(told.values()) > FAULTY_COUNT // 5
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_judge_and_oracle_agree_if_the_store_did_not_begin_empty(self) -> None:
         """The first calls are cut from the history. Appends rejected for the type of an earlier value are left out."""
         told = {True: 0, False: 0}
@@ -116,7 +114,6 @@ class TestAgainstTheOracle:
                 told[is_linearizable(calls, begins_empty=False)] += 1
         assert min(told.values()) > FAULTY_COUNT // 10
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("why", FAULTS)
     def test_a_judge_with_a_planted_bug_differs_from_the_oracle(
         self, monkeypatch: pytest.MonkeyPatch, why: str

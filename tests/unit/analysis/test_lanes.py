@@ -9,6 +9,7 @@ from __future__ import annotations
 from itertools import combinations
 from typing import Final
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -53,6 +54,7 @@ def overlap(one: Call, other: Call) -> bool:
     return second.invoked <= (FOR_EVER if end is None else end)
 
 
+@pytest.mark.long
 @given(st.lists(any_call(), max_size=12))
 def test_calls_that_overlap_never_share_a_lane_and_there_are_no_more_lanes_than_needed(calls: list[Call]) -> None:
     given_lanes = lanes(calls)

@@ -70,7 +70,6 @@ class TestTwins:
         assert judgement(history(*appended, get(4, 5, lost, 13)), begins_empty=False) is Judgement.ILLEGAL
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_memory_grows_with_the_calls_of_a_key_and_not_with_their_square(self) -> None:
         calls = history(*(put(2 * number, 2 * number + 1, "a", number + 1) for number in range(10_000)))
         tracemalloc.start()
@@ -192,7 +191,7 @@ class TestFailing:
         (verdict,) = judge(history(A1))
         assert (verdict.failing, verdict.rows()) == ((), [])
 
-    @pytest.mark.slow
+    @pytest.mark.long
     @settings(max_examples=120)
     @given(st.randoms(use_true_random=False))
     def test_the_failing_prefix_is_the_smallest(self, rng: random.Random) -> None:

@@ -90,6 +90,7 @@ class TestARunRoundTrips:
             loaded = getattr(run, name)
             assert loaded["time"][0].value == run.meta["utc_start_ns"] + loaded[frame.clock][0], name
 
+    @pytest.mark.long
     def test_each_frame_is_sorted_by_its_own_clock_whoever_wrote_first(self, tmp_path: Path) -> None:
         """Processes deliver rows in any order. On unsorted rows `rolling` raises, and `diff` is silently wrong."""
         late: dict[str, list[Row]] = {}
@@ -114,7 +115,6 @@ class TestARunRoundTrips:
         assert list(detail(run.events, "term")) == [1, None]
         assert list(detail(run.faults, "signal", column="params")) == [9]
 
-    @pytest.mark.slow
     def test_parquet_and_json_lines_load_the_same(self, tmp_path: Path) -> None:
         before = load_run(write(tmp_path / "run"))
         assert close_run(tmp_path / "run") is True
@@ -149,6 +149,7 @@ def test_a_notebook_shows_a_small_table(tmp_path: Path) -> None:
 
 
 class TestOnlySomeColumns:
+    @pytest.mark.long
     @pytest.mark.parametrize("parquet", [False, True])
     def test_the_requested_and_the_essential_columns_are_loaded(self, tmp_path: Path, parquet: bool) -> None:
         path = write(tmp_path / "run")
@@ -185,7 +186,6 @@ class TestARunThatWasCutOffStillLoads:
             close_run(run_path)
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_a_truncated_file_keeps_every_whole_line(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run", {"events": ROWS["events"]})
         spool = run_path / "events.jsonl"
@@ -222,6 +222,7 @@ class TestARunThatWasCutOffStillLoads:
         assert page.count("3 rows of ops were written, 0 are here") == 1
         assert "answers to writes or reads is not available: rows are missing" in page
 
+    @pytest.mark.long
     def test_a_frame_with_unreadable_lines_is_not_converted(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run")
         with (run_path / "ops.jsonl").open("ab") as spool:
@@ -232,7 +233,7 @@ class TestARunThatWasCutOffStillLoads:
         assert run.meta["lines_unreadable"] == {"ops": 1}
         assert len(run.ops) == 3
 
-    @pytest.mark.slow
+    @pytest.mark.long
     def test_a_conversion_that_was_cut_off_is_finished_by_the_next(self, tmp_path: Path) -> None:
         run_path = write(tmp_path / "run")
         spool = (run_path / "ops.jsonl").read_bytes()
@@ -294,6 +295,7 @@ class TestFramesAreCheckedWhenLoaded:
         with pytest.raises(RunError, match=r"ops\.jsonl, line 2: column 't_invoke' is missing"):
             load_run(run_path)
 
+    @pytest.mark.long
     @pytest.mark.parametrize(
         ("change", "text"),
         [

@@ -185,6 +185,7 @@ class TestClients:
     def test_an_id_is_not_reused_after_an_unknown_outcome(self) -> None:
         assert [line["ClientId"] for line in lines(put(0, 1, "a"), put(5, 6, "b", 2), put(7, 8, "c", 3))] == [0, 1, 1]
 
+    @pytest.mark.long
     @given(st.lists(any_call(), max_size=15))
     def test_calls_with_one_id_never_overlap(self, calls: list[Call]) -> None:
         written = lines(*calls)

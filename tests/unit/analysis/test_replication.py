@@ -158,6 +158,7 @@ class TestFramesFitTogether:
                 writer.record("faults", {"fault_id": kind, "kind": kind, "target": target, "t_start": 15})
         return analysis.load_run(tmp_path / "run")
 
+    @pytest.mark.long
     @pytest.mark.parametrize("as_parquet", [False, True])
     def test_a_member_id_is_an_int_in_every_frame(self, run: analysis.Run, as_parquet: bool, tmp_path: Path) -> None:
         if as_parquet:

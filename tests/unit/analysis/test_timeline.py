@@ -82,6 +82,7 @@ class TestBars:
         assert [(bar.asked, bar.is_last) for bar in made.bars][:1] == [("put 'b'", True)]
         assert len(made.bars) == 4
 
+    @pytest.mark.long
     @given(st.lists(any_call(), min_size=1, max_size=12), st.integers(2, 12))
     def test_bars_of_one_lane_never_overlap_and_have_room_for_their_text(self, calls: list[Call], most: int) -> None:
         made = layout(calls, calls_max=most)
@@ -98,6 +99,7 @@ class TestBars:
         for lanes_of, others in combinations(made.clients.values(), 2):
             assert not set(lanes_of) & set(others)
 
+    @pytest.mark.long
     @given(st.lists(any_call(), min_size=1, max_size=12))
     def test_the_order_of_time_is_exact(self, calls: list[Call]) -> None:
         made = layout(calls)
@@ -191,7 +193,6 @@ class TestWhy:
         assert len(why(history(*TWINS[name][0])).calls) <= 1
 
     @pytest.mark.long
-    @pytest.mark.slow
     @settings(max_examples=300)
     @given(st.randoms(use_true_random=False))
     def test_random_legal_histories_have_no_contradiction(self, rng: random.Random) -> None:
@@ -206,13 +207,11 @@ class TestWhy:
 
 
 class TestFiles:
-    @pytest.mark.slow
     @pytest.mark.parametrize(("name", "begins"), [("a.png", b"\x89PNG"), ("a.svg", b"<?xml")])
     def test_the_picture_is_written_as_png_or_svg(self, tmp_path: Path, name: str, begins: bytes) -> None:
         save_timeline(verdict_of(*STALE, put(4, None, "c")), tmp_path / name)
         assert (tmp_path / name).read_bytes().startswith(begins)
 
-    @pytest.mark.slow
     def test_names_and_values_are_not_taken_for_formulas_nor_missed_by_the_font(self, tmp_path: Path) -> None:
         odd = [replace(call, client="$\\frac 語", key="$k$") for call in (put(0, 1, "$x$ 語\n", 1), get(2, 3))]
         save_timeline(verdict_of(*odd), tmp_path / "odd.png")
@@ -227,7 +226,6 @@ class TestFiles:
             save_timeline(verdict, tmp_path / "a.png")
         assert not list(tmp_path.iterdir())
 
-    @pytest.mark.slow
     def test_the_figure_has_its_titles_and_labels(self) -> None:
         calls = many(60, seed=1, unknown=6)
         last = max(call.returned or 0 for call in calls)

@@ -105,7 +105,6 @@ class TestRemovals:
         assert (legal, illegal) == (Judgement.UNKNOWN, Judgement.ILLEGAL)
 
     @pytest.mark.long
-    @pytest.mark.slow
     @pytest.mark.parametrize("is_told", [True, False])
     def test_wrong_absences_are_found_in_a_run_full_of_them(self, is_told: bool) -> None:
         """All are found if deletes record their versions and all outcomes are known. Otherwise most are."""
@@ -196,7 +195,6 @@ class TestWholeRuns:
         assert seconds(large) < 10 * max(seconds(small), 0.1)
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_one_wrong_read_is_found_and_shown(self) -> None:
         calls = long_run(5_000, seed=2)
         assert by_version(calls) is Judgement.OK
@@ -212,7 +210,6 @@ class TestWholeRuns:
                 assert len(verdict.calls) <= 7
                 assert by_version(list(verdict.calls)) is Judgement.ILLEGAL, "the shown calls alone are illegal"
 
-    @pytest.mark.slow
     def test_swapped_versions_of_two_keys_are_found_and_shown(self) -> None:
         calls = long_run(5_000, seed=3)
         written = [p for p, one in enumerate(calls) if isinstance(one.result, Written) and one.key in ("k1", "k2")]

@@ -94,6 +94,7 @@ def any_batches(rng: random.Random, index: int) -> list[Batch]:
     ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(80))
 def test_fields_equal_a_copy_despite_random_changes(seed: int) -> None:
     """Several readers are at different positions, while sessions are used, expire, are evicted and reopen."""
@@ -178,7 +179,6 @@ class TestWhatItCosts:
         return log.sessions
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_starting_to_read_costs_the_same_for_any_number_of_sessions(self) -> None:
         few, many = self.sessions(2 * BLOCK_KEYS_MAX), self.sessions(100_000)
         assert len(clients_of(many)) == 100_000

@@ -134,6 +134,7 @@ class TestReading:
         assert world.asked[at].offset == world.asked[at + 1].offset == at * 100_000
         assert not any(each.by_reference for each in world.asked[at + 1 : at + 1 + INLINE_RUN])
 
+    @pytest.mark.long
     def test_a_reference_is_tried_again_after_a_while(self, world: World, monkeypatch: pytest.MonkeyPatch) -> None:
         """One object that is evicted must not make a large state crawl."""
         monkeypatch.setattr(slices, "INLINE_RUN", 2)

@@ -308,7 +308,6 @@ class TestEviction:
         assert clients_of(replica.sessions) == [client(name) for name in "cde"]
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_eviction_does_not_depend_on_the_hash_seed(self) -> None:
         said = {_hash_of_a_history(hash_seed) for hash_seed in ("0", "1", "4242")}
         assert len(said) == 1

@@ -168,7 +168,6 @@ single_commands = st.builds(batch, **heads)
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(logs(any_batches))
 def test_sessions_agree_with_the_twin(log: list[tuple[int, int, list[Batch]]]) -> None:
@@ -179,7 +178,6 @@ class TestBatchesOfOneCommand:
     """The models differ only at the window's end: `Sessions` limits kept results, and not a range of numbers."""
 
     @pytest.mark.long
-    @pytest.mark.slow
     @settings(max_examples=200, deadline=None)
     @given(logs(single_commands))
     def test_the_models_agree_within_the_window(self, log: list[tuple[int, int, list[Batch]]]) -> None:
@@ -189,6 +187,7 @@ class TestBatchesOfOneCommand:
         ]
         compare(within, SingleCommandTwin(), SINGLE_COMMAND_LIMITS)
 
+    @pytest.mark.long
     @settings(max_examples=100, deadline=None)
     @given(st.lists(st.integers(0, 3), max_size=30))
     def test_the_models_agree_at_the_windows_end_for_a_client_that_sends_in_order(

@@ -356,6 +356,7 @@ class TestRestoring:
         monkeypatch.setattr(snapshot_transfer, "read_snapshot", read)
         return found
 
+    @pytest.mark.long
     def test_the_actor_attaches_again_with_the_restored_state(self, snapshots: list[Any]) -> None:
         snapshots.append(state_after(b"x", b"y"))
 
@@ -397,6 +398,7 @@ class TestRestoring:
 
         run_with_actor(scenario)
 
+    @pytest.mark.long
     def test_an_outdated_state_is_dropped_and_its_waiting_callers_are_answered(self, snapshots: list[Any]) -> None:
         snapshots.extend([SnapshotFailed("late"), state_after(b"x", b"y")])
 
@@ -415,6 +417,7 @@ class TestRestoring:
 
         run_with_actor(scenario)
 
+    @pytest.mark.long
     def test_clients_are_answered_meanwhile(self, snapshots: list[Any]) -> None:
         snapshots.append(SnapshotFailed("late"))
 

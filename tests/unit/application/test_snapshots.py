@@ -72,6 +72,7 @@ def _batch(rng: random.Random, index: int) -> Batch:
 
 
 class TestRoundTrip:
+    @pytest.mark.long
     @pytest.mark.parametrize("seed", range(40))
     def test_a_restored_host_continues_like_the_original(self, seed):
         """Anything that the snapshot omitted would change a result, an eviction or the state hash."""
@@ -128,6 +129,7 @@ class TestRoundTrip:
         assert len(original._machine.commands) > count
         assert list(fragments)[-1] == b"%d" % count
 
+    @pytest.mark.long
     def test_equal_states_give_equal_bytes_whatever_the_hash_seed(self):
         program = (
             "from tests.unit.application.test_snapshots import *\n"

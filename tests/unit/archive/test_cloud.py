@@ -62,6 +62,7 @@ def exposed_text(failure: BaseException) -> str:
     return f"{failure!r} {pickle.dumps(failure)!r} {[frame.locals for frame in frames]}"
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize(
     ("fault", "error", "words"),
@@ -98,6 +99,7 @@ def test_each_call_names_the_error_and_no_credential(
         assert [secret for secret in (TOKEN, *CREDENTIALS.values()) if secret in shown] == []
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize(
     ("answer", "error", "advice"),

@@ -108,6 +108,7 @@ def test_the_buckets_own_timestamps_decide_nothing() -> None:
     assert {time: len(path.read(time)) for time in moments} == moments
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("limit", [{"retain_bytes_max": 5000}, {"retained_segments_max": 4}], ids=["bytes", "segments"])
 def test_beyond_a_limit_hourly_snapshots_and_the_ends_of_generations_stay(limit: dict[str, int]) -> None:
     path = Path(snapshot_segments=2, **QUIET, **limit)
@@ -189,6 +190,7 @@ def test_a_generation_keeps_what_it_has_inherited_until_it_has_snapshots() -> No
     assert path.read() == second.history.entries
 
 
+@pytest.mark.long
 def test_a_series_of_very_short_generations_still_cleans_up() -> None:
     path = Path(retain_s=0, snapshot_segments=2)
     leader = path.running()

@@ -100,6 +100,7 @@ def test_a_change_survives_a_delayed_heartbeat_and_a_restore_on_a_new_cluster() 
     assert_keeps_history(restored(path, **OMITTED))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("field", ["start_id", "recovers"], ids=["restarted keeper", "recovery"])
 def test_a_change_survives_a_generation_that_repeats_the_first_arguments(field: str) -> None:
     path, leader, _ = changed()

@@ -80,6 +80,7 @@ def test_a_verified_end_finds_and_repairs_a_changed_byte(kind: str) -> None:
     assert path.read() == leader.history.entries
 
 
+@pytest.mark.long
 def test_an_expiry_rule_of_two_days_never_reaches_the_newest_point() -> None:
     path = Path(upload_every_s=1800, heartbeat_every_s=1800, inspect_every_s=1800, survey_every_s=1800)
     leader = restored(path)

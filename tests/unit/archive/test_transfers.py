@@ -54,6 +54,7 @@ def test_a_file_round_trips_and_is_replaced_only_on_request(s3: S3, data: bytes)
     assert holds(s3, b"new")
 
 
+@pytest.mark.long
 @SIZES
 def test_an_object_that_appears_meanwhile_stays(s3: S3, data: bytes) -> None:
     with pytest.raises(AlreadyExists), uploaded(f"{s3.uri}/file", s3.options, replace=False) as file:  # noqa: PT012
@@ -62,6 +63,7 @@ def test_an_object_that_appears_meanwhile_stays(s3: S3, data: bytes) -> None:
     assert holds(s3, b"other")
 
 
+@pytest.mark.long
 @SIZES
 def test_a_failure_leaves_the_old_object(s3: S3, data: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cloud, "RETRIES", 0)

@@ -117,6 +117,7 @@ def test_the_archive_of_a_running_store_is_not_deleted(tmp_path: Path, monkeypat
     assert all((tmp_path / "jobs" / name).exists() for name in path.bucket.objects)
 
 
+@pytest.mark.long
 def test_the_commands_work_on_an_s3_bucket(s3: S3) -> None:
     write_archive(s3.uri, s3.options)
     endpoint = f"--storage-option=endpoint={s3.options['endpoint']}"
@@ -127,6 +128,7 @@ def test_the_commands_work_on_an_s3_bucket(s3: S3) -> None:
     assert complete(open_bucket(s3.uri, s3.options).list()) == []
 
 
+@pytest.mark.long
 def test_the_calls_import_no_ray(tmp_path: Path) -> None:
     write_archive(str(tmp_path))
     script = "import sys; from raft_actors import kv; assert kv.admin.verify_archive('jobs', sys.argv[1]).newest"

@@ -166,6 +166,7 @@ class TestArgumentsThatBeginWithADash:
 
 
 class TestScan:
+    @pytest.mark.long
     def test_scan_prints_all_keys_across_pages(self, store: Client) -> None:
         for begin in range(0, 12_000, 4_000):
             store.put_many({f"{number:05}": number for number in range(begin, begin + 4_000)})

@@ -254,7 +254,6 @@ class TestOptions:
         assert "No such file" in result.stderr
 
 
-@pytest.mark.slow
 class TestWithoutExtras:
     """Libraries that are optional may be missing."""
 
@@ -273,6 +272,7 @@ class TestWithoutExtras:
         assert (done.returncode, done.stderr) == (0, "")
         assert "restart-member" in done.stdout
 
+    @pytest.mark.long
     def test_the_analysis_without_pandas_says_in_one_sentence_what_to_install(self) -> None:
         done = self.run("raft_actors.analysis.__main__", "summary", str(ROOT), without="pandas")
         assert (done.returncode, done.stdout) == (1, "")

@@ -48,6 +48,7 @@ class TestEveryValue:
         assert text.isprintable()
         assert to_encoded(read_json(text)) == stored
 
+    @pytest.mark.long
     @given(VALUES)
     def test_a_value_survives_reformatting_of_the_json(self, value: Any) -> None:
         """So the text may pass through other JSON tools."""

@@ -233,6 +233,7 @@ class TestConcurrentCallers:
         assert future.result(LONG_S) == b"%d" % len(caller.applied)
         assert not caller.client._engine._calls, "the attempt keeps its slot"
 
+    @pytest.mark.long
     def test_each_concurrent_command_is_applied_once(self, caller: Caller, threads: ThreadPoolExecutor) -> None:
         room = threading.Semaphore(LIMITS.commands_max - 1)
 
@@ -251,6 +252,7 @@ class TestInterruptionAtEveryLine:
     def small_reads(self, monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(server_link, "DIRECT_READ_BYTES", 12)
 
+    @pytest.mark.long
     def test_the_client_survives_ctrl_c(self, caller: Caller) -> None:
         def go_on() -> None:
             caller.put()
@@ -273,6 +275,7 @@ class TestInterruptionAtEveryLine:
             caller.wait_for_fast_path()
         assert line > 15
 
+    @pytest.mark.long
     def test_a_signal_handler_may_call_and_wait(self, caller: Caller) -> None:
         for line in itertools.count(1):
             if at_each_line(caller.put, caller.put, only=line) < line:

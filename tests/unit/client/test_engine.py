@@ -423,6 +423,7 @@ class TestAttemptTimeouts:
         assert asked[0].patient_until_ms - began == 400 + 800
         assert max(call.patient_until_ms - call.began_ms for call in rig.calls) == 1_600
 
+    @pytest.mark.long
     def test_a_server_that_answers_nothing_is_asked_once_a_second_and_no_more_than_32_calls_wait_there(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "hold" if call.member_id == 0 else "deliver"

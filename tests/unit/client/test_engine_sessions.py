@@ -242,6 +242,7 @@ class TestBarrierWrite:
         rig.pass_time(5_000)
         assert sent(rig) == [(1, 4, 4, None, 1)]
 
+    @pytest.mark.long
     def test_without_a_leader_the_barrier_is_retried_slowly_and_then_dropped(self) -> None:
         rig = Rig().connected()
         rig.effect = lambda call: "lose" if call.kind is OperationKind.COMMAND else "deliver"

@@ -111,7 +111,7 @@ class TestFutures:
 
 
 class TestManyThreads:
-    @pytest.mark.slow
+    @pytest.mark.long
     def test_commands_from_50_threads_are_each_applied_once(self) -> None:
         group = FakeGroup()
         with client(FakeServers(group)) as group_client:

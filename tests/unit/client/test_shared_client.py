@@ -93,7 +93,6 @@ class TestSharing:
 
 
 class TestFork:
-    @pytest.mark.slow
     def test_a_child_has_its_own_group_client_and_session(self) -> None:
         class Watched(FakeGroup):
             client_ids: set[bytes]

@@ -152,7 +152,7 @@ class TestConflict:
     def test_first_conflict(self, terms: tuple[int, ...], held: int) -> None:
         assert Log(log_of(1, 1, 2)).first_conflict(log_of(*terms)) == held
 
-    @pytest.mark.slow
+    @pytest.mark.long
     @given(logs=two_logs(), first=st.integers(1, 40), count=st.integers(0, 12))
     def test_first_conflict_agrees_with_a_naive_comparison(
         self, logs: tuple[list[int], list[int]], first: int, count: int
@@ -168,7 +168,6 @@ class TestConflict:
         entries = [each for each in log_of(*leaders) if first <= each.index < first + count]
         assert Log(log_of(*held)).first_conflict(entries) == slow
 
-    @pytest.mark.slow
     @given(terms=rising_terms, index=st.integers(0, 40), term=st.integers(0, 7))
     def test_the_hint_is_the_newest_entry_that_can_still_match(self, terms: list[int], index: int, term: int) -> None:
         log = Log(log_of(*terms))
@@ -179,7 +178,7 @@ class TestConflict:
         )
         assert log.last_at_or_before(index, term) == slow
 
-    @pytest.mark.slow
+    @pytest.mark.long
     @given(
         steps=st.lists(st.tuples(st.integers(0, 30), st.lists(st.integers(0, 2), min_size=1, max_size=5)), max_size=8)
     )

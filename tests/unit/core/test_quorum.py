@@ -30,7 +30,6 @@ class TestMajority:
             majority(0)
 
 
-@pytest.mark.slow
 @given(st.lists(st.integers(0, 8), min_size=1, max_size=9))
 def test_majority_reached_agrees_with_brute_force(values: list[int]) -> None:
     """Tries every value, and keeps the highest that a majority has reached."""

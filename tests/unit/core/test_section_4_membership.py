@@ -342,6 +342,7 @@ class TestPromotion:
         peer = self.lagging(lag=SETTINGS.promotion_lag_max + 1)
         assert rejected(change(peer, promote(3))).reason is ChangeRejection.LAGS
 
+    @pytest.mark.long
     def test_uncommitted_entries_do_not_count(self) -> None:
         """They are bounded in bytes, and a group under load has always some."""
         peer = ready_leader(3, (3,))

@@ -68,7 +68,7 @@ class TestRoundsAreBoundedByTerms:
         assert terms_of(other) == terms_of(peer)
         assert rejected <= len({*leaders, *followers})
 
-    @pytest.mark.slow
+    @pytest.mark.long
     @given(two_logs())
     def test_any_two_logs_of_one_group_converge(self, logs: tuple[list[int], list[int]]) -> None:
         leaders, followers = logs

@@ -103,7 +103,7 @@ class TestTakingEntries:
         peer = follower(log=LOG, term=3)
         assert reply(peer.ask(append(3, EntryId(1, 1), LOG[1:2])), AppendEntriesReply).match_index == 2
 
-    @pytest.mark.slow
+    @pytest.mark.long
     @given(logs=two_logs(run_max=3), data=st.data())
     def test_afterwards_the_logs_are_identical_up_to_the_last_entry_covered(
         self, logs: tuple[list[int], list[int]], data: st.DataObject

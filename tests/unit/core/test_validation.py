@@ -284,7 +284,6 @@ STATES = {
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("state", STATES)
 @given(arrivals)
 def test_nothing_from_outside_breaks_an_invariant_and_each_request_is_answered_once(

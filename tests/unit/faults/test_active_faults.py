@@ -10,8 +10,6 @@ import time
 from collections.abc import Callable
 from queue import Queue
 
-import pytest
-
 from raft_actors.faults.node_agent import ActiveFaults
 
 DEADLINE_S = 20.0
@@ -32,7 +30,6 @@ def test_ending_a_fault_twice_undoes_it_once() -> None:
     assert undone.qsize() == 1
 
 
-@pytest.mark.slow
 def test_an_expired_fault_is_undone_and_end_reports_how_long_ago() -> None:
     active, undone = ActiveFaults(), Queue[str]()
     began_ns = time.monotonic_ns()
@@ -80,7 +77,6 @@ def test_a_new_fault_replaces_only_its_namesake_and_end_all_undoes_the_rest() ->
     assert undone.empty()
 
 
-@pytest.mark.slow
 def test_the_timer_of_an_ended_fault_does_not_end_the_next_fault() -> None:
     """A pause of a minute, ended after a second, must not end another pause a minute after the first one began."""
     active, undone = ActiveFaults(), Queue[str]()
@@ -93,7 +89,6 @@ def test_the_timer_of_an_ended_fault_does_not_end_the_next_fault() -> None:
     assert active.end("stop 1") == 0
 
 
-@pytest.mark.slow
 def test_a_race_between_end_and_the_timer_undoes_the_fault_once() -> None:
     for _ in range(50):
         active, undone = ActiveFaults(), Queue[str]()

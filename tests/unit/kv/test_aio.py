@@ -290,6 +290,7 @@ def test_a_cancelled_call_does_not_inherit_the_note_of_one_of_its_requests(
     asyncio.run(main())
 
 
+@pytest.mark.long
 def test_ctrl_c_at_any_line_of_a_put_leaves_the_next_put_working(servers: FakeServers) -> None:
     """With a limit of three pending commands, leaked capacity shows quickly."""
     limits = ClientLimits(commands_max=3)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -51,6 +52,7 @@ def state(machine: KVMachine) -> tuple[bytes, int, int, int]:
     return b"".join(machine.snapshot()), machine.write_count, machine.size_bytes, len(machine)
 
 
+@pytest.mark.long
 @settings(max_examples=150)
 @given(st.lists(st.lists(COMMANDS, max_size=8), max_size=6), st.integers(0, 3))
 def test_a_batch_is_its_commands_one_by_one(batches: list[list[bytes]], fragments: int) -> None:

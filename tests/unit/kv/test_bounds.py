@@ -106,6 +106,7 @@ class TestAResultIsCompleteOrRaises:
         assert len(dict(store.scan_iter("k"))) == CALL_KEYS_MAX + 1
         assert dict(store.scan_iter("k", start_after="k09998", consistency="stale")) == {"k09999": 9999, "kz": 0}
 
+    @pytest.mark.long
     def test_a_scan_of_large_values(self, store: kv.Client) -> None:
         names = list(keys(10))
         for key in names:
@@ -124,6 +125,7 @@ class TestAResultIsCompleteOrRaises:
             t.delete("k00003")
             assert list(t.scan("k", limit=3).values()) == [1, 2, 4]
 
+    @pytest.mark.long
     def test_a_listing_of_many_contenders(self, store: kv.Client) -> None:
         held = [store.lease() for _ in range(CONTENDERS_MAX)]
         assert len(store.contenders()) == CONTENDERS_MAX

@@ -173,6 +173,7 @@ class TestOneEntryDoesBoundedWork:
         assert len(list(store.machine._keys._expiries)) == 1
 
 
+@pytest.mark.long
 def test_a_restored_replica_continues_like_the_others() -> None:
     one, other = Store(), Store()
     for number in range(3000):

@@ -37,6 +37,7 @@ CALLS: dict[str, Callable[[kv.Client], Awaitable[object]]] = {
 
 
 class TestBatchesAreCutByTheSumOfTheirKeys:
+    @pytest.mark.long
     @pytest.mark.parametrize("call", CALLS)
     def test_concurrent_large_calls_are_split_into_batches(
         self, store: kv.Client, servers: WatchedServers, call: str

@@ -25,8 +25,6 @@ from raft_actors.kv.server.machine import KVMachine
 from raft_actors.protocol.batches import Batch, ClientId
 from raft_actors.protocol.codec import join_fragments
 
-pytestmark = pytest.mark.slow
-
 LARGE = Limits(value_bytes_max=32 * MIB, batch_bytes_max=64 * MIB)
 VALUE_BYTES = 10 * MIB
 CLIENTS = 20_000

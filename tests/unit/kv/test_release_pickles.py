@@ -40,7 +40,6 @@ def contents(value: Any) -> Any:
     return contents(value.__reduce_ex__(5))
 
 
-@pytest.mark.slow
 def test_a_stored_class_loads_as_the_class_of_that_name(released: dict[str, dict[str, str]]) -> None:
     current = pickles.public_classes()
     assert len(released["classes"]) > 150

@@ -56,6 +56,7 @@ def test_a_reader_asks_only_for_its_last_record_and_what_is_new(
     assert (list(backend.read_logs(2)), [len(page) for page in pages]) == (records(2), [2])
 
 
+@pytest.mark.long
 def test_concurrent_writers_need_one_command_per_record_and_read_one_order(
     backend: JournalBackend, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,6 +77,7 @@ def test_concurrent_writers_need_one_command_per_record_and_read_one_order(
     assert all(view == whole[: len(view)] for view in views)
 
 
+@pytest.mark.long
 def test_records_above_the_value_limit_round_trip_and_are_deleted_with_the_journal() -> None:
     with memory_store(config=kv.Config(limits=kv.Limits(value_bytes_max=100))) as store:
         backend, neighbour = JournalBackend(store, "a"), JournalBackend(store, "a/b")

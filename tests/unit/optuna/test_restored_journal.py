@@ -55,6 +55,7 @@ def after_call(monkeypatch: pytest.MonkeyPatch, owner: type, name: str, action: 
     monkeypatch.setattr(owner, name, followed)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("loss", ["restored", "recreated", "journal deleted"])
 def test_a_lost_trials_value_does_not_reach_another_trial(store: kv.Client, servers: WatchedServers, loss: str) -> None:
     old = open_study(store)

@@ -37,6 +37,7 @@ def test_traces_are_logged_at_debug_level_only(journal: EventJournal, caplog: py
     assert caplog.messages == ["store=prod member=2 term=0 write 2: Append"]
 
 
+@pytest.mark.long
 def test_events_are_kept_by_number_and_bounded(journal: EventJournal) -> None:
     for number in range(KEPT_MAX + 3):
         journal.note("state", {"n": number})

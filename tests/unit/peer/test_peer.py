@@ -82,7 +82,6 @@ class TestBringUp:
         assert (described["directory_id"], described["start_count"]) == (directory_id(1), 1)
         assert described["genesis"] is None
 
-    @pytest.mark.slow
     def test_a_directory_of_the_group_runs_and_greets_the_others(self, begin: Begin) -> None:
         node = Node(genesis(1, 2, 3))
         node.disk.start_count = 6
@@ -97,7 +96,6 @@ class TestBringUp:
             7,
         )
 
-    @pytest.mark.slow
     def test_a_directory_that_the_configuration_does_not_list_is_recovering(self, begin: Begin) -> None:
         """The peer may receive entries, but is part of no quorum."""
         peer = begin(Node(genesis(1, 2, 3, directory_ids=other_directory_id)))
@@ -257,7 +255,6 @@ class TestJoin:
 class TestBootstrap:
     """Idempotent, and only into an empty directory that is named for this member."""
 
-    @pytest.mark.slow
     def test_bootstrap_is_idempotent(self, begin: Begin) -> None:
         node, record = Node(), encode_genesis(genesis(1, 2, 3))
         peer = begin(node)
@@ -334,7 +331,6 @@ class TestBootstrap:
 
 
 class TestFailure:
-    @pytest.mark.slow
     def test_a_dead_daemon_fails_the_member_and_is_named_timing_sensitive(self, begin: Begin) -> None:
         """The STOPPED file keeps an automatic restart by Ray from hiding the failure."""
         node = Node(genesis(1, 2, 3))
@@ -350,7 +346,6 @@ class TestFailure:
         assert failures_of(peer) == [why]
         wait_for_state(begin(node), "failed")
 
-    @pytest.mark.slow
     def test_a_failed_member_still_reports_its_state_timing_sensitive(self, begin: Begin) -> None:
         node = Node(genesis(1, 2, 3))
         node.transport.failure = ValueError("no route")
@@ -363,7 +358,6 @@ class TestFailure:
             why="member 1 is failed: sync log entries: ValueError: no route", has_failed=True
         )
 
-    @pytest.mark.slow
     def test_a_write_that_fails_ends_the_process_and_leaves_no_stopped_file_timing_sensitive(
         self, begin: Begin
     ) -> None:
@@ -376,7 +370,6 @@ class TestFailure:
         assert node.end_reasons[0].startswith("disk: StorageFailed: the disk is broken")
         assert node.stopped is None
 
-    @pytest.mark.slow
     def test_kill_waits_for_a_stop_that_is_under_way_timing_sensitive(
         self, begin: Begin, monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -411,7 +404,6 @@ class TestKill:
             peer.kill(LONG_S)
             assert (state_of(peer), node.disk.holder) == ("killed", None)
 
-    @pytest.mark.slow
     def test_killing_a_running_peer_leaves_no_thread(self, begin: Begin) -> None:
         node = Node(genesis(1, 2, 3))
         peer = begin(node)

@@ -48,7 +48,6 @@ DESCRIBED = {
 class TestQuestions:
     """`describe`, `status` and `get_state` answer in every state."""
 
-    @pytest.mark.slow
     @pytest.mark.parametrize("state", ["starting", "uninitialised", "recovering", "running", "failed", "killed"])
     def test_every_state_has_an_answer(self, begin: Begin, state: str) -> None:
         holding = {"running": genesis(1, 2, 3), "recovering": genesis(1, directory_ids=other_directory_id)}
@@ -148,7 +147,6 @@ class TestQuestions:
         assert isinstance(answer, NotReady)
         assert application_messages.ATTACH_ANSWER.decode(application_messages.ATTACH_ANSWER.encode(answer)) == answer
 
-    @pytest.mark.slow
     def test_malformed_messages_are_counted_timing_sensitive(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")
@@ -158,7 +156,6 @@ class TestQuestions:
         peer.report_hashes(b"no report")
         wait_for(lambda: peer.status()["dropped"] == {"malformed": 4})
 
-    @pytest.mark.slow
     def test_an_oversized_proposal_is_rejected_before_it_is_decoded(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")
@@ -166,7 +163,6 @@ class TestQuestions:
 
 
 class TestApplication:
-    @pytest.mark.slow
     def test_an_application_attaches_proposes_reads_and_leaves_timing_sensitive(self, begin: Begin) -> None:
         """In a group of one member."""
         peer = begin(Node(genesis(1)), QUICK)
@@ -193,7 +189,6 @@ class TestApplication:
         runtime_of(peer).application_gone(link)
         wait_for(lambda: not peer.status()["application"])
 
-    @pytest.mark.slow
     def test_the_end_of_an_old_link_does_not_detach_the_new_one_timing_sensitive(self, begin: Begin) -> None:
         peer = begin(Node(genesis(1, 2, 3)))
         wait_for_state(peer, "running")

@@ -67,7 +67,6 @@ def leader_of(peers: dict[MemberId, Peer]) -> Peer:
     return leaders[0]
 
 
-@pytest.mark.slow
 def test_three_peers_elect_commit_apply_and_read_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     answer = propose(peers, b"x")
     wait_for(lambda: all(b"x" in peer.application.journal.commands for peer in peers.values()))
@@ -78,7 +77,6 @@ def test_three_peers_elect_commit_apply_and_read_timing_sensitive(peers: dict[Me
     assert not any(peer.failures for peer in peers.values())
 
 
-@pytest.mark.slow
 def test_a_stopped_leader_is_replaced_and_leaves_no_thread_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     leader = leader_of(peers)
     began_s = time.monotonic()
@@ -91,7 +89,6 @@ def test_a_stopped_leader_is_replaced_and_leaves_no_thread_timing_sensitive(peer
     assert not DAEMONS & {thread.name for thread in threading.enumerate()}
 
 
-@pytest.mark.slow
 def test_membership_is_readable_while_state_hashes_disagree_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     """Adding another member may be the only way to settle the disagreement."""
     leader = leader_of(peers)
@@ -109,7 +106,6 @@ def test_membership_is_readable_while_state_hashes_disagree_timing_sensitive(pee
     assert isinstance(leader.runtime.membership(int(LONG_S * 1000)), Membership)
 
 
-@pytest.mark.slow
 def test_calls_to_a_stopped_runtime_return_none_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     for peer in peers.values():
         assert peer.runtime.stop(LONG_S) == []
@@ -118,7 +114,6 @@ def test_calls_to_a_stopped_runtime_return_none_timing_sensitive(peers: dict[Mem
         assert peer.runtime.read(int(LONG_S * 1000)) is None
 
 
-@pytest.mark.slow
 def test_a_broken_disk_is_reported_with_its_daemons_name_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     leader = leader_of(peers)
     leader.disk.broken = True
@@ -128,7 +123,6 @@ def test_a_broken_disk_is_reported_with_its_daemons_name_timing_sensitive(peers:
     assert [str(failure) for failure in leader.runtime.stop(LONG_S)] == leader.failures[:1]
 
 
-@pytest.mark.slow
 def test_a_malformed_message_is_counted_and_not_answered_timing_sensitive(peers: dict[MemberId, Peer]) -> None:
     runtime = peers[MemberId(1)].runtime
     assert runtime.receive(b"not a message") is None
@@ -136,7 +130,6 @@ def test_a_malformed_message_is_counted_and_not_answered_timing_sensitive(peers:
     wait_for(lambda: runtime.gauges()["dropped"] == {"malformed": 2})
 
 
-@pytest.mark.slow
 def test_an_idle_follower_sleeps_between_heartbeats_and_wakes_for_an_entry_timing_sensitive() -> None:
     """This peer gets no messages. Its engine thread wakes once per long interval, and at once when there is work."""
     config = RaftConfig(
@@ -245,7 +238,6 @@ def read_through(peer: Peer, restore: application_messages.Restore) -> Iterator[
         offset, ends = found[0].end_offset, found[0].ends
 
 
-@pytest.mark.slow
 def test_a_lagging_member_catches_up_from_a_snapshot_timing_sensitive(
     peers: dict[MemberId, Peer],
 ) -> None:

@@ -225,6 +225,7 @@ class TestHowLargeTheLogMayGrow:
         bench.compacted(10 * DUE)
         assert self.due_at(bench) == DUE
 
+    @pytest.mark.long
     def test_a_large_state_gets_snapshots_less_often(self) -> None:
         """Otherwise snapshots would write many times what the log does."""
         bench = Bench().taking()

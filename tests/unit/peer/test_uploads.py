@@ -172,6 +172,7 @@ def group(unstarted: Group) -> Group:
     return unstarted
 
 
+@pytest.mark.long
 def test_a_leader_reads_earlier_starts_from_its_own_directory(unstarted: Group) -> None:
     group = unstarted
     first = group.options = replace(group.options, about={"cluster": "one"})
@@ -217,6 +218,7 @@ def test_a_leader_that_appends_no_entry_of_its_own_uploads_too(group: Group) -> 
     assert group.archive().newest.last.index >= index
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("failure", [BucketError("403 Forbidden"), KeyError("403 Forbidden")], ids=["bucket", "bug"])
 def test_a_failure_is_reported_and_the_archive_catches_up_by_itself(group: Group, failure: Exception) -> None:
     leader, group.gate.failure = group.leader(), failure

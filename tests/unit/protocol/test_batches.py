@@ -67,12 +67,14 @@ ONE = encode_batch(
 
 
 class TestBatch:
+    @pytest.mark.long
     @given(BATCHES)
     def test_a_batch_round_trips(self, batch: Batch) -> None:
         data = encode_batch(batch)
         assert decode_batch(data) == batch
         assert read_head(data) == (batch.client_id, batch.sequence, len(batch.commands))
 
+    @pytest.mark.long
     @given(BATCHES)
     def test_the_encoded_size_is_within_the_declared_overhead(self, batch: Batch) -> None:
         counted = BATCH_OVERHEAD_BYTES + sum(len(command) + FRAGMENT_OVERHEAD_BYTES for command in batch.commands)
@@ -148,6 +150,7 @@ class TestEntry:
 class TestFragments:
     """A *fragment* is one byte string in an encoded list, such as one command of a batch."""
 
+    @pytest.mark.long
     @given(st.lists(st.binary(max_size=50), max_size=50), st.binary(max_size=5))
     def test_fragments_round_trip(self, fragments: list[bytes], before: bytes) -> None:
         assert split_fragments(before + join_fragments(fragments), len(before)) == fragments
@@ -224,6 +227,7 @@ class TestCalls:
         with pytest.raises(Malformed):
             decode_submit(encode_submit(ONE[:-1], timeout_ms=1, attempt=1))
 
+    @pytest.mark.long
     @given(st.lists(st.binary(max_size=50), max_size=5), st.sampled_from(CONSISTENCIES))
     def test_a_query_round_trips(self, requests: list[bytes], consistency: Consistency) -> None:
         query = Query(timeout_ms=5, consistency=consistency, requests=requests)

@@ -385,7 +385,6 @@ class TestClusterId:
         assert {len(each) for each in ids_seen} == {16}
 
 
-@pytest.mark.slow
 class TestRoundTrip:
     @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
@@ -398,10 +397,10 @@ class TestRoundTrip:
         check()
 
 
-@pytest.mark.slow
 class TestMalformed:
     """Whatever comes in, a decoder says what it is or raises `CodecError`; and what it takes has one form only."""
 
+    @pytest.mark.long
     @pytest.mark.parametrize(("values", "encode", "decode"), FORMS, ids=NAMES)
     def test_every_prefix_and_every_extension_is_rejected(self, values, encode, decode):
         @given(values)

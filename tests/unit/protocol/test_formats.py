@@ -51,6 +51,7 @@ class TestEveryMessage:
             with pytest.raises(Malformed):
                 codec.decode(wrong)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("codec", {id(codec): codec for codec, _ in MESSAGES}.values(), ids=lambda _: "codec")
     @settings(max_examples=20)
     @given(anything)
@@ -82,7 +83,6 @@ class TestEveryMessage:
         with pytest.raises(Malformed):
             ANSWER.decode(b"\x02" + msgpack.packb([tag]))
 
-    @pytest.mark.slow
     def test_too_many_items_are_malformed(self) -> None:
         many: Codec[tuple[Read, ...]] = Codec(tuple[Read, ...], version=1)
         assert many.decode(b"\x01" + msgpack.packb([[]] * ITEMS_MAX)) == (Read(),) * ITEMS_MAX

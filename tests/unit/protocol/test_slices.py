@@ -53,6 +53,7 @@ SIZES = st.integers(min_value=1, max_value=60)
 
 
 class TestAWholeState:
+    @pytest.mark.long
     @given(fragments=FRAGMENTS, bytes_max=SIZES)
     def test_slices_of_any_size_add_up_to_the_state(self, fragments: list[bytes], bytes_max: int) -> None:
         given_slices = list(rest_of(slicer_of(*fragments), bytes_max))

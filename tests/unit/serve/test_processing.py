@@ -205,6 +205,7 @@ class TestAFullStore:
 
 
 class TestRetries:
+    @pytest.mark.long
     def test_the_pause_doubles_and_then_the_task_is_a_dead_letter(
         self, apps: Apps, kv_clock: ManualClock, any_handler: Any
     ) -> None:
@@ -458,6 +459,7 @@ class TestConsumerCrashes:
         gate.open()
         assert app.ended(task) == ("SUCCESS", None)
 
+    @pytest.mark.long
     @pytest.mark.parametrize("killer_at", [0, 2], ids=["first", "last"])
     def test_a_task_that_kills_its_consumers_is_a_dead_letter_and_its_neighbours_are_not(
         self, app: App, kv_clock: ManualClock, killer_at: int

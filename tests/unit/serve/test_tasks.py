@@ -260,6 +260,7 @@ def test_a_revoked_task_never_runs_however_long_it_waits(app: App, kv_clock: Man
     assert (calls, app.arguments_in("bad")) == ([2], [])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["waiting", "delayed", "paused for a retry", "claimed"])
 def test_a_cancellation_frees_the_arguments_at_once_in_a_full_store(app: App, state: str) -> None:
     tasks = [app.enqueue("id", bytes(100_000), countdown=3600 * (state == "delayed")) for _ in range(19)]

@@ -100,7 +100,6 @@ class TestWhatIsSaved:
 
 
 class TestWhatIsRejected:
-    @pytest.mark.slow
     def test_every_truncation_is_rejected(self, file: Path) -> None:
         whole = file.read_bytes()
         for size in range(len(whole)):
@@ -110,7 +109,6 @@ class TestWhatIsRejected:
         assert "the file ends at byte" in str(rejection(file))
 
     @pytest.mark.long
-    @pytest.mark.slow
     def test_every_flipped_bit_is_rejected(self, file: Path) -> None:
         whole = file.read_bytes()
         for at in range(len(whole)):

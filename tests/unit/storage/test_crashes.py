@@ -168,7 +168,6 @@ def test_the_workload_creates_and_deletes_log_segments():
 
 
 @pytest.mark.long
-@pytest.mark.slow
 class TestPowerCutAtEveryCall:
     def test_acknowledged_groups_are_there_and_recovery_is_idempotent(self):
         for number in range(CALLS):
@@ -234,7 +233,6 @@ class TestErrorAtEveryCall:
     """A disk that fails once: nothing is acknowledged after it, and nothing acknowledged before it is lost."""
 
     @pytest.mark.long
-    @pytest.mark.slow
     @pytest.mark.parametrize("errno", [5, 28], ids=["EIO", "ENOSPC"])
     @pytest.mark.parametrize("short_writes", [False, True])
     def test_the_member_stops_and_the_next_start_finds_everything(self, errno, short_writes):

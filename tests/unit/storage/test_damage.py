@@ -96,10 +96,10 @@ def test_the_log_has_three_segments_and_all_its_groups():
     assert [each.index for each in WHOLE[2]] == [1, 2, 3, 4]
 
 
-@pytest.mark.slow
 class TestEveryBit:
     """No silent loss, no changed data, no other exception than the declared one."""
 
+    @pytest.mark.long
     def test_no_flipped_bit_before_a_mark_changes_data_silently(self):
         files = log(marked=True)
         reported_count = 0
@@ -115,6 +115,7 @@ class TestEveryBit:
                     assert content(outcome) == WHOLE, f"{name} byte {at}: lost or changed in silence"
         assert reported_count > 500
 
+    @pytest.mark.long
     def test_without_a_mark_only_the_last_group_may_be_dropped(self):
         files = log(marked=False)
         lost = 0
@@ -136,10 +137,10 @@ class TestEveryBit:
                 assert isinstance(opened(files, flip("IDENTITY", at, bit)), LogDamaged)
 
 
-@pytest.mark.slow
 class TestEveryLength:
     """A file cut short is what a power cut leaves, or damage; never something else."""
 
+    @pytest.mark.long
     @pytest.mark.parametrize("marked", [True, False])
     def test_a_truncated_last_file_leaves_whole_groups_and_a_new_start_count(self, marked):
         files = log(marked=marked)
@@ -150,6 +151,7 @@ class TestEveryLength:
             assert content(outcome) in (WHOLE, WITHOUT_LAST)
             assert outcome.incarnation.start_count >= 3, "a start count is never reused"
 
+    @pytest.mark.long
     def test_a_truncated_earlier_file_loses_no_data_silently(self):
         files = log(marked=True)
         for name in log_files(files)[:-1]:
@@ -190,7 +192,6 @@ class TestInterruptedStart:
         assert [each.index for each in outcome.entries] == [1, 2]
         assert outcome.incarnation.start_count == 3
 
-    @pytest.mark.slow
     def test_truncation_of_the_previous_file_is_reported(self):
         files, name = self.interrupted()
         sizes = len(files.cached_names[name].cache)

@@ -147,10 +147,10 @@ def keeps(rng: random.Random) -> Iterator[Keep]:
     yield from (nothing, everything, only_sizes, first(1), first(3), some(rng), some(rng))
 
 
-@pytest.mark.slow
 class TestCrashesWhileItIsWritten:
     """The term comes last, so a directory that has one has everything."""
 
+    @pytest.mark.long
     @pytest.mark.parametrize("number", range(CALLS + 1))
     def test_a_crash_leaves_a_complete_restored_directory_or_none(self, number: int) -> None:
         files = FaultyFiles(seed=number)
@@ -399,7 +399,6 @@ class Steps:
             yield
 
 
-@pytest.mark.slow
 class TestKilledAtEachStep:
     @pytest.mark.long
     def test_a_killed_recovery_loses_no_data_and_can_be_repeated(

@@ -264,6 +264,7 @@ class TestDeletingFiles:
             assert found.entries[-1:] in ((command(term, 60),), ())
             assert [each.index for each in found.entries] == list(range(found.base.index + 1, 61))
 
+    @pytest.mark.long
     def test_deleted_files_that_reappear_after_a_crash_change_nothing(self):
         rng = random.Random(3)
         for _ in range(60):

@@ -26,8 +26,6 @@ from tests.campaigns.storage.oracle import Model
 from tests.campaigns.storage.workload import Player, draw, open_storage
 from tests.support.storage.faulty_files import FaultyFiles, everything, only_sizes, some
 
-pytestmark = pytest.mark.slow
-
 Files: TypeAlias = dict[str, bytes]
 
 
@@ -321,6 +319,7 @@ changes = st.tuples(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(
     seed=st.integers(0, 10**6), steps=st.integers(1, 12), stopped=st.booleans(), damages=st.lists(changes, max_size=2)
@@ -339,6 +338,7 @@ def test_recovery_agrees_with_the_twin(
         assert recovered_by_product(files) == recovered_by_twin(files)
 
 
+@pytest.mark.long
 def test_the_random_logs_include_damaged_torn_and_intact_ones() -> None:
     answers = {"damaged": 0, "torn": 0, "intact": 0}
     for seed in range(60):

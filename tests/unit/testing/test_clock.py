@@ -26,6 +26,7 @@ def test_a_key_expires_to_the_millisecond(kv_store: kv.Client, kv_clock: ManualC
     kv_store.put("b", 1)  # its session has expired long ago
 
 
+@pytest.mark.long
 def test_one_advance_expires_more_keys_than_fit_in_one_entry(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     for part in "ab":
         kv_store.put_many({f"{part}{number}": 0 for number in range(6_000)}, ttl_s=1)
@@ -33,6 +34,7 @@ def test_one_advance_expires_more_keys_than_fit_in_one_entry(kv_store: kv.Client
     assert kv_store.count() == 0
 
 
+@pytest.mark.long
 def test_living_holders_and_waiters_are_renewed(kv_store: kv.Client, kv_clock: ManualClock) -> None:
     kv_store.queue("jobs").put("job")
     with ThreadPoolExecutor(1) as thread, kv_store.lease(ttl_s=5) as lease, kv_store.queue("jobs").claim() as claim:

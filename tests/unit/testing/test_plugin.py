@@ -56,20 +56,18 @@ def run_pytest(folder: Path, *arguments: str) -> str:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_the_guides_tests_pass_and_leave_nothing(tmp_path: Path) -> None:
     for name, text in {"b": blocks(DOCS / "guide" / "testing.md", "python"), "c": AFTERWARDS}.items():
         (tmp_path / f"test_{name}.py").write_text(text)
     assert "8 passed, 1 deselected" in run_pytest(tmp_path, "-k", "not on_ray")
 
 
-@pytest.mark.slow
 def test_loading_the_plugin_imports_nothing_heavy_and_adds_no_autouse_fixture(tmp_path: Path) -> None:
     (tmp_path / "test_a.py").write_text(UNTOUCHED)
     assert "1 passed" in run_pytest(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_plugin_loads_on_windows_although_the_store_does_not() -> None:
     code = f"import sys, pytest; sys.platform = 'win32'; import {pytest_plugin.__name__}; print('loaded')"
     command = [sys.executable, "-c", f"{code}; from raft_actors import start"]

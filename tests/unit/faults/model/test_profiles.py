@@ -20,8 +20,6 @@ DRAWS = 20_000
 REQUEST = Message(0, 1, "append_entries", Part.REQUEST)
 REPLY = Message(1, 0, "append_entries", Part.REPLY)
 
-pytestmark = pytest.mark.slow
-
 
 def outcomes(plan: Plan, message: Message, count: int = DRAWS) -> list[FaultEffect]:
     rng = Random(20_260_101)

@@ -212,7 +212,6 @@ class TestHeld:
         assert network.at(1000) == ["late"]
 
 
-@pytest.mark.slow
 class TestBound:
     """At most UNDER_WAY_MAX messages are in transit."""
 

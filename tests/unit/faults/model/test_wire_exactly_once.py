@@ -47,7 +47,6 @@ class CalleeError(Exception):
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @settings(max_examples=25)
 @given(
     seed=st.integers(0, 1000),
@@ -97,7 +96,6 @@ def test_a_call_ends_exactly_once_despite_duplicates_delays_and_losses(
         assert isinstance(failure, CalleeError | CallLost) if failure else end.result() in (b"yes", bytes(3))
 
 
-@pytest.mark.slow
 def test_calls_end_once_while_many_threads_send_and_the_rules_change() -> None:
     """Five threads: two senders, one that answers, one that changes the rules, and the wire's own."""
     wire = FaultyWire(HERE, Random(1))

@@ -54,6 +54,7 @@ ITEMS: dict[str, tuple[int, Callable[[int], Any]]] = {
 }
 
 
+@pytest.mark.long
 @PLACES
 @pytest.mark.parametrize("kind", ITEMS)
 def test_an_eviction_writes_the_ends_of_a_deque(kind: str, place: str, rig: DurableRig) -> None:
@@ -67,6 +68,7 @@ def test_an_eviction_writes_the_ends_of_a_deque(kind: str, place: str, rig: Dura
     ]
 
 
+@pytest.mark.long
 @PLACES
 @pytest.mark.parametrize("make", [np.zeros, np.arange])
 def test_large_arrays_are_compared_without_a_copy(make: Any, place: str, rig: DurableRig) -> None:
@@ -170,6 +172,7 @@ def test_a_pickle_is_divided_only_while_that_pays_and_never_grows_by_a_removal()
     assert type(stored["a/x"]) is list
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("do_hashes_collide", [False, True])
 def test_random_edits_leave_few_packs_and_no_unused_chunk(do_hashes_collide: bool, monkeypatch: Any) -> None:
     if do_hashes_collide:
@@ -186,6 +189,7 @@ def test_random_edits_leave_few_packs_and_no_unused_chunk(do_hashes_collide: boo
         assert len(stored["a/x"]["buffers"]) <= 1 + 2 * sum(map(len, items)) / packing.PACK_BYTES
 
 
+@pytest.mark.long
 @given(st.lists(st.lists(st.sampled_from([b"B\2\0\0\0", b"C\x10", b"\x96", bytes(8)]) | st.binary(max_size=20))))
 def test_any_bytes_are_joined_as_they_were(frames: list[list[bytes]]) -> None:
     pieces = [b"".join([pickle.FRAME, bytes(8), *frame]) for frame in frames]

@@ -122,6 +122,7 @@ SHAPES: dict[str, tuple[Callable[[list[str]], Any], Callable[[Any, str], Any]]] 
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("make", "change"), SHAPES.values(), ids=SHAPES)
 def test_a_small_change_of_a_nested_and_shared_container_writes_little(make: Any, change: Any) -> None:
     items = make([f"item {n}" for n in range(LARGE)])

@@ -56,6 +56,7 @@ def used_bytes(store: kv.Client) -> int:
     return sum(store.encode(value).size_bytes for value in store.scan(".durable/data/").values())
 
 
+@pytest.mark.long
 def test_a_state_and_a_change_may_be_larger_than_a_commit_and_a_small_change_stays_small(
     rig: DurableRig, store: kv.Client
 ) -> None:

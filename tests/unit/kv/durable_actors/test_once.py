@@ -422,6 +422,7 @@ def test_a_load_that_a_successor_has_overtaken_is_not_used(rig: DurableRig) -> N
         Counter()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("successors", [1, REPLACED_MAX + 1])
 def test_a_restart_of_a_replaced_actor_does_not_take_the_state_back(successors: int, rig: DurableRig) -> None:
     Counter().add()

@@ -133,6 +133,7 @@ def test_an_attributes_own_callback_is_no_holder_unless_it_is_registered_outside
     assert start(lambda _: {"cache": Expiring()}).cache.callbacks[0]() == ["a"]
 
 
+@pytest.mark.long
 def test_a_holder_is_found_behind_any_number_of_objects() -> None:
     with pytest.raises(kv.errors.DurableActorError, match="index share a list"):
         start(lambda _: {"words": (words := ["a"]), "index": [[words], *zip(range(110_000))]}, transient=("index",))
@@ -152,6 +153,7 @@ def primitives(_: Any = None) -> dict[str, Any]:
     return {"jobs": queue.Queue(), "go": threading.Event(), "lock": lock, "changed": threading.Condition(lock)}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("settings", [{}, {"hook": id}, {"version": 2, "migrate": lambda saved, _: saved}])
 def test_a_restart_fills_the_queue_and_event_of_init_and_wakes_their_waiters(
     settings: Any, rig: DurableRig, caplog: pytest.LogCaptureFixture

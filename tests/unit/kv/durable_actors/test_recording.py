@@ -209,6 +209,7 @@ def test_nothing_is_measured_without_an_observer(rig: DurableRig) -> None:
     assert seen == [UNMEASURED]
 
 
+@pytest.mark.long
 def test_a_call_that_kills_a_restarted_process_has_a_row(
     writer: RunWriter, finish: Finish, monkeypatch: pytest.MonkeyPatch
 ) -> None:

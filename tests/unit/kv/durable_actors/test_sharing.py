@@ -135,6 +135,7 @@ async def test_an_open_call_does_not_get_the_error_of_later_calls(rig: DurableRi
     assert (type(waited), good, isinstance(bad, kv.Full)) == (kv.Interrupted, 4, True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("fault", "error"), [("unsaveable", kv.errors.TypeMismatch), ("full", kv.Full)])
 @pytest.mark.parametrize("position", range(3))
 @on_a_loop

@@ -162,6 +162,7 @@ def test_a_subclass_keeps_its_own_pickle_methods() -> None:
 # -- arrays in files --------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["attribute", "entry"])
 def test_a_writable_memory_map_is_rejected_and_both_cures_work(place: str, tmp_path: Path, store: kv.Client) -> None:
     mapped = np.memmap(path := tmp_path / "data", "u1", "w+", shape=2)
@@ -180,7 +181,6 @@ def test_a_writable_memory_map_is_rejected_and_both_cures_work(place: str, tmp_p
 # -- classes that are made at run time --------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
 def test_a_new_process_loads_a_ctypes_array() -> None:
     data = pickles.dumps((ctypes.c_int * 2 * 3)((1, 2), (3, 4)))
     program = "import pickle, sys; print(pickle.load(sys.stdin.buffer)[1][0])"

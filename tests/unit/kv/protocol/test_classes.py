@@ -204,6 +204,7 @@ def outputs(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
 
 
 class TestTheNextJob:
+    @pytest.mark.long
     @pytest.mark.parametrize("reader", ["second", "worker"])
     def test_the_next_job_gets_its_own_classes_unmodified(self, outputs: dict[str, Any], reader: str) -> None:
         assert outputs[reader] == ITS_OWN | {"9ea29ded": NAMELESS_IN_OLD_PICKLES}

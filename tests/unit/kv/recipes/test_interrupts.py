@@ -97,6 +97,7 @@ def test_an_interrupted_acquire_leaves_nothing(
     assert line_number > 50
 
 
+@pytest.mark.long
 def test_an_interrupted_claim_leaves_nothing(store: kv.Client, clocks: Clocks) -> None:
     jobs = store.queue("jobs", tries=255)
     jobs.put("job")

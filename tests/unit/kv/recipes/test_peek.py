@@ -23,6 +23,7 @@ def test_peek_returns_the_waiting_items_in_order_and_leaves_them(api: Api, store
         assert (claim.number, claim.tries) == (first, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("count", "size_bytes"), [(2_001, 1), (10, 2**20)])
 def test_peek_pages_through_results_larger_than_one_answer(store: kv.Client, count: int, size_bytes: int) -> None:
     jobs, items = store.queue("jobs"), [bytes([number % 256]) * size_bytes for number in range(count)]

@@ -202,6 +202,7 @@ class TestWaiters:
                 assert each.result(LONG_S) == number
                 assert [command[0] for command in commands] == [Opcode.ENQUEUE, Opcode.CLAIM, Opcode.ACKNOWLEDGE]
 
+    @pytest.mark.long
     def test_producers_are_served_in_order_and_send_their_item_twice(
         self, queues: Queues, commands: list[bytes]
     ) -> None:
@@ -299,6 +300,7 @@ class TestSettings:
 
 
 class TestBackoffAndDelays:
+    @pytest.mark.long
     def test_a_handler_that_fails_for_two_seconds_loses_no_item(
         self, store: kv.Client, queues: Queues, clocks: Clocks
     ) -> None:
@@ -458,6 +460,7 @@ class TestDeadLetters:
 
 
 class TestBatches:
+    @pytest.mark.long
     def test_a_thousand_items_take_two_commands(self, queues: Queues, commands: list[bytes]) -> None:
         jobs = queues()
         jobs.put_nowait_batch(range(1000))
@@ -471,6 +474,7 @@ class TestBatches:
             taking = [threads.submit(jobs.get_nowait_batch, 10) for _ in range(2)]
         assert [each.result() for each in taking if not isinstance(each.exception(), kv.Empty)] == [list(range(10))]
 
+    @pytest.mark.long
     def test_claim_many_takes_what_is_there_under_one_lease(
         self, store: kv.Client, queues: Queues, commands: list[bytes]
     ) -> None:

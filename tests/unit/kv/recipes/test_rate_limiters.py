@@ -88,6 +88,7 @@ def test_threads_and_coroutines_are_served_in_order_and_only_the_first_asks(
             assert not any(later.done() for later in takes[number + 1 :])
 
 
+@pytest.mark.long
 def test_a_burst_of_callers_is_not_served_one_round_trip_after_the_other(
     store: kv.Client, servers: WatchedServers
 ) -> None:
@@ -104,6 +105,7 @@ def test_a_burst_of_callers_is_not_served_one_round_trip_after_the_other(
     assert len(servers.group.batches) < 100
 
 
+@pytest.mark.long
 def test_callers_who_give_up_cost_the_others_nothing(store: kv.Client, servers: WatchedServers) -> None:
     """10 tokens a second, 20 calls a second, each cancelled after a second: three spans of 5 s in log time."""
 

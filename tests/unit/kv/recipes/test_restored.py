@@ -107,6 +107,7 @@ def test_locks_leases_and_claims_in_the_backup_are_not_restored(store: kv.Client
         assert (job.value, job.tries) == ("job", 1)
 
 
+@pytest.mark.long
 def test_leases_end_at_once_and_their_keys_go_in_steps() -> None:
     store = Store()
     leases = [store.grant() for _ in range(3)]

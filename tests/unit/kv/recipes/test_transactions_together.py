@@ -99,7 +99,6 @@ def work(store: kv.Client, rng: random.Random) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_the_recorded_history_is_legal(seed: int) -> None:
     group, lock, rows = FakeGroup(machine=lambda: KVMachine(kv.Limits())), threading.RLock(), Rows()

@@ -85,6 +85,7 @@ class TestTryAcquire:
         done(held.release())
         assert not done(make(api).locked())
 
+    @pytest.mark.long
     def test_exactly_one_of_many_concurrent_tries_succeeds(self, store: kv.Client, api: Any, make: Any) -> None:
         """In each round 32 callers try a free lock at the same moment."""
         with ThreadPoolExecutor(32) as threads:
@@ -277,6 +278,7 @@ def test_a_long_wait_logs_who_holds_the_lock(
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["lock", "barrier"])
 def test_a_burst_of_callers_in_one_process_costs_the_same_for_each_waiter(
     store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch, kind: str

@@ -456,6 +456,7 @@ class TestGaps:
             assert next(changes).value == "last"
         assert pages > 1
 
+    @pytest.mark.long
     def test_under_random_faults_the_reader_ends_with_the_stores_state(
         self, store: kv.Client, servers: WatchedServers, monkeypatch: pytest.MonkeyPatch
     ) -> None:

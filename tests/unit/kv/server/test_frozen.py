@@ -50,6 +50,7 @@ class Table:
             reader.before_change(key)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("block", [2, 3, 8, 1024])
 @pytest.mark.parametrize("seed", range(60))
 def test_frozen_equals_a_copy_despite_random_changes(seed, block, monkeypatch):

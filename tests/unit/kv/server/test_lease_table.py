@@ -160,6 +160,7 @@ class TestBounds:
         store.end(lease)
         store.grant()
 
+    @pytest.mark.long
     def test_a_commit_with_many_leases_does_not_hold_up_the_member(self) -> None:
         store = Store()
         leases = {f"{number}": store.grant() for number in range(10_000)}

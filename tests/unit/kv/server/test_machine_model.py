@@ -154,7 +154,6 @@ def perform(store: Store | Model, name: str, arguments: tuple[Any, ...]) -> Any:
 
 class TestTheMachineIsADict:
     @pytest.mark.long
-    @pytest.mark.slow
     @settings(max_examples=200)
     @given(st.lists(CALLS, max_size=25), st.integers(0, 25))
     def test_random_calls_agree_with_the_model(self, calls: list[tuple[Any, ...]], read_at: int) -> None:

@@ -96,7 +96,6 @@ def play(seed: int) -> Counter[str]:
 
 
 @pytest.mark.long
-@pytest.mark.slow
 def test_the_machine_does_what_the_models_do_in_every_case() -> None:
     counts = sum(map(play, range(40)), Counter[str]())
     assert [case for case in (*CASES, "rejected: StoreFull", "restore of an older state") if not counts[case]] == []

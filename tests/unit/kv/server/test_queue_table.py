@@ -189,6 +189,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.long
 @settings(max_examples=200)
 @given(STEPS)
 def test_no_item_is_lost_or_done_twice(steps: list[tuple[str, int]]) -> None:

@@ -76,6 +76,7 @@ class TestABucket:
         limiters.take(5)
         assert [limiters.wait_ms(count) for count in (1, 1, 3, 1)] == [100, 100, 300, 100]
 
+    @pytest.mark.long
     @settings(max_examples=100)
     @given(st.lists(st.tuples(st.integers(0, 400), st.integers(1, 5)), max_size=30))
     def test_the_rate_is_never_exceeded(self, calls: list[tuple[int, int]]) -> None:

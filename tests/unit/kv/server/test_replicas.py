@@ -243,6 +243,7 @@ def test_a_restored_replica_continues_like_one_that_applied_the_log(seed: int) -
     assert (steady.next_due_ms, len(steady._leases)) == (None, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_a_read_point_gives_the_same_data_until_its_history_is_dropped(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -275,7 +275,7 @@ print(results.hexdigest(), state.hexdigest())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_members_with_different_hash_seeds_stay_equal() -> None:
     """Order of sets and dicts of bytes differs between processes; results and state must not."""
     outputs = {

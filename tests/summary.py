@@ -1,0 +1,31 @@
+"""Prints one line for all parts of `make test` or `make test-rest`, and fails unless every part has passed.
+
+    python -m tests.summary SECONDS build/tests/quick.xml build/tests/quick-on-ray.xml
+
+The files are pytest's JUnit reports.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+from pathlib import Path
+from xml.etree import ElementTree
+
+OUTCOMES = {"failure": "failed", "error": "failed", "skipped": "skipped"}
+
+
+def summarise(reports: list[Path]) -> tuple[str, bool]:
+    """Returns the counts of the outcomes as text, and whether the run was a success."""
+    counts = Counter[str]()
+    for case in (case for path in reports if path.exists() for case in ElementTree.parse(path).iter("testcase")):
+        counts[min((OUTCOMES[child.tag] for child in case if child.tag in OUTCOMES), default="passed")] += 1
+    broken = [f"the part {path.stem} did not end well" for path in reports if not path.with_suffix(".ok").exists()]
+    words = [f"{counts[outcome]:,} {outcome}" for outcome in ("passed", "failed", "skipped")]
+    return ", ".join(words + broken), not broken
+
+
+if __name__ == "__main__":
+    text, is_success = summarise([Path(name) for name in sys.argv[2:]])
+    print(f"{'PASSED' if is_success else 'FAILED'} in {sys.argv[1]} s: {text}")
+    sys.exit(not is_success)
