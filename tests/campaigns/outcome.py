@@ -11,7 +11,7 @@ from typing import Final
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
-TEXT_LENGTH_MAX: Final = 8_000
+TEXT_LENGTH_MAX: Final = 24_000
 """Characters of a finding that are kept: a traceback and a trace fit, a whole log does not."""
 
 _PLACES: Final = (
