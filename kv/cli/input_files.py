@@ -108,7 +108,7 @@ class InputFile:
         if input_format is None:
             raise FormatUnknown(
                 f"Cannot tell the format of {file_name} from its suffix. Give --input-format csv or jsonl. For "
-                "a key, a space and a value on each line, give --input-format csv --delimiter ' '."
+                "CSV whose fields are separated by one space, give --input-format csv --delimiter ' '."
             )
         self._is_csv = input_format == "csv"
         self._values_are_json = layout.values_are_json and self._is_csv
@@ -235,7 +235,7 @@ class _Lines:
 
 def _read_csv(lines: _Lines, layout: FileLayout) -> tuple[str, Pairs]:
     csv.field_size_limit(LINE_BYTES_MAX)  # the default, 128 KiB, is less than a store's largest value
-    while (first := lines.peek()) in ("\n", "\r\n"):
+    while (first := lines.peek()) and not first.strip("\r\n"):
         next(lines)
     delimiter = layout.delimiter or _default_delimiter(first)
     names = _header(first, delimiter, layout.columns) if first and not layout.first_is_data else None

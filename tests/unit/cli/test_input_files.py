@@ -34,6 +34,7 @@ class TestFormats:
             ("csv", "", []),
             ("csv", "a\u00a0,\u00a01\n", [("a\u00a0", "\u00a01")]),
             ("jsonl", '{"key": "a", "value": [1, null]}\n\n{"value": "x", "key": "b"}', [("a", [1, None]), ("b", "x")]),
+            ("csv", "\r\r\nkey,value\r\r\na,1\r\r\n", [("a", "1")]),
             ("jsonl", '{"key": "a", "version": 7, "value": {"kv:tuple": []}}\r\n', [("a", ())]),
         ],
     )
