@@ -867,6 +867,8 @@ class Client:
         return f"<kv.Client of store {self.group!r}, timeout_s={self._calls.timeout_s:g}{label}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
+        if self._scope is not None:
+            self._scope.require_open()  # the copy would find the next test's store by its name
         options = {
             "timeout_s": self._calls.timeout_s,
             "connect_timeout_s": self._connect_timeout_s,

@@ -50,10 +50,12 @@ def connect(
         HeadUnreachable: Ray's head does not answer in time.
     """
     name = stand_ins.resolve(check_group(name))
-    if stand_ins.find(name) is not None:
-        return Client(name, timeout_s=timeout_s, allow_pickle=allow_pickle, consistency=consistency, label=label)
+    scope = stand_ins.scope_of(name)
+    if scope is not None and scope.stand_in is not None:
+        with stand_ins.connecting_in(scope):
+            return Client(name, timeout_s=timeout_s, allow_pickle=allow_pickle, consistency=consistency, label=label)
     connect_timeout_s = limit_s(connect_timeout_s)
-    with head_timeout(connect_timeout_s):
+    with stand_ins.connecting_in(scope), head_timeout(connect_timeout_s):
         running = group_options(name, connect_timeout_s, may_be_old=True)
         settings = bytes.fromhex(running.get("settings") or "")
         return Client(
@@ -72,8 +74,5 @@ def connect(
 
 def connect_again(store: Client, *, allow_pickle: bool = True) -> Client:
     """Returns another client of the same store, never of a later test's store with that name. Raises like `connect`."""
-    try:
+    with stand_ins.connecting_in(store._scope):
         return connect(store.group, allow_pickle=allow_pickle)
-    finally:
-        if store._scope is not None:
-            store._scope.require_open()

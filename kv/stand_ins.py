@@ -67,6 +67,7 @@ class StoreScope:
         with self._lock:
             self.has_ended = True
             owners = list(self._at_end.items())
+            self._at_end.clear()
         for owner, end in owners:
             end(owner)
 
@@ -92,6 +93,16 @@ os.register_at_fork(after_in_child=_reset_after_fork)
 def scope_of(name: str) -> StoreScope | None:
     """Returns the scope of the store that `name` means now; None if that store belongs to no test."""
     return _in_memory.get(name) or _in_memory.get(None) or _on_ray.get(name)
+
+
+@contextlib.contextmanager
+def connecting_in(scope: StoreScope | None) -> Iterator[None]:
+    """Raises after the block if the scope has ended, because a client of the block may have found a later store."""
+    try:
+        yield
+    finally:
+        if scope is not None:
+            scope.require_open()
 
 
 def find(name: str) -> StandIn | None:
@@ -126,11 +137,11 @@ def installed(stand_in: StandIn, *, any_name: bool) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def scoped_on_ray(name: str) -> Iterator[None]:
-    """Ends this process's clients of a test's store on Ray with the block. The caller then shuts the store down."""
+def scoped_on_ray(name: str) -> Iterator[StoreScope]:
+    """Gives a test's store on Ray a scope. End the scope in the block, and only then shut the store down."""
     outer, _on_ray[name] = _on_ray.get(name), (scope := StoreScope(name, None))
     try:
-        yield
+        yield scope
     finally:
         scope.end()
         if outer is None:

@@ -49,8 +49,7 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
     with contextlib.ExitStack() as stack:
         data_dir = stack.enter_context(tempfile.TemporaryDirectory(prefix="raft-actors-"))
         stack.enter_context(connected_ray())
-        scope = stack.enter_context(contextlib.ExitStack())
-        scope.enter_context(stand_ins.scoped_on_ray(name))
+        scope = stack.enter_context(stand_ins.scoped_on_ray(name))
         try:
             client = start(name, config=config, data_dir=data_dir, **options)
         except BaseException:  # after a timeout or Ctrl-C the actors keep running, and would block the name
@@ -58,7 +57,8 @@ def ray_store(name: str = "default", *, config: Config | None = None, **options:
                 _remove(name, data_dir)
             raise
         stack.callback(_remove, name, data_dir)
-        with scope, client:  # the scope ends before the store is removed
+        stack.callback(scope.end)
+        with client:
             yield client
 
 

@@ -22,6 +22,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from raft_actors.kv import stand_ins
 from raft_actors.kv.durable_actors.advice import warn_of_event, warn_once
 from raft_actors.kv.durable_actors.commit.committer import Committer
 from raft_actors.kv.durable_actors.commit.live import LiveObject
@@ -89,6 +90,8 @@ class ObjectBuilder:
         self._class_name = construction.cls.__name__
         self._settings = settings
         self._host = host
+        self._scope = stand_ins.scope_of(settings.store)
+        """Set in a test. An object whose first connection has failed must not connect to the next test's store."""
         self.timers: Final = Timers()
         self._thread = BackgroundThread()
         self._store_lock = threading.Lock()
@@ -258,7 +261,8 @@ class ObjectBuilder:
 
     def _connect(self) -> CurrentInstance:
         """Connects to the store, and adds the meter's observers. Succeeds once in each instance."""
-        current = CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
+        with stand_ins.connecting_in(self._scope):
+            current = CurrentInstance(self._settings, self._host, self._checked_key(), self.meter)
         if (scope := current.store._scope) is not None:
             scope.at_end(self.timers, Timers.close)
             scope.at_end(self._thread, BackgroundThread.stop_lingering)

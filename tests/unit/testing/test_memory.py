@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import functools
 import os
 import pickle
@@ -11,10 +12,12 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from raft_actors import ConfigError, UnknownStore, kv
+from raft_actors.kv import discovery
 from raft_actors.kv.recipes import watch_hub
 from raft_actors.kv.server import change_log
 from raft_actors.kv.testing import crash, memory, memory_store, ray_store
@@ -80,7 +83,8 @@ def test_a_client_never_reaches_the_next_tests_store() -> None:
     assert not held.alive
     with memory_store() as store:
         calls = [lambda: unused.put("a", 2), lambda: asyncio.run(kept.aio.put("a", 2)), counter.add, kept.watch]
-        for call in (*calls, kept.lock("x").acquire, lambda: kv.delete_durable(kept, "a"), lambda: connect().get("a")):
+        calls += [kept.lock("x").acquire, lambda: kv.delete_durable(kept, "a"), lambda: copy.deepcopy(kept)]
+        for call in (*calls, lambda: connect().get("a")):
             with pytest.raises(UnknownStore, match="clear that cache"):
                 call()
         assert store.count() == 0
@@ -127,6 +131,29 @@ def test_a_durable_object_ends_with_its_store(write_behind_s: float | None) -> N
         with pytest.raises(UnknownStore, match="create the object, again"):
             tickets.take()
         assert (tickets.issued, kv.list_durable(store), Tickets().issued) == (1, [], 0)
+
+
+def test_what_connects_while_its_store_ends_never_reaches_the_next_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    @kv.durable
+    class Tickets:
+        def take(self) -> None:
+            self.issued = 1
+
+    def connect_after_the_end(*args: Any, **options: Any) -> kv.Client:
+        first.close()
+        return kv.Client(*args, **options)
+
+    with monkeypatch.context() as patch, contextlib.ExitStack() as first:
+        patch.setattr(discovery, "Client", connect_after_the_end)
+        first.enter_context(memory_store())
+        with pytest.raises(UnknownStore, match="has ended"):
+            kv.connect()
+        first.enter_context(memory_store())
+        tickets = Tickets()
+    with memory_store() as store:
+        with pytest.raises(UnknownStore, match="has ended"):
+            tickets.take()
+        assert kv.list_durable(store) == []
 
 
 def test_closing_the_store_ends_all_waits_and_threads() -> None:
