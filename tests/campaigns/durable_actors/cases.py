@@ -137,7 +137,8 @@ class Stage:
 
 
 def create_actors(case: str, lines: list[Any]) -> list[Any]:
-    remote: Any = ray.remote(num_cpus=0, label_selector={"rack": "!head"})
+    restarts = {"max_restarts": -1, "max_task_retries": -1} if CASES[case] is None else {}  # as `kv.durable` sets them
+    remote: Any = ray.remote(num_cpus=0, label_selector={"rack": "!head"}, **restarts)
     actors = [
         remote(type(cls.__name__, (cls,), {"lines": each})).options(name=f"{case}-{cls.__name__}").remote()
         for cls, each in zip(classes(case, CASES[case]), lines, strict=True)
