@@ -135,6 +135,7 @@ nav:
       - internals/architecture.md
       - Design:
           - internals/design/durable-actors.md
+          - internals/design/keeper.md
           - internals/design/archive.md
           - internals/design/client.md
       - internals/invariants.md

@@ -514,7 +514,7 @@ class Starter:
 
 
 class RecoveryStarter(Starter):
-    """Acquires ownership for a group that has lost its majority while it was running (docs/internals/adr/0051).
+    """Acquires ownership for a group that has lost its majority while it was running.
 
     The decision is that of any start, except that a surviving member's log is restored instead of the archive if it
     holds more of the same history.

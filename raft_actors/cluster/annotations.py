@@ -1,7 +1,7 @@
 """Encodes the settings that the *keeper*, the actor that supervises a group's members, stores in the Raft log.
 
 Ray restarts a keeper with the arguments of its first start, so a value that changes later must be stored elsewhere. The
-values are stored as JSON in the `annotations` field of the membership entry (docs/internals/adr/0050).
+values are stored as JSON in the `annotations` field of the membership entry.
 """
 
 from __future__ import annotations

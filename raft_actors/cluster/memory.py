@@ -1,4 +1,4 @@
-"""Finds out whether Ray's memory monitor is killing an actor of ours (docs/internals/adr/0052).
+"""Finds out whether Ray's memory monitor is killing an actor of ours.
 
 `status` uses this to explain why a member keeps restarting. Only Ray's head is asked, because a task or an actor on the
 affected node may be the monitor's next victim.

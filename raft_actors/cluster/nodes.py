@@ -237,7 +237,7 @@ def pin_to_address(address: str) -> dict[str, Any]:
 
 def group_resource(group: str, amount: float = PIN_AMOUNT) -> dict[str, float]:
     """Returns `amount` of a resource of which every node has one unit for this group. The group's actors hold a little
-    of it, so a task that needs the whole unit fits only on another node (docs/internals/adr/0060)."""
+    of it, so a task that needs the whole unit fits only on another node, which the autoscaler then launches."""
     # Hashed, because Ray takes a resource with "_group_" in its name for that of a placement group.
     name = ray_internals.implicit_resource(GROUP_RESOURCE + xxhash.xxh64_hexdigest(group.encode()))
     return {} if name is None else {name: amount}

@@ -1,4 +1,4 @@
-"""Sends this process's own packages to the nodes that lack them (docs/internals/adr/0052).
+"""Sends this process's own packages to the nodes that lack them.
 
 So a driver can start a group on nodes that have only Ray. raft-actors and the user's modules travel as files, because a
 package index may have other code under their names. The job's variables and `working_dir` are not passed on. The

@@ -87,7 +87,7 @@ def copies_among(held: Sequence[Held]) -> list[Held]:
 def copied_directory(held: Sequence[Held]) -> str:
     """Returns the message for a member whose directory exists on several machines.
 
-    The older copy has the same id, but lacks votes and entries that other members rely on (docs/internals/adr/0007).
+    The older copy has the same id, but lacks votes and entries that other members rely on.
     """
     return (
         f"the member's data directory exists on several machines ({_in_words(held)}), and the keeper cannot tell which "

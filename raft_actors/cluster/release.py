@@ -1,4 +1,4 @@
-"""Keeps this release's files on Ray's head, for nodes with another release or none (docs/internals/adr/0061).
+"""Keeps this release's files on Ray's head, for nodes with another release or none.
 
 For example, a store runs 1.1.0, and next week's workers have an image with 1.1.1. A member on such a worker first calls
 an *installer*, which unpacks the files of 1.1.0 and puts them on `sys.path`. Durable actors do the same.

@@ -1,4 +1,4 @@
-"""Judges a start whose `restore_from` or `restore_point` meets a group that exists (docs/internals/adr/0061). No I/O.
+"""Judges a start whose `restore_from` or `restore_point` meets a group that exists. No I/O.
 
 For example, a job creates a store from Tuesday's state of another store. A retry of that job keeps the store's data,
 and gets a warning. A start that asks for Monday gets an error, because the store's *origin* is Tuesday.

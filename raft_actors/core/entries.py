@@ -70,7 +70,7 @@ class Configuration:
 
     members: tuple[Member, ...]
     moves: tuple[Move, ...] = ()
-    """The moves in progress, sorted. They change no majority (docs/internals/adr/0050)."""
+    """The moves in progress, sorted. They only pair two slots for the keeper, and so change no majority."""
     annotations: bytes = b""
     """Settings that the keeper (the actor that manages the members) stores in the log; opaque to the core."""
     _served: tuple[Member, ...] = field(init=False, repr=False, compare=False)

@@ -41,7 +41,7 @@ A member that returns with another disk is another voter: the smaller group firs
 the new directory. Both at once would change two voters. In between the slot is empty: a member without a directory,
 vote or address. An empty slot changes no majority. It records in the log that the slot needs a directory, even if the
 process that requested the replacement has since ended. A move in progress and the keeper's annotations are recorded in
-the same way, and change no majority either (docs/internals/adr/0050).
+the same way, and change no majority either.
 
 Progress. The leader keeps progress for exactly the members of the configuration in force, by directory. At the append
 it forgets a removed member and starts a new member from scratch, whatever that slot held before.

@@ -78,7 +78,7 @@ def create_keeper(options: GroupOptions, deadline: Deadline, phases: PhaseReport
     without an environment, in the folder `/`. The helper needs our packages but none of the user's, because it never
     unpickles the options.
 
-    The keeper does get the packages that a node lacks, as this process has them (docs/internals/adr/0052).
+    The keeper does get the packages that a node lacks, as this process has them, because many nodes have only Ray.
     """
     archives = [each.storage_path for each in (options.archive, options.restore_from) if each is not None]
     for_buckets = any("://" in path and not path.startswith("file:") for path in archives)

@@ -1,4 +1,4 @@
-"""Warns of each argument that a start could not apply to an existing group (docs/internals/adr/0061).
+"""Warns of each argument that a start could not apply to an existing group.
 
 Most arguments that differ from the running group's options are errors (`differences` in cluster/options.py). This file
 has the others, such as a `restore_from` for a store that is already running.

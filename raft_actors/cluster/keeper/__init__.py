@@ -9,6 +9,8 @@ from the configuration in the Raft log. Read the files in this order:
 - reconciler.py adds and removes members, as plan.py and repairs.py decide.
 - demand.py asks the autoscaler for a missing machine, and advice.py says what a person can do.
 
+docs/internals/design/keeper.md has the safety argument.
+
 This folder imports nothing from caller/, which runs in the user's process.
 """
 

@@ -49,6 +49,7 @@ def _correct_the_group(context: KeeperContext, answers: Answers) -> None:
     state = context.state
     evacuation.leave_draining_nodes(context, answers)
 
+    # A restore that has gone wrong before the group served is cleared away, and the next check tries again.
     if recovery.has_lost_restored_member(state, answers):
         recovery.restore_again(context, answers)
         return
@@ -67,9 +68,11 @@ def _correct_the_group(context: KeeperContext, answers: Answers) -> None:
         recovery.begin(context, answers, reason)
         return
 
+    # Until a majority runs, empty members may still need the genesis. The call sets `has_seen_majority` once none does.
     if not state.has_seen_majority:
         bootstrap.initialise_empty_members(context, answers)
 
+    # Add, move and remove members, unless an incomplete recovery may still get the lost members' data back.
     if state.has_seen_majority:
         match recovery.search_for_replaced_majority(context, answers):
             case ReplacedMajority.RETURNED:

@@ -1,6 +1,7 @@
 """Exports a group's metrics, which Prometheus scrapes from Ray's nodes.
 
-The members take the measurements, and report them in `status`. docs/monitoring has alert rules and dashboards.
+The members take the measurements, and report them in `status`. For example, the keeper asks member 1 for its status
+every 5 s, and exports the member's term as `raft_term`. docs/monitoring has alert rules and dashboards.
 
 The keeper exports the metrics of all members. So a restarted member continues its time series, and a member only has to
 answer an occasional status request. A restarted keeper begins new series, so queries should sum by group and member.

@@ -1,7 +1,8 @@
 """The relays of a group. The keeper creates a relay on a node when a client asks for one.
 
 A *relay* (relay/actor.py) is an actor that forwards the requests of one node's clients to the group.
-relay/route.py decides when a client asks for one.
+For example, 16 busy processes run on a node other than the leader's. One of them asks the keeper for a relay, and all
+then share the relay's calls to the leader. relay/route.py decides when a client asks.
 
 A relay is not a detached actor, so Ray kills it when the keeper's process exits. Like the members, a relay inherits the
 keeper's runtime environment.

@@ -1,8 +1,10 @@
 """The Ray calls with which the keeper starts restorers and probes, and waits for their results.
 
 A *restorer* is an actor that reads the archive and writes a member's data directory. A *probe* is a task that tests a
-node's access to the bucket. Both run on members' nodes (cluster/restore). The simulation replaces this class
-(ports.py).
+node's access to the bucket. Both run on members' nodes (cluster/restore).
+
+For example, to download the archive, archive_start.py calls `create`, then `begin(restorer, "stage")`, and then `wait`
+until it can fetch the `result`. The simulation replaces this class (ports.py).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a restored group inherits besides its data: its changeable settings and its origin (docs/internals/adr/0061).
+"""What a restored group inherits besides its data: its changeable settings and its origin.
 
 Both are annotations of the group's configuration (cluster/annotations.py). A restore drops the old configurations,
 because they name the old members. So these functions collect the values for the new group's first configuration.

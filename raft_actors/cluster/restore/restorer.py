@@ -1,4 +1,4 @@
-"""The restorer: the actor that begins a generation and writes its first data directory (docs/internals/adr/0051).
+"""The restorer: the actor that begins a generation and writes its first data directory.
 
 The *archive* is the group's log and snapshots in a bucket. Only its current *owner*, one start of the group, may write
 there. A *generation* is all that one owner writes to the archive.

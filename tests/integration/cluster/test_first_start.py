@@ -1,4 +1,4 @@
-"""What a driver with Ray's default options sees of a start (ADR 61)."""
+"""What a driver with Ray's default options sees of a start."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests that `status` and `doctor` promptly report actors that Ray's memory monitor has killed (ADR 52).
+"""Tests that `status` and `doctor` promptly report actors that Ray's memory monitor has killed.
 
 tests/support/cluster/memory_pressure.py runs the scenario once. Each test checks some of its observations.
 """

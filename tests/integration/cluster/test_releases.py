@@ -1,4 +1,4 @@
-"""A group runs one release, whatever its nodes have, and can be upgraded by the steps in the error (ADR 61)."""
+"""A group runs one release, whatever its nodes have, and can be upgraded by the steps in the error."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests a store whose package comes from a submitted job, on nodes that have only Ray (ADR 52).
+"""Tests a store whose package comes from a submitted job, on nodes that have only Ray.
 
 The test needs a package index.
 """

@@ -1,4 +1,4 @@
-"""A start with a `restore_point`: repeated, in the future, and with the settings that it inherits (ADR 61)."""
+"""A start with a `restore_point`: repeated, in the future, and with the settings that it inherits."""
 
 from __future__ import annotations
 

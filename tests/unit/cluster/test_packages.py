@@ -1,4 +1,4 @@
-"""Which packages a start sends to the nodes, and how (ADR 52). Without a Ray cluster."""
+"""Which packages a start sends to the nodes, and how. Without a Ray cluster."""
 
 from __future__ import annotations
 

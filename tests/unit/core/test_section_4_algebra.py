@@ -130,7 +130,7 @@ def after(*wanted: Change) -> Configuration:
 
 
 class TestMovesAndAnnotations:
-    """What the keeper records in a configuration (ADR 50)."""
+    """What the keeper records in a configuration."""
 
     def test_a_move_adds_an_empty_slot_and_no_voter(self) -> None:
         assert after(move(1, 3)) == replace(after(add_empty_slot(3)), moves=(Move(1, 3),))
