@@ -32,7 +32,7 @@ def create(
 ) -> None:
     """Creates the first members. `restored` holds the group's options if this check has restored the archive."""
     state = context.state
-    pins = _open_directories(context, reports)
+    pins = _open_directories(context, answers, reports)
     # A recovery may leave the first member on any node, so the reconciler places the others around it.
     if restored is not None and state.actors.members and state.recovery is None:
         pins += _create_newcomers(context, restored, reports)
@@ -49,7 +49,7 @@ def create_remaining(context: KeeperContext, answers: Answers, reports: Sequence
     for _, found in outdated:
         context.state.wait_for(found.member_id, plan.DIRECTORY_AWAY)
     reports = placement.without(reports, outdated)
-    _open_directories(context, reports)
+    _open_directories(context, answers, reports)
     _wait_for_absent_directories(context, reports)
 
 
@@ -68,11 +68,13 @@ def _directories_of_other_clusters(context: KeeperContext, reports: Sequence[Nod
     return [held for held, holds in read if isinstance(holds, Holds) and holds.cluster not in (None, state.cluster)]
 
 
-def _open_directories(context: KeeperContext, reports: Sequence[NodeReport]) -> list[Pin]:
+def _open_directories(context: KeeperContext, answers: Answers, reports: Sequence[NodeReport]) -> list[Pin]:
     """Creates each missing member on the node that has its directory. Returns the pins of those members."""
     state = context.state
     chosen = _choose_directories(context, reports)
-    has_data = any(found.directory_id is not None and not found.empty for _, found in chosen.values())
+    # The data of a member that runs on an empty directory is opened only once all members have answered (bootstrap.py).
+    openable = (found for member_id, (_, found) in chosen.items() if member_id not in answers.empty)
+    has_data = any(found.directory_id is not None and not found.empty for found in openable)
     # An interrupted start leaves empty directories anywhere. The data's configuration says which are needed.
     to_open = {
         member_id: (node, found)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raft_actors.cluster import phases
+from raft_actors.cluster.nodes import pin_to_address
 from tests.simulation.cluster.model.group import Group
 from tests.simulation.cluster.model.world import WITH_ARCHIVE, ModelObserver, ModelWorld
 from tests.unit.cluster.options import options_of
@@ -105,6 +106,29 @@ def test_a_start_recovers_if_the_restored_members_node_dies_before_the_member_ru
             assert self.wait(90, lambda: self.recovery and self.recovery.is_complete and self.model.serving())
 
     LostRestore(0).run()
+
+
+def test_an_interrupted_bootstrap_completes_although_an_empty_machine_has_the_first_members_address() -> None:
+    """Only member 0 has the genesis, and runs on the empty machine. Both disks return under new addresses."""
+
+    class HalfBootstrapped(Schedule):
+        def script(self) -> None:
+            self.options, self.ray.launch_s, ray = options_of(2), 1.0, self.ray
+            machines = [ray.add() for _ in range(2)]
+            group = self.model.add_group(machines, self.options)
+            machines[1].disk[1].group = None
+            for member_id, machine in enumerate(machines):
+                ray.create_actor(member_id, pin_to_address(machine.address), None)
+            assert ray.changes.wait_for(lambda: all(actor.peer for actor in ray.actors.values()), 30)
+            for machine in machines:
+                ray.remove(machine)
+            ray.add(machines[0].address)
+            for machine in machines:
+                ray.boot(machine, None)
+            ray.create_keeper(self.options)
+            assert self.wait(60, lambda: group.is_confirmed)
+
+    HalfBootstrapped(0).run()
 
 
 def test_a_restarted_keeper_creates_no_empty_member_while_all_disks_are_away() -> None:

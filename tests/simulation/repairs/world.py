@@ -287,7 +287,7 @@ class World(ModelWorld):
         waits_for_disks = self.options.replace_after_s == math.inf or (
             self.options.placement is not None and self.options.replace_after_s is None
         )
-        end_s = self.now_s + WHOLE_S
+        end_s = self.now_s + WHOLE_S * (1 if self.crash_at is None else 2)  # a new keeper tries broken nodes again
         while not self.wait(10.0, self._is_whole):
             if waits_for_disks or not self.group.has_quorum:
                 for machine in ray.machines:
