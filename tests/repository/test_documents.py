@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.benchmarks import publish
-from tests.support.repository.blocks import DOCS, GUIDE
+from tests.support.repository.blocks import GUIDE
 from tests.support.repository.documents import (
     DOCUMENTS,
     ROOT,
@@ -61,10 +61,11 @@ class TestEveryDocument:
         assert not {what: found.group() for what, pattern in FORBIDDEN.items() if (found := pattern.search(text))}
 
 
-def test_links_from_the_code_to_hazards_have_an_anchor() -> None:
-    anchors = re.findall(r'<a id="([a-z-]+)">', (DOCS / "internals" / "hazards.md").read_text())
+def test_the_product_names_only_pages_that_exist_and_cites_no_record_by_number() -> None:
+    """A comment gives its reason on the spot: "ADR 12" tells a reader nothing."""
     code = "".join(path.read_text() for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))
-    assert set(re.findall(r"hazards\.md#([\w-]*)", code)) <= set(anchors)
+    assert not re.findall(r"\bADRs? \d+|hazards\.md#[\w-]*|\bbug [A-G]\d+", code)
+    assert not [page for page in re.findall(r"\bdocs/internals/[\w./-]*\w", code) if not (ROOT / page).exists()]
 
 
 @pytest.mark.parametrize("page", GUIDE, ids=ids)
