@@ -56,14 +56,16 @@ class BackupWriter(RecordsWriter):
             if not replace and os.path.lexists(self._path):
                 raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))
             folder, name = os.path.split(self._path)
-            self._descriptor, self._part = tempfile.mkstemp(prefix=f"{name}.", suffix=UNFINISHED_SUFFIX, dir=folder)
+            self._descriptor, self._temporary_path = tempfile.mkstemp(
+                prefix=f"{name}.", suffix=UNFINISHED_SUFFIX, dir=folder
+            )
             os.fchmod(self._descriptor, FILE_MODE)
             self._begin(header)
         except OSError as rejection:
             self._fail(rejection)
 
     def _name_durably(self) -> None:
-        self._name()
+        self._move_into_place()
         folder = os.open(os.path.dirname(self._path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(folder)
@@ -71,21 +73,22 @@ class BackupWriter(RecordsWriter):
             os.close(folder)
 
     def _remove(self) -> None:
-        os.unlink(self._part)
+        os.unlink(self._temporary_path)
 
-    def _name(self) -> None:
+    def _move_into_place(self) -> None:
+        """Give the temporary file its final name. Raises FileExistsError instead of an unwanted replacement."""
         if not self._replace:
             try:
-                os.link(self._part, self._path)  # unlike a rename, it replaces nothing
+                os.link(self._temporary_path, self._path)  # unlike a rename, it replaces nothing
             except OSError as rejection:
                 if rejection.errno not in _NO_LINKS:
                     raise
                 if os.path.lexists(self._path):
                     raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST)) from rejection
             else:
-                os.unlink(self._part)
+                os.unlink(self._temporary_path)
                 return
-        os.rename(self._part, self._path)
+        os.rename(self._temporary_path, self._path)
 
     def _fail(self, rejection: OSError) -> NoReturn:
         self.abandon()
@@ -110,7 +113,7 @@ class BackupReader(SnapshotRecords):
         """
         self.path: Final = uri or os.path.abspath(path)
         files = Files()
-        with self._readable():
+        with self._os_errors_as_backup_errors():
             descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
             try:
                 super().__init__(files, self.path, descriptor)
@@ -122,7 +125,7 @@ class BackupReader(SnapshotRecords):
 
     def chunks(self) -> Iterator[bytes]:
         """The state, in the fragments in which it was written. Raises `BackupError`, also at the end."""
-        with self._readable():
+        with self._os_errors_as_backup_errors():
             yield from super().chunks()
 
     def verify(self) -> int:
@@ -156,7 +159,7 @@ class BackupReader(SnapshotRecords):
         return self.decoded(frame)
 
     @contextmanager
-    def _readable(self) -> Iterator[None]:
+    def _os_errors_as_backup_errors(self) -> Iterator[None]:
         """Converts an OSError to `BackupError`."""
         try:
             yield

@@ -1,13 +1,17 @@
 """Opens and locks a member's data directory, and reads and writes the small marker files in it.
 
-wal.py calls `open_data_directory` when a member starts. LOCK keeps a second process out. IDENTITY holds the group, the
-member id and a random *directory id*, by which Raft counts this disk's votes. STOPPED says why the member must not
-restart by itself. The other markers concern the group's *archive* (its bucket at `storage_path`): its path, that it is
-restorable, or that another cluster has taken it over.
+wal.py calls `open_data_directory` when a member starts. Beside the log and the snapshots, the directory holds:
 
-Checks that need no write come first (the location, symbolic links, the Unix owner, the file system, an IDENTITY of
-another member or version). Then the lock is acquired, widened permissions are restricted again, and IDENTITY is reread
-or generated.
+    LOCK        keeps a second process out
+    IDENTITY    the group, the member id, and a random *directory id*, by which Raft counts this disk's votes
+    STOPPED     why the member must not restart by itself
+    COPY        the path of the group's *archive* (its bucket at `storage_path`) at the last start
+    COUNTS      says that the group is restorable from the archive
+    DEPOSED     says that the group is *superseded*: another cluster has taken the archive over
+
+When a directory is opened, checks that need no write come first (the location, symbolic links, the Unix owner, the file
+system, an IDENTITY of another member or version). Then the lock is acquired, widened permissions are restricted again,
+and IDENTITY is reread or generated.
 """
 
 from __future__ import annotations
@@ -57,11 +61,11 @@ SEGMENT_SUFFIX: Final = ".seg"
 SNAPSHOT_SUFFIX: Final = ".snap"
 UNFINISHED_SUFFIX: Final = ".new"
 """Suffix of a file that is still being written; recovery ignores its content."""
-_OF_A_FIRST_START: Final = frozenset({LOCK, IDENTITY + UNFINISHED_SUFFIX})
+_FILES_BEFORE_IDENTITY: Final = frozenset({LOCK, IDENTITY + UNFINISHED_SUFFIX})
 """Files that may exist in a directory that has not got its IDENTITY yet."""
 _IDENTITY_BYTES_MAX: Final = 1024
 _LOCK_BYTES: Final = 128
-_STOPPED_BYTES_MAX: Final = 64 * 1024
+_MARKER_BYTES_MAX: Final = 64 * 1024
 _NOT_ALLOWED: Final = frozenset({errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.ENAMETOOLONG})
 
 
@@ -130,13 +134,13 @@ def open_data_directory(
         if not exists:
             make_directories(files, path)
         descriptor = files.open_directory(path)
-        held = [descriptor]
+        to_close = [descriptor]
         try:
             check_ours(files, descriptor, path, stat.S_ISDIR, "directory")
             # A foreign directory is not even locked.
             if read_identity(files, descriptor, path, group, member_id) is None:
                 _check_unclaimed(files, descriptor, path)
-            held.append(lock := _lock(files, descriptor, path))
+            to_close.append(lock := _lock(files, descriptor, path))
             if is_open_to_others(files, descriptor) or is_open_to_others(files, lock):
                 close_to_others(files, descriptor, path)
             _write_holder(files, lock, f"member {member_id} of store {group}")
@@ -148,7 +152,7 @@ def open_data_directory(
             elif identity is None:
                 raise _identity_damaged(path, "missing, although the directory holds log files; put back the file")
         except BaseException:
-            for each in reversed(held):
+            for each in reversed(to_close):
                 files.close(each)
             raise
         return DataDirectory(
@@ -213,7 +217,8 @@ def clear_stopped(path: str, *, files: Files | None = None) -> None:
 
 
 Generation: TypeAlias = tuple[str, str | None]
-"""The path of a group's archive, and the generation under which the group owns it, if the start could find that out."""
+"""The path of a group's archive, and the name of the generation (one run of uploads) under which the group owns it. The
+name is None if the start could not read the archive."""
 
 
 def write_superseded(path: str, generation: Generation, reason: str, *, files: Files | None = None) -> None:
@@ -229,11 +234,12 @@ def settle_superseded(path: str, generation: Generation | None, *, files: Files 
     """
     files = files or Files()
     with closed_after(files, files.open_directory(path)) as directory:
-        content = _read_small(files, directory, path, SUPERSEDED, _STOPPED_BYTES_MAX)
+        content = _read_small(files, directory, path, SUPERSEDED, _MARKER_BYTES_MAX)
         if content is None:
             return None
         uri, _, rest = content.decode(errors="replace").partition("\0")
         superseded_generation, _, reason = rest.partition("\0")
+        # The file still applies to the same archive with the same generation, or with an unknown one.
         if generation in ((uri, superseded_generation), (uri, None)):
             return reason
         with suppress(FileNotFoundError):
@@ -263,7 +269,7 @@ def exchange_archive_path(path: str, uri: str | None, *, files: Files | None = N
     """Records the path of the group's archive, if any, and returns what the last start recorded. Raises OSError."""
     files = files or Files()
     with closed_after(files, files.open_directory(path)) as directory:
-        content = _read_small(files, directory, path, COPY, _STOPPED_BYTES_MAX)
+        content = _read_small(files, directory, path, COPY, _MARKER_BYTES_MAX)
         before = None if content is None else content.decode(errors="replace")
         if uri is None and before is not None:
             files.unlink(directory, COPY)
@@ -280,7 +286,7 @@ def _check_unclaimed(files: Files, descriptor: int, path: str) -> None:
 
     Such a directory is not a member's, so its permissions must not be changed.
     """
-    if is_open_to_others(files, descriptor) and not _OF_A_FIRST_START.issuperset(files.list_names(descriptor)):
+    if is_open_to_others(files, descriptor) and not _FILES_BEFORE_IDENTITY.issuperset(files.list_names(descriptor)):
         raise StorageError(
             f"{path} is open to other users, and has no {IDENTITY} file that marks it as a member's data directory; "
             "chmod 700 it, or give "
@@ -293,7 +299,7 @@ def read_text(files: Files, path: str, name: str) -> str | None:
     """Returns a small file of the directory at `path`, or None without it. Raises OSError."""
     try:
         with closed_after(files, files.open_directory(path)) as directory:
-            content = _read_small(files, directory, path, name, _STOPPED_BYTES_MAX)
+            content = _read_small(files, directory, path, name, _MARKER_BYTES_MAX)
     except FileNotFoundError:
         return None
     return None if content is None else content.decode(errors="replace")
@@ -302,12 +308,12 @@ def read_text(files: Files, path: str, name: str) -> str | None:
 def write_text(files: Files, path: str, name: str, text: str) -> None:
     """Replaces a small file of the directory at `path`, durably and atomically. Raises OSError."""
     with closed_after(files, files.open_directory(path)) as directory:
-        _replace_file(files, directory, path, name, text.encode(errors="replace")[:_STOPPED_BYTES_MAX])
+        _replace_file(files, directory, path, name, text.encode(errors="replace")[:_MARKER_BYTES_MAX])
 
 
 def overwrite_text(files: Files, path: str, name: str, text: str) -> None:
     """Overwrites an existing small file in place, which usually needs no free space. Not atomic. Raises OSError."""
-    content = text.encode(errors="replace")[:_STOPPED_BYTES_MAX]
+    content = text.encode(errors="replace")[:_MARKER_BYTES_MAX]
     with (
         closed_after(files, files.open_directory(path)) as directory,
         closed_after(files, open_file(files, directory, path, name, READ_WRITE)) as descriptor,

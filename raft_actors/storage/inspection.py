@@ -51,16 +51,17 @@ STAGING_SUFFIX: Final = ".founding"
 """Suffix of a directory that is being restored (restoring.py) and does not have its final name yet."""
 RESTORING_SUFFIX: Final = ".restoring"
 """Suffix of a directory that is being restored from the archive. It is never taken for an interrupted recovery."""
-_BESIDE: Final = "|".join(
+_SIBLING_SUFFIXES: Final = "|".join(
     (*map(re.escape, (STAGING_SUFFIX, RESTORING_SUFFIX)), rf"{re.escape(QUARANTINE_SUFFIX)}(?:-\w+)?")
 )
+"""A regular expression for the suffixes above. A permanent quarantine adds a random part, as in `0.aside-3fa9`."""
 
 MOUNTS: Final = Path("/proc/self/mountinfo")
 """Linux lists a line for each mount: `id parent device root point options [tags] - type source options` (proc(5))."""
 _EMPTY_DIR: Final = "/kubernetes.io~empty-dir/"
 """Part of a Kubernetes emptyDir volume's path on its node; that path is the mount's root."""
 SCANNED_BYTES: Final = 64 * 1024
-"""First bytes of a segment: its header, marks, and the beginning of the first group, if there is one."""
+"""How much of a segment `holds_anything` reads: enough for its header, marks, and the beginning of the first group."""
 
 
 def member_path(data_dir: str | None, group: str, member_id: MemberId) -> str:
@@ -115,7 +116,7 @@ def member_directories(data_dir: str | None, group: str) -> list[MemberId]:
     names: list[str] = []
     with suppress(OSError):
         names = os.listdir(root)
-    found = {re.fullmatch(rf"(0|[1-9][0-9]{{0,3}})({_BESIDE})?", name) for name in names}
+    found = {re.fullmatch(rf"(0|[1-9][0-9]{{0,3}})({_SIBLING_SUFFIXES})?", name) for name in names}
     return sorted({MemberId(int(match[1])) for match in found if match})
 
 
@@ -130,12 +131,13 @@ def ephemeral_scope(path: str, mounts: str | None = None) -> str | None:
         except OSError:
             return None
     path = os.path.realpath(path)
+    # Find the mount that holds `path`: the one with the longest mount point above it.
     root, kind, longest = "", "", -1
     for line in mounts.splitlines():
         fields, _, rest = line.partition(" - ")
-        at, point = map(_unescaped, fields.split(" ")[3:5])
+        mount_root, point = map(_unescaped, fields.split(" ")[3:5])
         if os.path.commonpath((path, point)) == point and len(point) >= longest:  # a later one hides an earlier one
-            root, kind, longest = at, rest.split(" ")[0], len(point)
+            root, kind, longest = mount_root, rest.split(" ")[0], len(point)
     if kind == "overlay":
         return "container"
     return "pod" if _EMPTY_DIR in root else None
@@ -201,11 +203,12 @@ class Holds:
     stopped: str | None
     """Why its member must not run by itself, if a STOPPED file says so."""
     starts: Mapping[str, EntryId] = field(default_factory=dict)
-    """For each start with a `storage_path` that it knows of: the last entry when that start was over."""
+    """The last log entry of each launch of the group with a `storage_path`, by start id (starts.py)."""
 
 
 def read_settings(path: str, *, group: str, member_id: MemberId) -> bytes | None:
-    """Like `inspect_directory(...).settings`, but reads only a snapshot's header if the directory has one."""
+    """Returns the state machine's settings from the directory's genesis; None if it has none. Reads only a snapshot's
+    header if there is one, and otherwise the log, under the directory's lock."""
     if names := snapshot_names(os.listdir(path)):
         with closing(BackupReader(os.path.join(path, names[-1].file))) as reader:
             return reader.snapshot_header.genesis.settings
@@ -306,7 +309,7 @@ def delete_beside(path: str) -> None:
     Raises OSError.
     """
     for beside in glob.glob(glob.escape(path) + ".*"):
-        if re.fullmatch(_BESIDE, beside.removeprefix(path)):
+        if re.fullmatch(_SIBLING_SUFFIXES, beside.removeprefix(path)):
             with suppress(FileNotFoundError):
                 shutil.rmtree(beside)
     with suppress(OSError):

@@ -38,6 +38,7 @@ class LogState:
     base_is_known: bool = True
     """False if a cut log was truncated to before its beginning, so that only the index of `base` is known."""
     keeps_payloads: bool = True
+    """False after `drop_payloads`."""
 
     @property
     def last(self) -> EntryId:
@@ -85,7 +86,8 @@ class LogState:
             case HardState():
                 self._set_hard_state(record)
             case Truncate(from_index=index) if self.is_cut and 0 < index <= self.base.index:
-                # What follows is covered by the snapshot, too; or a reset follows.
+                # The truncation reaches into files that were compacted away, so the term of the new last entry is
+                # unknown. The snapshot covers the entries that follow, too; or a reset follows.
                 self.base, self.entries = EntryId(Term(0), LogIndex(index - 1)), []
                 self.base_is_known = index == 1
             case Truncate(from_index=index):

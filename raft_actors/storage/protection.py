@@ -27,6 +27,7 @@ from raft_actors.storage.files import DIRECTORY_MODE, FILE_MODE, READ, Files, Fi
 LOG: Final = logging.getLogger("raft_actors.storage")
 
 _OTHERS: Final = 0o077
+"""The permission bits of the file's group and of all other users."""
 _REJECTED_FILESYSTEMS: Final = {
     0x01021994: "tmpfs, which forgets everything at a power cut",
     0x858458F6: "ramfs, which forgets everything at a power cut",
@@ -71,14 +72,16 @@ def check_location(files: Files, path: str, allow_unsafe: bool) -> bool:
 
 
 def _check_ancestors(files: Files, path: str) -> None:
-    """Rejects another user's directory on our path inside a world-writable directory, such as a volume's root. There,
-    other users can rename our files but not read or change them; however, they can create a directory on our path
-    first, and then own it."""
+    """Rejects a path through another user's directory that is inside a world-writable directory without the sticky bit.
+
+    For example, a volume's root is world-writable. Other users can rename our files there, but not read or change them.
+    However, they can create a directory on our path before we do, and then they own it.
+    """
     below = os.path.dirname(path)
     while (ancestor := os.path.dirname(below)) != below:
         found, inside = _lstat(files, ancestor), _lstat(files, below)
-        anybody_writes = found is not None and found.mode & stat.S_IWOTH and not found.mode & stat.S_ISVTX
-        if anybody_writes and inside is not None and inside.uid not in (files.user(), _ROOT):
+        is_world_writable = found is not None and found.mode & stat.S_IWOTH and not found.mode & stat.S_ISVTX
+        if is_world_writable and inside is not None and inside.uid not in (files.user(), _ROOT):
             raise StorageError(
                 f"{below}, above data directory {path}, belongs to user {inside.uid} and is in a world-writable "
                 "directory: move it away, or give allow_unsafe_data_dir=True",
@@ -182,15 +185,15 @@ def close_to_others(files: Files, directory: int, path: str) -> None:
                     "replace the file with a copy of itself, so that the link no longer reaches it",
                     path=file,
                 )
-        wide = [descriptor for descriptor, status in found.values() if status.mode & _OTHERS]
-        was = stat.S_IMODE(files.fstat(directory).mode)
+        too_open = [descriptor for descriptor, status in found.values() if status.mode & _OTHERS]
+        old_mode = stat.S_IMODE(files.fstat(directory).mode)
         files.change_mode(directory, DIRECTORY_MODE)
-        for descriptor in wide:
+        for descriptor in too_open:
             files.change_mode(descriptor, FILE_MODE)
     LOG.warning(
         "data directory %s was open to other users (mode %o, and %s open files in it) and is closed again; "
         "docs/reference/security.md says when not to trust what they may have written",
         path,
-        was,
-        len(wide),
+        old_mode,
+        len(too_open),
     )

@@ -2,6 +2,7 @@
 
 wal.py writes these records and recovery.py reads them. A *segment* is one log file. A *write group* is the records that
 share one fsync, and a *synced mark* says that all before it was synced. IDENTITY is the file with the directory's id.
+A header's `group`, and "the group's name", mean the Raft group instead.
 
 Frame, little-endian: magic, version, type, length of the body, index, term (24 bytes), the body, CRC32 (4 bytes). The
 CRC covers all 24 bytes and the body, and starts from a *chain* value: the CRC of the record before in the same write
@@ -56,6 +57,7 @@ START_COUNT_MAX: Final = 2**63 - 1
 """Highest start counter that is read: the next start must have a number, too."""
 
 MAGIC: Final = b"\xd7R"
+"""The first bytes of every record. The numbers below are the types (*kinds*) of records."""
 SEGMENT_HEADER: Final = 1
 GROUP_HEADER: Final = 2
 GROUP_TRAILER: Final = 3
@@ -76,7 +78,7 @@ _SEED: Final = Struct("<16sIQ")  # directory id, segment, offset
 _CHAIN: Final = Struct("<I")
 _TRAILER: Final = Struct("<IQ")  # count of records, bytes of the group before the trailer
 _VOTE: Final = Struct("<B16s")  # voted?, for whom
-_SEGMENT: Final = Struct("<16sIQIQB16sIQIQB")  # as in SegmentHeader; last the length of the group's name
+_SEGMENT: Final = Struct("<16sIQIQB16sIQIQB")  # the fields are listed in `encode_segment_header`
 _IDENTITY: Final = Struct("<16sIB")  # directory id, member id, length of the group's name
 
 FRAME_BYTES: Final = _HEAD.size + _CRC.size
@@ -159,7 +161,8 @@ def enclose(
 ) -> tuple[bytes, bytes, int]:
     """Returns the bytes before and after a record's body, and the record's CRC. This avoids copying a large body.
 
-    `more`: the second half of a body that comes in two fragments.
+    `at`: the index and term for the frame. `chain`: the value from which the CRC starts. `more`: the rest of a body
+    that is given in two parts.
     """
     head = _HEAD.pack(MAGIC, FORMAT_VERSION, kind, len(body) + len(more), at.index, at.term)
     crc = crc32(more, crc32(body, crc32(head, chain)))
@@ -220,7 +223,8 @@ def read_mark(
 def encode_group(
     directory_id: DirectoryId, at: Position, before: EntryId, after: EntryId, records: Sequence[LogRecord]
 ) -> tuple[bytes, int]:
-    """Encodes a write group at `at`; also returns its last CRC. `before`, `after`: the log's last entry around it."""
+    """Encodes a write group at `at`, and also returns its last CRC. `before` and `after` are the log's last entry
+    before and after the group."""
     header, chain = encode_mark(directory_id, at, before, kind=GROUP_HEADER)
     parts = [header]
     count = 0

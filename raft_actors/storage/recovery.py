@@ -16,14 +16,23 @@ far as its `continues` reaches. What a mark says stays true even if the mark its
 At most one group follows the last mark: `pending`. Its sync may or may not have returned.
 
 **Which files are valid.** A file is valid if its header is complete and so is its *opening*, the group that repeats
-what an earlier start left pending. The head is the highest-numbered valid file; from it `continues` leads back to the
-first. A later file that is not valid was being created during a crash: nothing in it was acknowledged, and the group
-it would have repeated is still where its `continues` points. Files not reachable from the head are void, whatever they
-hold, so a removed file that reappears after a power cut changes nothing. A header and its file's name are synced before
-anything else is written to the file, so a mark in a file without a complete header is damage. A missing file is
-detected because the next file names it. If a good snapshot covers everything before some later file, the log begins at
-that file instead (`_cut`), as the compaction intended. Such a file may truncate entries from before its beginning; they
-are absent, and the snapshot covers them.
+what an earlier start left pending. The *head* is the highest-numbered valid file; from it `continues` leads back to the
+first. For example:
+
+    file 3 <- file 4 <- file 6 (the head)    the log
+    file 5                                   void: not reachable from the head
+    file 7                                   not valid: its opening is incomplete
+
+A file after the head was being created during a crash: nothing in it was acknowledged, and the group it would have
+repeated is still where its `continues` points. Void files are ignored, whatever they hold, so a removed file that
+reappears after a power cut changes nothing. A header and its file's name are synced before anything else is written to
+the file, so a mark in a file without a complete header is damage.
+
+**Missing files.** A missing file is detected because the next file names it. If a good snapshot covers everything
+before some later file, the log begins at that file instead, as the compaction intended. Such a file may truncate
+entries from before its beginning; they are absent, and the snapshot covers them.
+
+`recover` finds the head, follows the chain back, replays each file (`_Walk`), and joins the log to the newest snapshot.
 """
 
 from __future__ import annotations
@@ -81,6 +90,7 @@ class Segment:
     """None: the file does not begin with a whole header."""
     header_end: int
     header_chain: int
+    """The header's CRC, from which the next record's CRC continues."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -180,9 +190,10 @@ def recover(directory: DataDirectory) -> RecoveredLog:
     numbers = segment_numbers(directory)
     found = find_snapshot(directory)
     log = RecoveredLog(number=max(numbers, default=0), snapshots=found)
-    later: list[SegmentHeader] = []
+    after_head: list[SegmentHeader] = []
     chain: list[Segment] = []
-    headless = False
+    has_torn_header = False
+    # Search for the head, from the newest file down.
     for number in reversed(numbers):
         segment = load_segment(directory, number)
         if segment.header is not None:
@@ -191,21 +202,23 @@ def recover(directory: DataDirectory) -> RecoveredLog:
             chain = _chain_of(directory, segment, frozenset(numbers), found)
             break
         if segment.header is not None:
-            later.append(segment.header)
+            after_head.append(segment.header)
         else:
             log.torn_bytes += segment.size
-            headless = True
-    if headless:
-        # A lost header's start count may have been announced. Each start uses a file number, which bounds the count.
-        number, count = (chain[-1].number, log.start_count) if chain else (0, 0)
-        log.start_count = max(log.start_count, count + log.number - number)
-    _require_continued_files(directory, later, chain)
+            has_torn_header = True
+    if has_torn_header:
+        # The start counter in an unreadable header may have been announced, and must not be used again. Each start
+        # creates a file, so count one start for every file number after the head.
+        head_number, count = (chain[-1].number, log.start_count) if chain else (0, 0)
+        log.start_count = max(log.start_count, count + log.number - head_number)
+    _require_continued_files(directory, after_head, chain)
     for at, segment in enumerate(chain):
         if segment is chain[-1]:
-            floor = max(
-                (each.continues.offset for each in later if each.continues.segment == segment.number), default=0
+            # A half-created later file still proves that the head was synced up to where that file continues.
+            synced_offset = max(
+                (each.continues.offset for each in after_head if each.continues.segment == segment.number), default=0
             )
-            _Walk(directory, segment, log).to_end(floor)
+            _Walk(directory, segment, log).to_end(synced_offset)
         else:
             _Walk(directory, load_segment(directory, segment.number), log).to(_header_of(chain[at + 1]).continues)
     _continue_snapshot(directory, log, chain)
@@ -273,7 +286,7 @@ def _chain_of(directory: DataDirectory, head: Segment, numbers: frozenset[int], 
     chain = [head]
     while (earlier := _header_of(chain[0]).continues.segment) != 0:
         if earlier not in numbers:
-            return _cut(directory, chain, found)
+            return _from_first_covered(directory, chain, found)
         segment = load_segment(directory, earlier, SEGMENT_HEADER_BYTES_MAX)  # the log need not fit into memory twice
         if segment.header is None:
             raise damaged(directory.path, segment.name, 0, 0, f"broken, although {chain[0].name} continues it")
@@ -281,10 +294,12 @@ def _chain_of(directory: DataDirectory, head: Segment, numbers: frozenset[int], 
     return chain
 
 
-def _cut(directory: DataDirectory, chain: list[Segment], found: FoundSnapshots) -> list[Segment]:
+def _from_first_covered(directory: DataDirectory, chain: list[Segment], found: FoundSnapshots) -> list[Segment]:
+    """Returns the chain from its first file that begins at or below the snapshot's index. The file before the chain is
+    missing, so this raises `LogDamaged` if there is no such file."""
     covered = 0 if found.meta is None else found.meta.last.index
     for at, segment in enumerate(chain):
-        if 0 < covered >= _header_of(segment).before.index:
+        if covered > 0 and covered >= _header_of(segment).before.index:
             return chain[at:]
     header = _header_of(chain[0])
     missing = segment_name(header.continues.segment)
@@ -296,12 +311,12 @@ def _header_of(segment: Segment) -> SegmentHeader:
     return segment.header
 
 
-def _require_continued_files(directory: DataDirectory, later: list[SegmentHeader], chain: list[Segment]) -> None:
+def _require_continued_files(directory: DataDirectory, after_head: list[SegmentHeader], chain: list[Segment]) -> None:
     """Raises `LogDamaged` if a half-created file continues a missing file: that file was already durable."""
     known = {0} | {segment.number for segment in chain}
     if chain:
         known.add(_header_of(chain[0]).continues.segment)  # gone in a compaction, or 0
-    for header in later:
+    for header in after_head:
         if header.continues.segment not in known:
             name = segment_name(header.continues.segment)
             raise damaged(directory.path, name, 0, header.before.index, f"missing before {segment_name(header.number)}")
@@ -322,7 +337,8 @@ class _Group:
 
 
 def _read_group(directory: DataDirectory, segment: Segment, at: int, chain: int, end: int) -> _Group | int:
-    """Returns the group that begins at `at`, or the offset of its first broken record.
+    """Returns the group that begins at `at`, or the offset of its first broken record. `chain` is the CRC of the record
+    before the group.
 
     Raises `LogDamaged` for records that make no sense although their CRC holds: no crash leaves those.
     """
@@ -330,7 +346,7 @@ def _read_group(directory: DataDirectory, segment: Segment, at: int, chain: int,
     if mark is None or mark[0].kind != GROUP_HEADER or mark[1] != chain:
         return at
     records: list[LogRecord] = []
-    entries: list[Entry] = []
+    entries: list[Entry] = []  # consecutive entries, which become one `Append`
     frame, count = mark[0], 0
     while True:
         here = frame.end_offset
@@ -383,10 +399,11 @@ class _Walk:
             why = f"segment {limit.segment} up to byte {limit.offset} was synced, says the file that continues it"
             raise self._damaged(self._at if broken_at is None else broken_at, why)
 
-    def to_end(self, floor: int) -> None:
-        """Replay the newest file. Broken bytes at its end are torn, unless a mark or a later file shows a sync."""
+    def to_end(self, synced_offset: int) -> None:
+        """Replay the newest file. Broken bytes at its end are torn, unless a mark follows them, or they are before
+        `synced_offset`, up to which a later file shows a sync."""
         broken_at = self._walk(len(self._segment.data))
-        if self._at < floor:
+        if self._at < synced_offset:
             raise self._damaged(self._at if broken_at is None else broken_at, "a later file continues after it")
         if broken_at is not None:
             _require_no_mark_after(self._directory, self._segment, broken_at, self._log.state.last.index + 1)
@@ -410,18 +427,19 @@ class _Walk:
             group = _read_group(self._directory, segment, self._at, self._chain, end)
             if not isinstance(group, _Group):
                 return group
-            self._take(group)
+            self._apply_group(group)
             self._at, self._chain = group.end_offset, group.chain
         return None
 
     def _mark_here(self, position: Position) -> None:
+        """Note that everything before `position` was synced: what was replayed so far is no longer pending."""
         log = self._log
+        # At the header's end, this file has added nothing yet: keep the position that the header continues.
         if position.offset != self._segment.header_end or position.segment != self._segment.number:
-            # At the header's end, this file has added nothing yet: use the position that the header continues.
             log.continues = position
         log.hard_state, log.before, log.pending = log.state.hard_state, log.state.last, []
 
-    def _take(self, group: _Group) -> None:
+    def _apply_group(self, group: _Group) -> None:
         state = self._log.state
         try:
             for record in group.records:
@@ -429,7 +447,7 @@ class _Walk:
         except ImpossibleRecord as rejection:
             raise self._damaged(self._at, str(rejection)) from rejection
         if not state.base_is_known and not state.entries and state.base.index == group.last.index:
-            state.base, state.base_is_known = group.last, True
+            state.base, state.base_is_known = group.last, True  # the trailer supplies the base's unknown term
         if state.last != group.last:
             raise self._damaged(self._at, f"the write group ends at {state.last} and its trailer says {group.last}")
         self._log.pending = group.records

@@ -41,6 +41,7 @@ class Reserve:
         self._directory = directory
         self._descriptor: int | None = None
         self.held_bytes = 0
+        """The current size of the reserve."""
         self._lock = threading.Lock()
 
     def refill(self) -> bool:

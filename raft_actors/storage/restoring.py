@@ -4,9 +4,11 @@ The state comes from a backup, an archive or a surviving member; raft_actors/clu
 *genesis* is the log's record at index 0, which lists the first members by number (*slot*). The directory is written
 under a temporary name and then renamed:
 
-    <path>.founding     genesis; the snapshot, if there is one; a reset to it and the entries after it; the new
-                        cluster's first commands; term, no vote
-    <path>              the same, under its name
+1. Create `<path>.founding` (or `<path>.restoring`), and write the new genesis.
+2. If the source has a snapshot, write it, and reset the log so that the log begins after the snapshot.
+3. Append the old entries after the snapshot, and then the new cluster's first command, if there is one.
+4. Write the term, with no vote.
+5. Rename the directory to `<path>`.
 
 The genesis names one voter, the directory itself, and leaves the other slots empty. Its cluster id is derived from the
 old cluster's, and neither cluster accepts the other's messages.
@@ -51,6 +53,7 @@ class RestoreTarget:
 
     @property
     def beside(self) -> str:
+        """The directory's temporary path."""
         return self.path + self.suffix
 
     def open(self, path: str, files: Files | None = None) -> FileStorage:
@@ -145,7 +148,7 @@ class RestoreWriter:
             self._sink.commit()
             storage.write([Reset(base=meta.last)])
         last, stamp_ms = (GENESIS_ID, 0) if meta is None else (meta.last, meta.stamp_ms)
-        for portion in _portions(entries):
+        for portion in _write_groups(entries):
             storage.write([Append(entries=portion)])
             last, stamp_ms = portion[-1].id, portion[-1].stamp_ms
         term = Term(max(term, last.term, 1))
@@ -167,12 +170,14 @@ class RestoreWriter:
     def _verify(self, last: LogIndex, term: Term) -> None:
         with closing(self._target.open(self._target.beside, self._files)) as storage:
             found = storage.recovered
-        held = found.entries[-1].index if found.entries else found.base.index
+        last_found = found.entries[-1].index if found.entries else found.base.index
         assert is_restored(found), "a directory whose restore finished has a genesis and a term"
         assert found.genesis == self.genesis, "another genesis than the one that was written"
-        assert (found.snapshot, held, found.hard_state) == (self._meta, last, HardState(term=term, voted_for=None)), (
-            f"a restored directory with {found.snapshot} and entries up to {held} in {found.hard_state}"
-        )
+        assert (found.snapshot, last_found, found.hard_state) == (
+            self._meta,
+            last,
+            HardState(term=term, voted_for=None),
+        ), f"a restored directory with {found.snapshot} and entries up to {last_found} in {found.hard_state}"
 
 
 def stage(target: RestoreTarget, source: RestoreSource, first: Command | None = None) -> Genesis:
@@ -214,7 +219,7 @@ def genesis_of(
     )
 
 
-def _portions(entries: Sequence[Entry]) -> Iterator[tuple[Entry, ...]]:
+def _write_groups(entries: Sequence[Entry]) -> Iterator[tuple[Entry, ...]]:
     """Splits the entries into write groups of a few MiB, replacing configurations with no-ops."""
     portion: list[Entry] = []
     size = 0

@@ -7,9 +7,13 @@ each with a checksum:
                                         header's to 0
 
 A file gets its final name only after it is fully synced, and nothing relies on it until the name is synced too. So an
-incomplete file under a final name is damaged, never torn. A name that a start *finds* may not be durable: its sync may
-have failed, and later syncs do not repair that. So a start gives the snapshot that it relies on a new name, with the
-next serial number. The writer and readers may run in threads other than the log's.
+incomplete file under a final name is damaged, and never the result of a crash.
+
+A name is `snap-INDEX-SERIAL.snap`. A name that a starting member *finds* may not be durable: its sync may have failed,
+and later syncs do not repair that. So the member gives the snapshot that it relies on a new name, with the next serial
+number (wal.py).
+
+The writer and readers may run in threads other than the log's.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ HEADER_BYTES_MAX: Final = 4 * 1024 * 1024
 """Longest header: two configurations of at most 65,535 members of 21 bytes, the genesis's and its own, and settings."""
 
 _HEADER: Final = Struct("<16sIqQQIIB")  # directory id, member id, stamp, configuration's index, term; three lengths
-_READ_LEASE: Final = Struct("<I")  # ends a header, unless it is 0
+_READ_LEASE: Final = Struct("<I")  # the read lease in ms: a header's last field, left out if it is 0
 _END: Final = Struct("<Q")  # bytes of the state
 _SNAPSHOT_NAME: Final = re.compile(r"snap-(\d{20})-(\d{8})\.snap", re.ASCII)
 
@@ -125,15 +129,16 @@ def decode_header(frame: RecordFrame) -> SnapshotHeader:
         raise ImpossibleRecord("not the header of a snapshot of a known version")
     try:
         directory_id, member_id, stamp_ms, index, term, *lengths = _HEADER.unpack_from(frame.body)
+        configuration_bytes, genesis_bytes, name_bytes = lengths
         begin = _HEADER.size
-        configuration_end = begin + lengths[0]
-        genesis_end = configuration_end + lengths[1]
-        name_end = genesis_end + lengths[2]
+        configuration_end = begin + configuration_bytes
+        genesis_end = configuration_end + genesis_bytes
+        name_end = genesis_end + name_bytes
         (read_lease_ms,) = _READ_LEASE.unpack(frame.body[name_end:]) if len(frame.body) > name_end else (0,)
         return SnapshotHeader(
             identity=Identity(
                 directory_id=DirectoryId(directory_id),
-                group=read_name(frame.body[genesis_end:name_end], lengths[2]),
+                group=read_name(frame.body[genesis_end:name_end], name_bytes),
                 member_id=MemberId(member_id),
             ),
             genesis=decode_genesis(frame.body[configuration_end:genesis_end]),
@@ -176,14 +181,15 @@ class RecordsWriter(ABC):
         self._files = files
         self.size = 0
         """Bytes of the state that were written."""
-        self._at = self._count = self._unsynced = self._chain = 0
+        self._offset = self._chunk_count = self._unsynced_bytes = self._chain = 0
+        """`_offset` is where the next record goes, and `_chain` is the CRC of the record before."""
 
     def write(self, chunk: bytes | memoryview) -> None:
         """Write the next bytes of the state, at most CHUNK_BYTES_MAX (4 MiB). Raises the error of `_fail`."""
         assert 0 < len(chunk) <= CHUNK_BYTES_MAX, f"a chunk of {len(chunk)} bytes; cut the state in smaller ones"
-        self._count += 1
+        self._chunk_count += 1
         self.size += len(chunk)
-        head, tail, self._chain = enclose_chunk(self._count, chunk, self._chain)
+        head, tail, self._chain = enclose_chunk(self._chunk_count, chunk, self._chain)
         try:
             self._append(head, chunk, tail)
         except OSError as rejection:
@@ -192,7 +198,7 @@ class RecordsWriter(ABC):
     def commit(self) -> None:
         """Make the file durable under its name. Raises the error of `_fail`."""
         try:
-            self._append(encode_end(self._count, self.size, self._chain))
+            self._append(encode_end(self._chunk_count, self.size, self._chain))
             assert self._descriptor is not None, "a snapshot that is being written has a file"
             self._files.sync(self._descriptor)
             self._name_durably()
@@ -215,14 +221,14 @@ class RecordsWriter(ABC):
         assert self._descriptor is not None, "this snapshot is written, abandoned or failed"
         for part in parts:
             self._write(self._descriptor, part)
-            self._at += len(part)
-            self._unsynced += len(part)
-        if self._unsynced >= CHUNK_BYTES_MAX:
+            self._offset += len(part)
+            self._unsynced_bytes += len(part)
+        if self._unsynced_bytes >= CHUNK_BYTES_MAX:
             self._files.sync_data(self._descriptor)  # one large final sync would compete with a member's log
-            self._unsynced = 0
+            self._unsynced_bytes = 0
 
     def _write(self, descriptor: int, part: bytes | memoryview) -> None:
-        write_all(self._files, descriptor, part, self._at)
+        write_all(self._files, descriptor, part, self._offset)
 
     def _close(self) -> None:
         descriptor, self._descriptor = self._descriptor, None
@@ -282,7 +288,7 @@ class SnapshotWriter(RecordsWriter):
         super()._append(*parts)
 
     def _write(self, descriptor: int, part: bytes | memoryview) -> None:
-        self._directory.write(descriptor, part, self._at)
+        self._directory.write(descriptor, part, self._offset)
 
     def _name_durably(self) -> None:
         with self._directory.naming:
@@ -297,7 +303,7 @@ class SnapshotWriter(RecordsWriter):
         self.abandon()
         file = os.path.join(self._directory.path, self._name)
         raise SnapshotFailed(
-            f"writing {file} failed at byte {self._at}: {rejection.strerror or rejection}; the previous state is "
+            f"writing {file} failed at byte {self._offset}: {rejection.strerror or rejection}; the previous state is "
             "unchanged and the write will be retried: check the disk (space, health)",
             file=file,
         ) from rejection
@@ -315,12 +321,12 @@ class SnapshotRecords:
         self._file = file
         self._descriptor = descriptor
         self._size = files.fstat(descriptor).size
-        self._first: RecordFrame | None = None
+        self._header_frame: RecordFrame | None = None
 
     def header(self) -> RecordFrame:
         """Reads the first record; the caller checks its format version and identity. Raises `SnapshotDamaged`."""
-        self._first = self._read(0, 0, HEADER_BYTES_MAX)
-        return self._first
+        self._header_frame = self._read(0, 0, HEADER_BYTES_MAX)
+        return self._header_frame
 
     def decoded(self, header: RecordFrame) -> SnapshotHeader:
         """Decodes the first record. Raises `SnapshotDamaged`."""
@@ -332,7 +338,7 @@ class SnapshotRecords:
     def chunks(self) -> Iterator[bytes]:
         """Yields the state in the chunks in which it was written. Raises `SnapshotDamaged` at the first bad chunk or at
         a misplaced end, and OSError from the disk."""
-        frame, count, size = self._first or self.header(), 0, 0
+        frame, count, size = self._header_frame or self.header(), 0, 0
         while True:
             at = frame.end_offset
             frame = self._read(at, frame.chain, CHUNK_BYTES_MAX)
@@ -361,9 +367,10 @@ class SnapshotRecords:
         )
 
     def _read(self, at: int, chain: int, body_bytes_max: int) -> RecordFrame:
+        """Returns the record at offset `at`, whose CRC starts from `chain`. Raises the error of `damaged`."""
         length = read_length(read_all(self._files, self._descriptor, FRAME_BYTES, at))
-        rest = self._size - at - FRAME_BYTES
-        if rest < 0 or (length is not None and rest < length <= body_bytes_max):
+        body_bytes_left = self._size - at - FRAME_BYTES
+        if body_bytes_left < 0 or (length is not None and body_bytes_left < length <= body_bytes_max):
             raise self.damaged(at, f"the file ends at byte {self._size}, within a record or before its last")
         if length is None or length > body_bytes_max:
             raise self.damaged(at, "no record")
@@ -409,7 +416,7 @@ class SnapshotReader(SnapshotRecords):
         self.genesis: Final = header.genesis
 
 
-# -- the snapshots in a directory----------------------------------------------------------------------------------
+# -- the snapshots in a directory ---------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -427,7 +434,8 @@ class FoundSnapshots:
     unfinished: tuple[str, ...]
     """Files that never got their name."""
     renamed: tuple[str, ...]
-    """Names to remove once the newest good snapshot has its next name: its current name, and all older names."""
+    """Names to remove once the newest good snapshot has its next name: its current name, and every name of any snapshot
+    that also has a higher serial number."""
 
 
 def find_snapshot(directory: DataDirectory) -> FoundSnapshots:

@@ -4,6 +4,10 @@ A *start* is one launch of the group, and has a random id. Suppose that a volume
 clone uploads newer writes to the group's archive (its bucket at `storage_path`). The original disks have the same
 cluster id, but must not resume as if those writes were theirs. archive/starting.py notices that, because the start that
 uploaded last is missing from their STARTS file.
+
+The file is JSON. A start's *end* is the term and index of the last log entry when that start was over:
+
+    {"current": "c3", "ended": {"a1": [2, 150], "b2": [5, 900]}}
 """
 
 from __future__ import annotations
@@ -28,15 +32,17 @@ class _Content(NamedTuple):
     current: str | None
     """The start that last opened the directory; None if that one had no `storage_path`."""
     ended: Mapping[str, EntryId]
+    """The end of each earlier start, by start id."""
 
     def ends(self, last: EntryId) -> dict[str, EntryId]:
+        """Returns the end of every start, given that the current one has ended at `last`."""
         return merge_starts([self.ended, {} if self.current is None else {self.current: last}])
 
 
-def merge_starts(accounts: Iterable[Mapping[str, EntryId]]) -> dict[str, EntryId]:
+def merge_starts(directories: Iterable[Mapping[str, EntryId]]) -> dict[str, EntryId]:
     """Merges the STARTS of several directories. A member may have lagged, so the latest end of each start is used."""
-    ends = sorted((end, start_id) for account in accounts for start_id, end in account.items())
-    latest = {start_id: end for end, start_id in ends}
+    ends = sorted((end, start_id) for directory in directories for start_id, end in directory.items())
+    latest = {start_id: end for end, start_id in ends}  # a later end replaces an earlier one
     return dict(sorted(latest.items(), key=lambda pair: pair[1])[-STARTS_MAX:])
 
 
@@ -52,7 +58,9 @@ def record_start(path: str, start_id: str | None, last: EntryId, earlier: Mappin
     Returns the end of each earlier start, from this directory and from `earlier`.
     """
     content = _read(path)
+    # There is no record of any start, and the last start had no archive (the COPY file would name it).
     never_had_a_path = content.current == UNNAMED_STARTS and not os.path.exists(os.path.join(path, COPY))
+    # Nothing to write: the member restarts within the same start, or archives have never mattered here.
     if content.current == start_id or (start_id is None and never_had_a_path):
         return merge_starts([content.ended, earlier])
     ended = merge_starts([content.ends(last), earlier])
@@ -78,7 +86,7 @@ def _write(path: str, text: str) -> None:
 
 
 def _read(path: str) -> _Content:
-    """Without a readable file, it is unknown which starts have run, up to the log's end."""
+    """Reads the file. If it is missing or unreadable, one unnamed start stands for all that have run so far."""
     with suppress(ValueError, TypeError, KeyError, AttributeError, RecursionError):
         fields = json.loads(read_text(Files(), path, STARTS) or "")
         ended = {

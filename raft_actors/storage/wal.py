@@ -1,7 +1,16 @@
 """`FileStorage`: the write-ahead log of one member, which implements `Storage` (interface.py) with files.
 
 The log is a chain of files, the *segments*. A *group* is the records that share one fsync. A *mark* is a record which
-says that all before it was synced. A *start* is one opening of the directory, after a clean exit or a crash.
+says that all before it was synced. A *start* is one opening of the directory, after a clean exit or a crash. Each
+segment's header has a field `continues`, the position at which the valid data of the earlier files ends. Anything after
+that position is *void*: recovery ignores it. For example, after a crash during the write of group 3:
+
+    log-00000001.seg    header, mark, group 1, group 2, unreadable bytes
+                                               ^ `continues` of the next segment
+    log-00000002.seg    header, group 2 again, mark, new groups ...
+
+A group's header is a mark too. The header of group 3 is unreadable, so no mark follows group 2, and the start repeats
+group 2. Such a repeated group is the new segment's *opening*.
 
 After a disk error the file's state is unknown, so nothing more is written (`StorageFailed`), and no sync is retried.
 Only a write that finds the disk full is repeated, before its sync, with free space from the reserve (reserve.py).
@@ -19,19 +28,26 @@ its name synced, all before its first group.
    empties, and syncing the old file would not help if an earlier sync failed;
 3. a synced mark. Then `open` returns; only then may the member reveal the recovered state or the start counter.
 
-*A crash in step 1* leaves a file without a complete header or a mark; it is not valid, and the earlier files are
-unchanged. *In step 2* the opening is incomplete, so the file is not valid, and the group remains where `continues`
-points, as far as it ever was durable; the header is complete, so the counter does not repeat. *In step 3* the file
-is valid, and its opening is pending and repeated again. In each case the next start does the same from the same state;
-no step destroys what an earlier step relied on. Void files are removed only after step 3, and a file that reappears is
-unreachable from the head. So after SIGKILL, recovery, an answer and a power cut, the acknowledged data is in the new
-segment, synced. A file with an empty opening and no group adds nothing: its successor inherits its `continues`, so idle
-starts leave one file behind, not many.
+A crash during a start is harmless:
 
-**Compaction** removes files: a later file begins at or below what a durable snapshot covers, and a start can read from
-there (recovery.py). Which of the earlier ones are left, or come back, makes no difference; so no removal is synced. If
-the snapshot covers the whole log, the last segment may still hold a large group, or follow files of entries that were
-truncated since. The next segment is then created and marked, as by an idle start, and all earlier ones go.
+- In step 1, it leaves a file without a complete header or a mark. That file is not valid, and the earlier files are
+  unchanged.
+- In step 2, the opening is incomplete, so the file is not valid. The group remains where `continues` points, as far as
+  it ever was durable. The header is complete, so the start counter does not repeat.
+- In step 3, the file is valid. No mark follows its opening, so the next start repeats that group again.
+
+In each case the next start does the same from the same state; no step destroys what an earlier step relied on. Void
+files are removed only after step 3, and a file that reappears is unreachable from the newest valid segment. So after
+SIGKILL, recovery, an answer and a power cut, the acknowledged data is in the new segment, synced.
+
+A file with an empty opening and no group adds nothing: its successor inherits its `continues`, so idle starts leave one
+file behind, not many.
+
+**Compaction** removes the segments before one that begins at or below a durable snapshot's index, because a start can
+read from that segment on (recovery.py). Which of the earlier segments are left, or come back, makes no difference; so
+no removal is synced. If the snapshot covers the whole log, the last segment may still hold a large group, or follow
+files of entries that were truncated since. The next segment is then created and marked, as by an idle start, and all
+earlier ones are removed.
 """
 
 from __future__ import annotations
@@ -56,6 +72,7 @@ from raft_actors.storage.reserve import reserve_of
 from raft_actors.storage.snapshots import SnapshotHeader, SnapshotName, SnapshotReader, SnapshotWriter, newest_names
 
 SEGMENTS_IN_RESERVE: Final = 4
+"""A segment counts as full at this fraction of the disk's reserve (1/4), if not earlier."""
 
 
 class FileStorage:
@@ -77,8 +94,11 @@ class FileStorage:
         """The most recent snapshot writer; only the snapshot thread and `close` use it."""
         self._descriptor: int | None = None
         self._end = log.continues
+        """The position at which the next record is written."""
         self._marked, self._has_groups = True, False
+        """Whether the current segment ends with a synced mark, and whether it holds any group."""
         self._failure: str | None = None
+        """Why a write failed. Once this is set, nothing more is written."""
         self._closed = False
         self._begin(log)
         incarnation = Incarnation(directory_id=directory.identity.directory_id, start_count=self._start_count)
@@ -140,7 +160,8 @@ class FileStorage:
             unfinished = [self._size_of(name) for name in names if name.endswith(UNFINISHED_SUFFIX)]
         except OSError:
             return None
-        # Only whole segments are removed, so one that could hold the reserve would never give it back.
+        # Compaction removes only whole segments. A segment as large as the reserve could use the reserve up, and
+        # never give that space back.
         self._segment_bytes_max = min(self._segment_bytes_max, max(1, reserve_of(space.total) // SEGMENTS_IN_RESERVE))
         return DiskUsage(
             path=directory.path,
@@ -227,9 +248,10 @@ class FileStorage:
             self._remove_segments(to)
 
     def _remove_segments(self, to: LogIndex) -> None:
+        """Removes the segments that a snapshot at `to` makes unnecessary."""
         first = first_needed(self._log_files, to)
-        stays = [each for each in self._log_files[:first] if not self._remove(segment_name(each.number))]
-        self._log_files[:first] = stays
+        not_removed = [each for each in self._log_files[:first] if not self._remove(segment_name(each.number))]
+        self._log_files[:first] = not_removed
 
     def _remove(self, name: str) -> bool:
         """Removes an obsolete file and returns whether it is gone. A failure only wastes disk space."""
@@ -297,6 +319,7 @@ class FileStorage:
             continues=continues,
             opening_end=0,
         )
+        # The header holds an offset that depends on its own size, so it is encoded twice.
         size = len(encode_segment_header(header)[0])
         data, chain = encode_segment_header(replace(header, opening_end=size + opening_bytes))
         self._end = Position(number, 0, 0)
@@ -318,6 +341,7 @@ class FileStorage:
         return self._has_groups and self._end.offset >= self._segment_bytes_max
 
     def _next_segment(self, hard_state: HardState, before: EntryId) -> None:
+        """Continues the log in a new segment. `hard_state` and `before` are term, vote and the last entry so far."""
         self._log_files[-1].size = self._end.offset
         self._create_segment(self._end.segment + 1, hard_state, before, self._end, 0)
         self._marked, self._has_groups = False, False

@@ -258,7 +258,7 @@ class TestFailures:
 
     def test_half_a_snapshot_that_is_taken_for_a_whole_one_is_found(self, monkeypatch: pytest.MonkeyPatch) -> None:
         def write_once(writer: snapshots.SnapshotWriter, descriptor: int, part: bytes) -> None:
-            writer._files.write(descriptor, part, writer._at)
+            writer._files.write(descriptor, part, writer._offset)
 
         monkeypatch.setattr(snapshots.SnapshotWriter, "_write", write_once)
         assert rules(failures.run_unit(3))
