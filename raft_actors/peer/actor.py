@@ -71,6 +71,7 @@ HAND_OVER_S: Final = 2.0
 DRAIN_S: Final = 3.0
 """Seconds that a peer whose node leaves waits for its last upload."""
 CLOSE_S: Final = 4.0
+"""Seconds that a peer whose process is ending waits for its daemons and its log to close."""
 ANSWER_S: Final = 0.2
 """Seconds allowed for sending the reply to `kill` or `leave` before the process ends."""
 LEAVE_S: Final = 5.0
@@ -88,7 +89,7 @@ class RayPeer(Peer):
     ask = ray.method(concurrency_group="ask")(Peer.ask)
     end_archive = ray.method(concurrency_group="ask")(Peer.end_archive)
     _member = "?"
-    """The id, for `repr`, which must work at any time."""
+    """The member id as text. The class has a default, so that `repr` works before the constructor has run."""
 
     def __init__(self, options: PeerOptions) -> None:
         prefer_this_process()
@@ -150,7 +151,7 @@ class RayPeer(Peer):
         Lagging peers and the co-located application call this.
         """
         found = super().read_snapshot(request)
-        if found is not None and found[0].size > INLINE_BYTES_MAX:
+        if found is not None and found[0].size > INLINE_BYTES_MAX:  # `found` is the slice and its bytes
             reference = share(found[1])
             if reference is not None:
                 return SLICE.encode(found[0]), reference
@@ -161,7 +162,8 @@ class RayPeer(Peer):
 
     @ray.method(concurrency_group="snapshots")
     def take_slice(self, job: int, head: bytes, reference: list[Any]) -> None:
-        """Receive a slice of state that this peer requested from its co-located application."""
+        """Receive a slice of state that this peer requested from its co-located application. `head` is the encoded
+        `Slice`, and `reference` points to its bytes in Ray's object store."""
         data, runtime = shared(reference, GET_TIMEOUT_S), self.runtime
         if runtime is None:
             return
@@ -213,7 +215,7 @@ class RayPeer(Peer):
                 )
 
     def describe(self) -> PeerDescription:
-        return {**super().describe(), **_where(self._options)}
+        return {**super().describe(), **_process_row(self._options)}
 
     def made_with(self) -> PeerOptions:
         """Returns this peer's options, for a keeper that is created while the member already runs."""
@@ -241,7 +243,7 @@ class RayPeer(Peer):
         try:
             super().kill(timeout_s)
         finally:
-            threading.Timer(ANSWER_S, _leave, (me,)).start()
+            threading.Timer(ANSWER_S, _exit_permanently, (me,)).start()
 
     @ray.method(concurrency_group="ask")
     def leave(self, successors: list[bytes]) -> None:
@@ -251,6 +253,7 @@ class RayPeer(Peer):
         """
         for successor in successors:
             ended = self.ask(partial(TransferRequested, to=DirectoryId(successor)), HAND_OVER_S)
+            # Try the next successor only if this peer still leads and the transfer is known to have failed.
             if not isinstance(ended, TransferEnded) or ended.done or ended.why is TransferEnd.NOT_LEADER:
                 break
         self.__ray_shutdown__()
@@ -264,7 +267,7 @@ class RayPeer(Peer):
             super().kill(CLOSE_S)
 
 
-def _leave(me: Any) -> None:
+def _exit_permanently(me: Any) -> None:
     """End this actor and its process permanently.
 
     Avoids `exit_actor`, which waits for every call this process made, even to itself or a stalled peer. Meanwhile the
@@ -294,7 +297,7 @@ def peer_actor_options(name: str) -> dict[str, Any]:
     }
 
 
-def _where(options: PeerOptions) -> ProcessRow:
+def _process_row(options: PeerOptions) -> ProcessRow:
     context, process = ray.get_runtime_context(), psutil.Process()
     cpu = process.cpu_times()
     return {
@@ -315,17 +318,19 @@ def _ephemeral_scope(data_dir: str | None, group: str, member_id: MemberId) -> s
 
 
 class _Node:
-    """What a peer needs of its node (environment.py)."""
+    """The peer's `Environment` on a real node: the data directory with its marker files, and Ray as the transport.
+    environment.py documents each method."""
 
     def __init__(self, options: PeerOptions, records: CallRecords, retried: Failures) -> None:
         self._records = records
         self._retried = retried
         self._options = options
+        # The archive's path and the generation under which this group owns it; None without an archive.
         self._generation = (
             None if options.archive is None else (options.archive.uri(options.group), options.archive.generation)
         )
-        self._opened: DirectoryId | None = None
-        """The directory that was opened, if any."""
+        self._opened_id: DirectoryId | None = None
+        """The id of the directory that was opened, if any. `peek` returns another id if the directory was replaced."""
         self._path = member_path(options.data_dir, options.group, options.member_id)
 
     def open_storage(self) -> Storage:
@@ -337,7 +342,7 @@ class _Node:
             segment_bytes_max=self._options.config.segment_bytes,
             allow_unsafe_data_dir=self._options.allow_unsafe_data_dir,
         )
-        self._opened = storage.recovered.incarnation.directory_id
+        self._opened_id = storage.recovered.incarnation.directory_id
         return storage
 
     def peek(self) -> DirectoryId | None:
@@ -353,7 +358,7 @@ class _Node:
 
     def write_stopped(self, reason: str) -> None:
         """Write the STOPPED file, unless another directory has replaced ours: its member may be running."""
-        if self._opened in (None, self.peek()):
+        if self._opened_id in (None, self.peek()):
             write_stopped(self._path, reason)
 
     def clear_stopped(self) -> None:
@@ -383,14 +388,14 @@ class _Node:
 
     def write_superseded(self, reason: str) -> None:
         """Write the DEPOSED file, unless another directory has replaced ours: it may belong to the successor."""
-        if self._generation is not None and self._opened == self.peek():
+        if self._generation is not None and self._opened_id == self.peek():
             write_superseded(self._path, self._generation, reason)
 
     def restorable_id(self) -> str | None:
         return read_restorable_mark(self._path) if os.path.isdir(self._path) else None
 
     def write_restorable_mark(self, pending_id: str) -> None:
-        if self._opened == self.peek():
+        if self._opened_id == self.peek():
             write_restorable_mark(self._path, pending_id)
 
     def end_process(self, why: str) -> None:

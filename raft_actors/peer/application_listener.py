@@ -3,6 +3,8 @@
 The application connects (*attaches*), and sends proposals and read requests, which this file passes to runtime.py. The
 peer sends back committed entries. The *engine thread* is the thread that is running the Raft logic at the moment.
 
+`ApplicationListener` accepts connections, and each `ApplicationConnection` has a *reader thread* for its frames.
+
 One thread writes at a time. Once the peer runs, that is the apply command daemon, or the engine thread on its behalf
 (work_queues.py). Before that it is the reader thread, the only thread that knows the connection yet. So frames never
 interleave, and no lock is held during a write. The engine thread writes only when the socket has buffer space: a
@@ -41,6 +43,7 @@ CONNECTIONS_MAX: Final = 4
 READ_BYTES: Final = 256 * 1024
 LISTENING: Final = "it cannot listen for its server"
 READING: Final = "it cannot read what its server sends"
+"""This and `LISTENING` are what `status` says about this member while the failure repeats."""
 
 
 RunningPeer: TypeAlias = Callable[[], Runtime | application_messages.NotReady]
@@ -108,10 +111,11 @@ class ApplicationConnection:
         self._retried = retried
         self._socket = connection
         self._running_peer = running_peer
-        self._calls: Waits[application_messages.ApplyAnswer] = Waits()
+        self._apply_calls: Waits[application_messages.ApplyAnswer] = Waits()
+        """The callbacks of the apply calls that await an answer, by frame number."""
         self.closed = False
         connection.settimeout(WRITE_TIMEOUT_S)
-        self._thread = threading.Thread(target=self._read, name="application link", daemon=True)
+        self._thread = threading.Thread(target=self._run_reader, name="application link", daemon=True)
         self._thread.start()
 
     # -- ApplicationLink ----------------------------------------------------------------------------------------------
@@ -133,7 +137,7 @@ class ApplicationConnection:
 
     def apply(self, call: ApplyCall, done: ApplyDone) -> None:
         payload = application_messages.encode_apply(call.epoch, call.first_index, call.entries, call.proposals)
-        self._write(IpcKind.APPLY, self._calls.begin(done), *payload)
+        self._write(IpcKind.APPLY, self._apply_calls.begin(done), *payload)
 
     def term_lost(self, news: application_messages.TermLost) -> None:
         self._write(IpcKind.TERM_LOST, 0, application_messages.TERM_LOST.encode(news))
@@ -158,6 +162,7 @@ class ApplicationConnection:
         self._thread.join(timeout_s)
 
     def _write(self, kind: IpcKind, number: int, *payload: bytes) -> None:
+        """Send one frame. `number` pairs a request with its answer, and is 0 where no pairing is needed."""
         try:
             self._socket.sendall(encode_frame(kind, number, *payload))
         except OSError:  # disconnected or timed out; part of a frame may have been sent
@@ -165,12 +170,12 @@ class ApplicationConnection:
 
     # -- the reader thread --------------------------------------------------------------------------------------------
 
-    def _read(self) -> None:
+    def _run_reader(self) -> None:
         reader = FrameReader()
         try:
             while data := self._receive():
                 for frame in reader.feed(data):
-                    self._take(frame)
+                    self._handle_frame(frame)
         except (OSError, Malformed):
             pass  # whatever it was, this connection is of no use any more
         except Exception as bug:  # the application connects again, and may meet it again
@@ -178,7 +183,7 @@ class ApplicationConnection:
         finally:
             self.closed = True
             self._socket.close()
-            self._calls.end_all()
+            self._apply_calls.end_all()
             if not isinstance(peer := self._running_peer(), application_messages.NotReady):
                 peer.application_gone(self)
 
@@ -189,7 +194,7 @@ class ApplicationConnection:
             except TimeoutError:
                 continue  # the timeout is for writes; silence is no fault
 
-    def _take(self, frame: IpcFrame) -> None:
+    def _handle_frame(self, frame: IpcFrame) -> None:
         peer = self._running_peer()
         if isinstance(peer, application_messages.NotReady):
             if frame.kind is IpcKind.ATTACH:
@@ -201,7 +206,7 @@ class ApplicationConnection:
             case IpcKind.ATTACH:
                 peer.application_attaches(application_messages.ATTACH.decode(frame.payload), self)
             case IpcKind.APPLY_ANSWER:
-                self._calls.end(frame.number, application_messages.APPLY_ANSWER.decode(frame.payload))
+                self._apply_calls.end(frame.number, application_messages.APPLY_ANSWER.decode(frame.payload))
             case IpcKind.PROPOSE | IpcKind.PROPOSE_URGENTLY | IpcKind.PROPOSE_EXEMPT:
                 peer.application_proposes(frame.payload, self, frame.number, PROPOSED_CLASSES[frame.kind])
             case IpcKind.READ:

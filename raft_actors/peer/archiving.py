@@ -1,12 +1,18 @@
 """A peer's decisions about the group's archive: when it uploads, and when it rejects callers.
 
 The *archive* is the bucket to which the leader uploads its committed log and snapshots. The uploads since the group's
-start are a *generation*. A member rejects callers while the generation is *pending*, that is, not yet restorable from
-the bucket; once the group is *superseded*, because another cluster has taken the archive over; and, for writes, during
-a shutdown.
+start are a *generation*. An entry is *flushed* once it is in the archive.
 
-`ArchiveControl` does no I/O. The peer's engine calls it, and the upload thread (uploads.py) takes an `UploadOrder` from
-`begin_step` and reports to `stepped`.
+`ArchiveControl` does no I/O. The peer's engine calls it, and the upload thread (uploads.py) works in *steps*: it takes
+an `UploadOrder` from `begin_step`, talks to the bucket, and reports to `stepped`. Steps run from the election on, and
+after stepping down until the committed entries are flushed, for at most `FINISH_MS`.
+
+A member rejects callers in three cases:
+
+- The generation is *pending*: not yet restorable, because its first snapshot is not in the bucket. The leader learns
+  from a step that this is over, and the other members learn it by asking each other.
+- The group is *superseded*: another cluster has taken the archive over. A member that knows this tells the others.
+- The group shuts down, and rejects only writes: `reject_writes`, then `end`, then steps until `has_ended`.
 """
 
 from __future__ import annotations
@@ -83,7 +89,9 @@ class UploadProgress:
     settings: ArchiveSettings | None = None
     """The settings in force, if the uploader knows them."""
     has_ended: bool = False
+    """Whether the archive records a clean shutdown."""
     needs_snapshot: bool = False
+    """Whether a snapshot has yet to be uploaded."""
     snapshot_floor: int = 0
     """The index that the next snapshot has to cover."""
 
@@ -146,6 +154,7 @@ class ArchiveControl:
         """True until this member learns that its generation is restorable. Until then it serves no caller, because a
         restore would return to an earlier generation."""
         self._snapshot_floor = 0
+        """The index that the next uploaded snapshot has to cover, as of the last step."""
         self._asking: set[MemberId] = set()
         """Members that have been asked whether the generation is restorable, and have not replied yet."""
         self.superseded: Superseded | None = None
@@ -154,10 +163,12 @@ class ArchiveControl:
         self.term: Term | None = None
         """The term as leader for which this peer uploads, or None if it does not upload."""
         self._log_term = Term(0)
+        """The term of the log's last entry after the election."""
         self._finish_by_ms: int | None = None
         """The deadline for the remaining uploads, set when this peer steps down."""
         self._owner: int | None = None
         self._wanted_index = LogIndex(0)
+        """The entries up to this index are to be uploaded without waiting for `upload_every_s`."""
         self.is_ending = False
         """Whether the clean shutdown, or a final snapshot after it, is still being uploaded."""
         self._verifies = False
@@ -165,18 +176,21 @@ class ArchiveControl:
         self._retention_warning: str | None = None
         self._settings: ArchiveSettings | None = None
         self._annotations = b""
-        """The committed annotations when the last step began."""
-        self._closed_until_ms = 0
+        """The committed configuration's annotations when the last step began. They carry the archive's settings, so a
+        change calls for a step."""
+        self._writes_resume_ms = 0
+        """A shutdown rejects writes until this time."""
         self._due_ms: int | None = None
         """When the next step is due. None during a step, unless another step has been requested meanwhile."""
         self._step_began_ms: int | None = None
-        self._current_ms = now_ms
+        self._caught_up_ms = now_ms
         """The archive holds everything that this peer had committed at this time."""
         self._announcing: set[DirectoryId] = set()
         """Members to which a `SupersededNotice` is being sent, or which have stored it."""
 
     @property
     def _leads(self) -> bool:
+        """Whether this peer uploads as the leader, and is not just finishing after it stepped down."""
         return self.term is not None and self._finish_by_ms is None
 
     # -- what others read ---------------------------------------------------------------------------------------------
@@ -188,7 +202,7 @@ class ArchiveControl:
 
     def rejection(self, now_ms: int) -> Superseded | ShuttingDown | AwaitingFirstSnapshot | None:
         """Returns the reason why this peer currently rejects commands, or None."""
-        return self.superseded or (ShuttingDown() if now_ms < self._closed_until_ms else self._pending())
+        return self.superseded or (ShuttingDown() if now_ms < self._writes_resume_ms else self._pending())
 
     def _pending(self) -> AwaitingFirstSnapshot | None:
         if not self.is_pending:
@@ -224,7 +238,7 @@ class ArchiveControl:
         row["superseded"] = None if self.superseded is None else self.superseded.why
         if self._leads:
             is_behind = self.flushed_index < self._state.commit_index
-            row["archive_lag_s"] = round((now_ms - self._current_ms) / 1000, 1) if is_behind else 0.0
+            row["archive_lag_s"] = round((now_ms - self._caught_up_ms) / 1000, 1) if is_behind else 0.0
             row["archive_owner"], row["archive_index"], row["archive_error"] = (
                 self._owner,
                 self.flushed_index,
@@ -243,24 +257,24 @@ class ArchiveControl:
         A leader that steps down still uploads what it has committed, because the group may never elect another leader.
         """
         if role is Role.LEADER and self.superseded is None:
-            self.term, self._finish_by_ms, self.is_ending, self._current_ms = term, None, False, now_ms
+            self.term, self._finish_by_ms, self.is_ending, self._caught_up_ms = term, None, False, now_ms
             self._log_term = self._state.log.last.term
-            self._urge(now_ms)
+            self._step_now(now_ms)
         elif self._leads:
             self._finish_by_ms, self.is_ending = now_ms + FINISH_MS, False
             self._wanted_index = self._state.commit_index
-            self._urge(now_ms)
+            self._step_now(now_ms)
             self._stop_if_finished(now_ms)
 
     def want(self, index: LogIndex, now_ms: int) -> None:
         """Upload the entries up to `index` now, as far as they are committed."""
         if (index := min(index, self._state.commit_index)) > self.flushed_index and self.term is not None:
             self._wanted_index = max(self._wanted_index, index)
-            self._urge(now_ms)
+            self._step_now(now_ms)
 
     def reject_writes(self, until_ms: int) -> None:
         """Begin a shutdown by rejecting writes until `until_ms`. If the shutdown is interrupted, writes then resume."""
-        self._closed_until_ms = until_ms
+        self._writes_resume_ms = until_ms
 
     def end(self, now_ms: int, *, verifies: bool = False) -> None:
         """If this peer is the leader, upload its whole log and then record the clean shutdown.
@@ -270,7 +284,7 @@ class ArchiveControl:
         self.has_ended, self._verifies = False, verifies
         if self._leads:
             self.is_ending, self._wanted_index = True, self._state.log.last.index
-            self._urge(now_ms)
+            self._step_now(now_ms)
 
     def poll(self, now_ms: int) -> None:
         """Do the time-driven work; called on every tick."""
@@ -280,11 +294,11 @@ class ArchiveControl:
         if self.superseded is not None:
             self._announce(self.superseded)
         elif self.flushed_index >= state.commit_index:
-            self._current_ms = now_ms
+            self._caught_up_ms = now_ms
         elif self.error is None and self._leads and self._is_urgent():
             self.want(state.commit_index, now_ms)
         if self._leads and self._committed_annotations() != self._annotations:
-            self._urge(now_ms)
+            self._step_now(now_ms)
         is_slow = self._step_began_ms is not None and now_ms - self._step_began_ms >= SLOW_MS
         if is_slow and self.term is not None and self.error is None:
             self._publish(
@@ -302,16 +316,18 @@ class ArchiveControl:
         return self._state.configurations.at(self._state.commit_index)[1].annotations
 
     def _backlog_bytes(self) -> int:
+        """Returns the size of the entries that are committed but not flushed."""
         log = self._state.log
         uncommitted_bytes = log.size_of_last(log.last.index - self._state.commit_index)
         return log.size_of_last(log.last.index - self.flushed_index) - uncommitted_bytes
 
     def _stop_if_finished(self, now_ms: int) -> None:
+        """After stepping down, stop uploading once the wanted entries are flushed or the time is up."""
         by_ms = self._finish_by_ms
         if by_ms is not None and (now_ms >= by_ms or self.flushed_index >= self._wanted_index):
-            self._stop()
+            self._stop_uploading()
 
-    def _stop(self) -> None:
+    def _stop_uploading(self) -> None:
         self.term = self._finish_by_ms = self.error = None
         self.is_ending, self.flushed_index, self._wanted_index = False, LogIndex(0), LogIndex(0)
         self._ports.report_archive(self.report())
@@ -322,20 +338,20 @@ class ArchiveControl:
     def due_ms(self) -> int | None:
         """Returns when `begin_step` will have an order, or None if another event must happen first.
 
-        During a shutdown only requested uploads run, because a regular heartbeat would overwrite the heartbeat that
-        records the clean shutdown.
+        During a shutdown only requested uploads run, because the clean shutdown is recorded in the archive's heartbeat
+        object, which a regular step would overwrite.
         """
         if self.term is None or self._due_ms is None:
             return None
-        is_asked = self.is_ending or (self._wanted_index > self.flushed_index and not self.has_ended)
-        return max(self._due_ms, 0 if is_asked else self._closed_until_ms)
+        is_requested = self.is_ending or (self._wanted_index > self.flushed_index and not self.has_ended)
+        return max(self._due_ms, 0 if is_requested else self._writes_resume_ms)
 
     def begin_step(self, now_ms: int) -> UploadOrder | None:
         """Returns the order for the next step, if one is due."""
         if self.term is None or (due_ms := self.due_ms()) is None or now_ms < due_ms:
             return None
         self._due_ms, self._step_began_ms = None, now_ms
-        self.is_ending = self.is_ending and now_ms < self._closed_until_ms  # a shutdown is over once writes resume
+        self.is_ending = self.is_ending and now_ms < self._writes_resume_ms  # a shutdown is over once writes resume
         self.has_ended = self.has_ended and self.is_ending
         self._annotations = self._committed_annotations()
         return UploadOrder(
@@ -360,17 +376,20 @@ class ArchiveControl:
             self._retention_warning = progress.retention_warning
             self._ports.note("archive", {"index": progress.flushed_index, "warning": progress.retention_warning})
         if progress.flushed_index:  # until then a new uploader knows nothing of the lag
-            self._current_ms = max(self._current_ms, progress.current_ms)
+            self._caught_up_ms = max(self._caught_up_ms, progress.current_ms)
         if self.is_ending and progress.has_ended and progress.flushed_index >= self._wanted_index:
+            # The clean shutdown is recorded. Steps continue only for a last snapshot, until one of them fails.
             self.has_ended, self.is_ending = True, progress.needs_snapshot and progress.error is None
             if not self.is_ending:
                 self._schedule(now_ms)  # if writes resume, the clean shutdown must be retracted at once
         self._publish(progress.flushed_index, progress.error)
-        if progress.flushed_index:
+        if progress.flushed_index:  # something can be restored, so the generation is no longer pending
             self._begin_to_serve()
         self._stop_if_finished(now_ms)
 
     def _publish(self, flushed_index: LogIndex, error: str | None) -> None:
+        """Adopt the upload's position and error, log an error's beginning and end, and tell the application of a
+        change."""
         if (error is None) != (self.error is None):
             self._ports.note("archive", {"index": flushed_index, "warning": error})
         before = self.report()
@@ -379,9 +398,10 @@ class ArchiveControl:
             self._ports.report_archive(self.report())
 
     def _schedule(self, at_ms: int) -> None:
+        """Make the next step due at `at_ms`, unless it is due earlier."""
         self._due_ms = at_ms if self._due_ms is None else min(self._due_ms, at_ms)
 
-    def _urge(self, now_ms: int) -> None:
+    def _step_now(self, now_ms: int) -> None:
         self._schedule(now_ms)
         self._ports.wake_uploader()
 
@@ -395,9 +415,9 @@ class ArchiveControl:
         for member in self._state.configurations.others(self._state.member_id):
             if member.member_id not in self._asking:
                 self._asking.add(member.member_id)
-                self._ports.ask_is_restorable(member.member_id, partial(self._asked, member.member_id))
+                self._ports.ask_is_restorable(member.member_id, partial(self._restorable_answered, member.member_id))
 
-    def _asked(self, member_id: MemberId, is_restorable: bool) -> None:
+    def _restorable_answered(self, member_id: MemberId, is_restorable: bool) -> None:
         self._asking.discard(member_id)
         if is_restorable:
             self._begin_to_serve()
@@ -414,7 +434,7 @@ class ArchiveControl:
         """Reject every caller from now on, and notify the other members."""
         if self.superseded is None:
             self.superseded = Superseded(why=why[:TEXT_CHARS_MAX])
-            self._stop()
+            self._stop_uploading()
             self._ports.note("superseded", {"warning": why})
             self._announce(self.superseded)
 

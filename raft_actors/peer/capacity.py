@@ -1,8 +1,15 @@
 """Computes how many more bytes of log entries a member can accept before its disk or its log is full.
 
-A member frees space by taking a snapshot, which itself needs space. So writes that *grow* the state are rejected early,
-while deletes and lease renewals still pass. The *reserve* is disk space that the member has allocated in advance.
-engine.py calls `Capacity.update` and passes the result to core/free_space.py.
+A member frees space by taking a snapshot, which itself needs space. So as space runs out, the classes of writes
+(`WriteClass`) are rejected one after the other. The *reserve* is disk space that the member has allocated in advance.
+
+    class      for example      disk space that it must leave       limit of the log after the newest snapshot
+    ordinary   a put            the next snapshot and 3 reserves    `log_bytes_max`
+    exempt     a delete         half of a reserve                   1.5 times that
+    urgent     a lease renewal  3/8 of a reserve                    twice that, plus `uncommitted_bytes_max`
+
+`DiskBudget` computes the limits of the disk. `Capacity.update` combines them with the limits of the log, and engine.py
+passes the result to core/free_space.py.
 """
 
 from __future__ import annotations
@@ -19,6 +26,8 @@ from raft_actors.storage.reserve import SNAPSHOT_LEAVES_DIVISOR, reserve_of
 GROWTH_RESERVES: Final = 3
 """Growth leaves free space for a snapshot and this many reserves: deletes continue while that snapshot is written."""
 CAUSE_CHARS_MAX: Final = 600
+_ORDINARY, _EXEMPT, _URGENT = 0, 1, 2
+"""The position of each class of writes in a list of limits."""
 
 
 class Pressure(IntEnum):
@@ -47,8 +56,9 @@ class DiskBudget:
     free: int
     """What the member can still write, its reserve included."""
     usable: int
-    """`free`, and the snapshots that the member can drop."""
+    """`free`, plus the size of the older snapshots, which the member can drop, and of the unfinished snapshot."""
     unfinished: int
+    """The size of the snapshot file that is being written."""
     reserve: int
     next_snapshot: int
     """The estimated size of the next snapshot."""
@@ -60,7 +70,7 @@ class DiskBudget:
 
     @property
     def pressure(self) -> Pressure:
-        """Rejections begin before the free space is 0, as soon as the next entry does not fit."""
+        """The disk's pressure. It is SHORT or FULL a little before the space is 0, when the next entry may not fit."""
         return _pressure(
             is_low=self.usable < 2 * self.needed,
             is_short=self.for_growth < self.step,
@@ -79,6 +89,7 @@ class DiskBudget:
 
     @property
     def for_snapshot(self) -> int:
+        """Bytes that a snapshot file may take. A snapshot leaves a part of the reserve to the log."""
         return self.free + self.unfinished - self.reserve // SNAPSHOT_LEAVES_DIVISOR
 
     @property
@@ -93,6 +104,7 @@ class DiskBudget:
 
     @property
     def for_exempt(self) -> int:
+        """Bytes available for exempt entries, which leave an eighth of the reserve to urgent entries."""
         return self.for_entries - self.reserve // 8
 
     @property
@@ -107,14 +119,17 @@ class Capacity:
     def __init__(self, config: RaftConfig, member_id: MemberId, node: str) -> None:
         limit = config.log_bytes_max
         self._log_limits = limit, limit * 3 // 2, 2 * limit + config.uncommitted_bytes_max
-        """For ordinary, exempt and all writes. No snapshot covers a deposed leader's uncommitted entries."""
+        """The log's limits for ordinary, exempt and urgent writes. The last allows for the uncommitted entries of a
+        deposed leader, which no snapshot can cover."""
         self._entry_bytes_max = config.proposal_bytes_max
         self._ample_bytes = config.uncommitted_bytes_max + config.proposal_bytes_max
+        """Free space that is enough for all uncommitted entries and one more proposal."""
         self._member = f"member {member_id} on node {node}"
         self.usage: DiskUsage | None = None
         """The last measurement; None for a storage that has no disk."""
         self.disk: DiskBudget | None = None
         self.free_space: FreeSpace | None = None
+        """The limits for the core; None while space is ample."""
         self.pressure = Pressure.OK
         self.ample_while = range(0)
         """The log sizes at which free space is plentiful, so that appending an entry needs no `update`."""
@@ -129,27 +144,38 @@ class Capacity:
         declined: int,
         snapshot_error: str | None,
     ) -> None:
-        """Recomputes the free space. All numbers are bytes: of the log files, of the entries on their way there, of the
-        log after the newest snapshot, the estimated growth of the state since that snapshot, and the entry that the
-        member has declined, if any."""
-        limit, logged = self._log_limits[0], since_snapshot + unwritten
+        """Recomputes `free_space`, `pressure` and `ample_while`. All numbers are bytes.
+
+        Args:
+            log_bytes: The size of the log's files.
+            unwritten: The entries that are in memory and not yet in those files.
+            since_snapshot: The part of `log_bytes` after the newest snapshot.
+            grown: The estimated growth of the state since that snapshot.
+            declined: The entry that this member last declined for lack of space; 0 if none.
+            snapshot_error: Why the last snapshot failed, for the message.
+        """
+        limit, logged = self._log_limits[_ORDINARY], since_snapshot + unwritten
         # A log below a limit takes any one entry, which may be larger than the limit.
         free_bytes = [each - logged + self._entry_bytes_max if logged < each else 0 for each in self._log_limits]
-        pressure = _pressure(is_low=4 * logged >= 3 * limit, is_short=not free_bytes[0], is_full=not free_bytes[2])
+        pressure = _pressure(
+            is_low=4 * logged >= 3 * limit, is_short=not free_bytes[_ORDINARY], is_full=not free_bytes[_URGENT]
+        )
         is_disk = False
         if (usage := self.usage) is not None:
+            # The log has grown since the disk was measured, and the unwritten entries will follow.
             disk = self.disk = _budget(usage, log_bytes - usage.log_bytes + unwritten, grown + unwritten)
-            is_disk = (disk.pressure, -disk.for_growth) > (pressure, -free_bytes[0])
+            # The disk is the tighter limit if its pressure is higher, or is equal with less space for growth.
+            is_disk = (disk.pressure, -disk.for_growth) > (pressure, -free_bytes[_ORDINARY])
             free_bytes = list(map(min, free_bytes, (disk.for_growth, disk.for_exempt, disk.for_entries)))
-            pressure = Pressure.FULL if declined > max(0, free_bytes[2]) else max(pressure, disk.pressure)
+            pressure = Pressure.FULL if declined > max(0, free_bytes[_URGENT]) else max(pressure, disk.pressure)
         self.pressure, self.free_space = pressure, None
-        spare_bytes = free_bytes[0] - self._ample_bytes if pressure is Pressure.OK else 0
+        spare_bytes = free_bytes[_ORDINARY] - self._ample_bytes if pressure is Pressure.OK else 0
         self.ample_while = range(log_bytes, log_bytes + spare_bytes // 2)
-        if pressure is not Pressure.OK or free_bytes[0] < self._ample_bytes:
+        if pressure is not Pressure.OK or free_bytes[_ORDINARY] < self._ample_bytes:
             self.free_space = FreeSpace(
-                ordinary_bytes=max(0, free_bytes[0]),
-                exempt_bytes=max(0, free_bytes[1]),
-                urgent_bytes=max(0, free_bytes[2]),
+                ordinary_bytes=max(0, free_bytes[_ORDINARY]),
+                exempt_bytes=max(0, free_bytes[_EXEMPT]),
+                urgent_bytes=max(0, free_bytes[_URGENT]),
                 is_disk=is_disk,
                 cause=(self._disk_cause() if is_disk else self._log_cause(logged, snapshot_error))[:CAUSE_CHARS_MAX],
             )
@@ -176,7 +202,7 @@ class Capacity:
         why = "" if snapshot_error is None else f" (the last snapshot failed: {snapshot_error})"
         return (
             f"the log of {self._member}{path} has {_mib(logged)} after its newest snapshot, and log_bytes_max is "
-            f"{_mib(self._log_limits[0])}{why}"
+            f"{_mib(self._log_limits[_ORDINARY])}{why}"
         )
 
 

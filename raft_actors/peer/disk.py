@@ -1,10 +1,12 @@
 """The two threads (*daemons*) that do a Raft peer's disk I/O: one writes the log, the other writes snapshot files.
 
-The peer's engine queues the writes. All queued log writes form one *group* with a single fsync, and the engine is told
-when they are durable. When the log is idle, a *synced mark* is appended for crash recovery.
+The peer's engine queues the writes. All queued log writes form one *write group* with a single fsync, and the engine is
+told when they are durable. When the log is idle, a *synced mark* is appended: a record which tells crash recovery that
+everything before it was synced. Between writes, the disk's free space is measured for the engine.
 
-A thread that answers another peer must wait for the disk anyway. If no other thread is writing, it takes the disk's
-mutex and does the write, saving two thread hand-offs per AppendEntries. This is as safe as a single thread:
+The disk daemon is not the only thread that writes the log. A Ray *handler thread* that has received an AppendEntries
+must wait for the disk anyway before it replies. If no other thread is writing, the handler takes the disk's mutex and
+does the write (`Disk.write_here`), which saves two thread hand-offs. This is as safe as a single thread:
 
 - Only the thread that holds the mutex dequeues writes. So they are done in order, one group at a time, and reported in
   that order before the mutex is released.
@@ -15,9 +17,10 @@ mutex and does the write, saving two thread hand-offs per AppendEntries. This is
   takes the mutex (`Disk.wait`), as the daemon may have died or never started. A hung disk delays both.
 - A hung disk blocks only one handler thread: the others find the mutex held, and wait until their deadline.
 
-A hung write may still reach the log. A concurrent synced mark would land in the middle of it and make the log
-unreadable; an unlocked directory would receive the rest of the write while another process uses it. So if the disk does
-not respond in time, the directory stays locked until it does or the process ends.
+`close_storage` closes the storage only after every writer has ended, because a hung write may still reach the log.
+Closing appends a synced mark, which would land in the middle of that write and make the log unreadable. Closing also
+unlocks the directory, which would receive the rest of the write while another process uses it. So if the disk does not
+respond in time, the directory stays locked until the disk responds or the process ends.
 """
 
 from __future__ import annotations
@@ -39,8 +42,9 @@ from raft_actors.storage.interface import Storage
 SWEEP_S: Final = 10.0
 """Seconds between two checks for snapshot files that are no longer read."""
 MEASURE_S: Final = 1.0
+"""Seconds between two measurements of the disk, which other programs fill too."""
 MEASURE_BYTES: Final = 256 * 1024
-"""The disk is measured this often, and after this much log: other programs fill it too."""
+"""Growth of the log after which the disk is measured without waiting for `MEASURE_S`."""
 
 
 class Disk:
@@ -55,32 +59,37 @@ class Disk:
         self._snapshot_reader = snapshot_reader
         self._mutex = threading.Lock()
         """Held while the log is written; it guards the fields below."""
-        self._wrote_s: float | None = None
-        """Time of the last write; None once the log is marked as synced."""
+        self._unmarked_write_s: float | None = None
+        """Time of the last write, if no synced mark follows that write yet; else None."""
         self._failure: BaseException | None = None
-        self._over = False
+        """The exception of the write that failed, in any thread. Every later attempt to write raises it again."""
+        self._is_closed = False
+        """Whether the daemon has exited or `wait` was called. Handler threads then write nothing more."""
         self._measure_at_s = 0.0
-        """When the disk is measured next; the snapshot daemon resets it."""
+        """When the disk is measured next; 0 means at once. The snapshot daemon sets 0 without the mutex."""
         self._measured_log_bytes = 0
+        """The log's size at the last measurement."""
         self.write_count, self.write_s = 0, 0.0
         """Groups of writes that were synced, and how long that took."""
 
-    def write(self, stop: threading.Event) -> None:
+    def run_disk_daemon(self, stop: threading.Event) -> None:
         """Run the disk daemon: write in order, with one sync for all queued writes, and mark an idle log as synced."""
         while True:
-            wrote_s = self._wrote_s
+            # Sleep until a write is queued, or until a measurement or a synced mark is due.
+            wrote_s = self._unmarked_write_s
             due_s = self._measure_at_s if wrote_s is None else min(self._measure_at_s, wrote_s + self._idle_mark_s)
             self._queues.disk.wait(0.0 if stop.is_set() else max(0.0, due_s - time.monotonic()))
             with self._mutex:
-                if self._write_present():
+                if self._write_queued():
                     continue
-                if self._wrote_s is not None and (
-                    stop.is_set() or time.monotonic() - self._wrote_s >= self._idle_mark_s
+                # Nothing was queued. Mark the log as synced if it has been idle long enough, or before exiting.
+                if self._unmarked_write_s is not None and (
+                    stop.is_set() or time.monotonic() - self._unmarked_write_s >= self._idle_mark_s
                 ):
                     self._storage.mark_synced()
-                    self._wrote_s = None
+                    self._unmarked_write_s = None
                 if stop.is_set():
-                    self._over = True
+                    self._is_closed = True
                     return
 
     def write_here(self) -> None:
@@ -88,25 +97,29 @@ class Disk:
         if not self._queues.writes:
             return
         if self._mutex.acquire(blocking=False):
-            was_marked = self._wrote_s is None
+            # After the last synced mark, the daemon went to sleep with no deadline for the next mark. It needs one now.
+            must_wake_daemon = self._unmarked_write_s is None
             try:
-                if not self._over:
-                    self._write_present()
+                if not self._is_closed:
+                    self._write_queued()
             except BaseException:  # stored in `_failure`; the daemon raises it
-                was_marked = True
+                must_wake_daemon = True
             finally:
                 self._mutex.release()
-            if not was_marked and not self._queues.writes:
+            if not must_wake_daemon and not self._queues.writes:
                 return
-        self._queues.disk.wake()
+        self._queues.disk.wake()  # also if another thread held the mutex, or more writes were queued meanwhile
 
     def wait(self) -> None:
-        """Wait until no thread is writing, and forbid further writes. This is the last `Writer` waited for: it covers
-        other threads' writes even if the daemon died or never started."""
-        with self._mutex:
-            self._over = True
+        """Wait until no thread is writing, and forbid further writes by handler threads.
 
-    def file(self, stop: threading.Event) -> None:
+        `close_storage` calls this after it has waited for the daemons. That covers a handler thread's write even if the
+        disk daemon died or never started.
+        """
+        with self._mutex:
+            self._is_closed = True
+
+    def run_snapshot_daemon(self, stop: threading.Event) -> None:
         """Run the snapshot daemon: write snapshot files, slice by slice."""
         writer = SnapshotFileWriter(self._storage)
         sweep_at_s = time.monotonic() + SWEEP_S
@@ -118,24 +131,24 @@ class Disk:
                     self._snapshot_reader.sweep()
                     sweep_at_s = time.monotonic() + SWEEP_S
                     continue
-                if order is None:
+                if order is None:  # only a wake-up, to check `stop`
                     continue
-                filed = writer.do(order)
+                result = writer.do(order)
                 del order  # it holds a slice, in shared memory
-                self._queues.inbox.put(methodcaller("filed", filed))
-                if filed.step is not FileStep.WRITTEN:
+                self._queues.inbox.put(methodcaller("filed", result))
+                if result.step is not FileStep.WRITTEN:  # the file is complete or removed: measure the disk now
                     self._measure_at_s = 0.0
                     self._queues.disk.wake()
         finally:
             writer.abandon()
 
-    def _write_present(self) -> bool:
+    def _write_queued(self) -> bool:
         """Write everything queued now; returns False if the queue is empty. The caller holds the mutex."""
         if self._failure is not None:
             raise self._failure
         writes = [self._queues.writes.popleft() for _ in range(len(self._queues.writes))]
         try:
-            self._work_on(writes)
+            self._write_and_compact(writes)
             self._measure_if_due()
         except BaseException as failure:
             self._failure = failure
@@ -149,7 +162,7 @@ class Disk:
             if (usage := self._storage.measure()) is not None:
                 self._queues.inbox.put(methodcaller("measured", usage))
 
-    def _work_on(self, writes: list[Persist | Compact]) -> None:
+    def _write_and_compact(self, writes: list[Persist | Compact]) -> None:
         """Do the writes as one group, split at each compaction."""
         group: list[Persist] = []
         for each in writes:
@@ -164,21 +177,26 @@ class Disk:
         self._write_group(group)
 
     def _write_group(self, group: list[Persist]) -> None:
+        """Write and sync the group, then tell the engine that its last write, and so every earlier one, is durable."""
         if group:
             began_s = time.monotonic()
             self._storage.write([record for write in group for record in write.records])
-            self._wrote_s = time.monotonic()
-            self.write_count, self.write_s = self.write_count + 1, self.write_s + self._wrote_s - began_s
+            self._unmarked_write_s = time.monotonic()
+            self.write_count, self.write_s = self.write_count + 1, self.write_s + self._unmarked_write_s - began_s
             seq, log_bytes = group[-1].seq, self._storage.log_bytes
             self._queues.inbox.put_and_work(lambda engine: engine.written(seq, log_bytes))
 
 
 Writer: TypeAlias = Daemon | Disk | threading.Event
-"""A possible writer to the storage that can be waited for; an event stands for a single write."""
+"""Something that may be writing to the storage, and whose `wait()` returns once it has finished. An event stands for
+the write of the genesis record (peer.py)."""
 
 
 def close_storage(storage: Storage, writers: Sequence[Writer], timeout_s: float) -> str | None:
-    """Mark the log, release the lock and close the files once all `writers` have ended. Returns any error message."""
+    """Close the storage once all `writers` have ended. Returns an error message, or None on success.
+
+    A separate thread does the waiting and closing, and continues if the disk has not answered within `timeout_s`.
+    """
     failures: list[str] = []
 
     def close() -> None:

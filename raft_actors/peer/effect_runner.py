@@ -47,19 +47,23 @@ Mailbox: TypeAlias = "queue.SimpleQueue[Any]"
 
 
 class PendingReplies:
-    """Callers that wait for the engine thread. Thread-safe. A number is resolved at most once; a late result is
-    dropped."""
+    """Carries the engine's answers to the callers that wait for them. Thread-safe.
+
+    A caller registers and gets a number, which travels with its request. The engine thread passes the answer to
+    `resolve` under that number. A number is resolved at most once; a late answer is dropped.
+    """
 
     def __init__(self) -> None:
         self._waits: Waits[Any] = Waits()
         self._deadlines_ms: dict[int, int] = {}
         self.has_deadlines = threading.Event()
-        """Set with the first deadline, cleared when `take_overdue` leaves none. Its caller sleeps on this event."""
+        """Set when a deadline is registered, and cleared when `take_overdue` leaves none. The daemon that calls
+        `take_overdue` sleeps on this event."""
         self._lock = threading.Lock()
         """Guards the deadlines."""
 
     def begin(self, *, deadline_ms: int | None = None) -> tuple[int, Mailbox]:
-        """Like `register`, for a thread that will `wait`."""
+        """Returns a new number, and the mailbox in which its value will arrive. Pass both to `wait`."""
         mailbox: Mailbox = queue.SimpleQueue()
         return self.register(mailbox.put, deadline_ms=deadline_ms), mailbox
 
@@ -112,6 +116,7 @@ def result(mailbox: Mailbox, timeout_ms: int) -> Any:
 
 
 Note: TypeAlias = Callable[[str, dict[str, object]], None]
+"""Records an event of the peer, given its kind and details (`EventJournal.note`)."""
 
 ENGINE_DAEMON: Final = "engine"
 """The name of the engine daemon. A failure in any thread that steps the engine is reported under this name."""
@@ -155,6 +160,7 @@ class Queues:
         """When the engine thread called `PeerEngine.tick` last, and when it will do so again; written on the engine
         thread."""
         self.waiting = PendingReplies()
+        """The callers that wait for the engine's answer."""
         self.application: ApplicationLink | None = None
         """The current link to the application; only the engine thread changes it."""
 
@@ -316,7 +322,9 @@ class EffectRunner:
             self._queues.inbox.wake()
 
     def timers_changed(self, *, is_redrawn: bool = False) -> None:
-        if not is_redrawn:  # every second append redraws; the daemon looks again within the shortest election timeout
+        # A follower draws a new timeout at every append, and about every second one is shorter. That needs no wake-up:
+        # the timer daemon never sleeps longer than the shortest election timeout while a deadline is set.
+        if not is_redrawn:
             self._queues.wake_timers()
 
 
@@ -355,7 +363,8 @@ def _fetched(job: int, fetched: Fetched, engine: PeerEngine) -> None:
         elif fetched is SliceLost.LOST:
             snapshots.slice_lost(job, now_ms)
         else:
-            snapshots.slice_arrived(job, SLICE.decode(fetched[0]), fetched[1], now_ms)
+            head, data = fetched
+            snapshots.slice_arrived(job, SLICE.decode(head), data, now_ms)
     except Malformed:
         engine.dropped["malformed"] += 1
         snapshots.slice_lost(job, now_ms)

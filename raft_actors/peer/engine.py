@@ -4,6 +4,13 @@ The engine passes each event to `core.step`, and hands the resulting effects to 
 I/O. It adds what the core leaves out: timers, limits on open calls, snapshots, free disk space, and the delivery of
 committed entries to the *application*, the process with the state machine.
 
+For example, an AppendEntries arrives at `handle`. The core returns the effects `Persist` and `SendReply`. `_perform`
+queues the write, and puts the reply into the *outbox*, which holds each message until the write that it depends on is
+durable. The disk later calls `written`, and the outbox releases the reply.
+
+Each added duty has a helper class in a file of its own. The engine passes events to these helpers, and polls them in
+`tick`.
+
 In production the threads of runtime.py call the engine, one at a time. The simulator calls the same class directly.
 """
 
@@ -48,8 +55,8 @@ EVENT_CHECK_ENTRIES = 32
 thousand entries would dominate the leader's work."""
 REPORT_INTERVAL_MS = 1000
 """How often this member reports its unconfirmed state hashes to the leader."""
-FORGOTTEN_AT_ONCE = 2_000
-"""Entries that one tick frees: a millisecond or two."""
+ENTRIES_FREED_PER_TICK = 2_000
+"""Discarded log entries whose memory one tick frees. That takes a millisecond or two."""
 HOLD_OFF_TIMEOUTS = 3
 """How long a leader that stepped down as unfit does not campaign, in longest election timeouts."""
 
@@ -106,10 +113,11 @@ class PeerEngine:
         )
         self._leader_health = LeaderHealth(config.application_absent_ms_max, now_ms)
         self._incarnations = Incarnations(genesis.cluster_id)
-        self._internal: deque[events.Event] = deque()
+        self._events_to_step: deque[events.Event] = deque()
+        """The event that `handle` was given, followed by the events that its effects cause."""
         self._checked_ms, self._checked_seq = now_ms, WriteSeq(0)
         """Time of the last full state check, and the newest write then: entries change only with a write."""
-        self._reported_ms = now_ms
+        self._hashes_reported_ms = now_ms
         step(state, events.PeerStarted(now_ms=now_ms))  # has no effects
         self.election_timer.restart(state.timer_id, now_ms)
         ports.timers_changed()
@@ -125,6 +133,7 @@ class PeerEngine:
         return None if election is None else (election.at_ms, PeerEngine.election_due)
 
     def _standbys_due_ms(self) -> int | None:
+        """Returns when a leader must send the entries that it has delayed for its followers on standby, if any."""
         leading = self.state.leading
         standbys = None if leading is None else leading.standbys
         return None if standbys is None else standbys.until_ms
@@ -134,29 +143,29 @@ class PeerEngine:
     def handle(self, event: events.Event) -> None:
         """Process one event, and all events that it causes within this peer."""
         self._note_incarnation(event)
-        due_ms = self._standbys_due_ms()
-        self._internal.append(event)
-        while self._internal:
-            following = self._internal.popleft()
-            for effect in step(self.state, following):
+        standbys_due_before_ms = self._standbys_due_ms()
+        self._events_to_step.append(event)
+        while self._events_to_step:
+            next_event = self._events_to_step.popleft()
+            for effect in step(self.state, next_event):
                 self._perform(effect)
-            if isinstance(following, events.Durable):
-                self._send_released(self._outbox.durable(following.seq))
+            if isinstance(next_event, events.Durable):
+                self._send_released(self._outbox.durable(next_event.seq))
                 self.snapshots.durable()
-        if self._standbys_due_ms() not in (None, due_ms):
+        if self._standbys_due_ms() not in (None, standbys_due_before_ms):  # a new delay has begun
             self._ports.timers_changed()
         if self._check_every_event:
             check_state(self.state, entries_max=EVENT_CHECK_ENTRIES)
         if self.state.role is Role.LEADER:  # clients wait for the leader's application
-            self._pump_application()
+            self._feed_application()
         elif self.feed.epoch is not None and self.feed.next_index <= self.state.commit_index:
             self._ports.tick_soon()  # no client waits for a follower's application, so it gets larger batches
 
     def propose(self, proposal_id: int, data: bytes, write_class: WriteClass = WriteClass.ORDINARY) -> None:
         """Propose `data` as a log entry. Calls `proposal_ended` before it returns."""
         now_ms = self._clock.now_ms()
-        if self.archive is not None and (closed := self.archive.rejection(now_ms)):
-            self._ports.proposal_ended(proposal_id, closed)
+        if self.archive is not None and (archive_rejection := self.archive.rejection(now_ms)):
+            self._ports.proposal_ended(proposal_id, archive_rejection)
         elif self.state_hashes.in_doubt or len(data) > self._config.proposal_bytes_max:
             self._ports.proposal_ended(proposal_id, application_messages.Overloaded())
         elif rejection := self._rejection_for_space(write_class, ENTRY_OVERHEAD_BYTES + len(data), now_ms):
@@ -266,6 +275,7 @@ class PeerEngine:
     def tick(self) -> None:
         """Do the time-driven work. Call it several times a second, and when `Ports.tick_soon` asks for it."""
         now_ms = self._clock.now_ms()
+        # Calls that timed out, and whether this peer is still fit to lead.
         for rpc_id, to in self.window.take_overdue(now_ms):
             self.handle(events.RequestFailed(now_ms=now_ms, rpc_id=rpc_id, to=to))
         if self.state.role is Role.LEADER and (probe := self.feed.probe(now_ms)) is not None:
@@ -274,26 +284,29 @@ class PeerEngine:
         if self.state.role is Role.LEADER and why_not is not None:
             hold_off_ms = HOLD_OFF_TIMEOUTS * self._config.election_timeout_ms_max
             self.handle(events.StepDownRequested(now_ms=now_ms, why=why_not, hold_off_ms=hold_off_ms))
+        # Self-checks: the invariants of the state, and the state hashes.
         if now_ms - self._checked_ms >= STATE_CHECK_INTERVAL_MS:
-            is_written = self.state.write_seq != self._checked_seq
+            has_written = self.state.write_seq != self._checked_seq
             self._checked_ms, self._checked_seq = now_ms, self.state.write_seq
-            check_state(self.state, entries_max=STATE_CHECK_ENTRIES if is_written else EVENT_CHECK_ENTRIES)
-        if now_ms - self._reported_ms >= REPORT_INTERVAL_MS:
-            self._reported_ms = now_ms
-            self.state_hashes.report()
+            check_state(self.state, entries_max=STATE_CHECK_ENTRIES if has_written else EVENT_CHECK_ENTRIES)
+        if now_ms - self._hashes_reported_ms >= REPORT_INTERVAL_MS:
+            self._hashes_reported_ms = now_ms
+            self.state_hashes.send_report()
         self.invitations.poll(now_ms)
-        self._pump_application()
-        if self.state.log.free_discarded(FORGOTTEN_AT_ONCE):
+        self._feed_application()
+        if self.state.log.free_discarded(ENTRIES_FREED_PER_TICK):
             self._ports.tick_soon()
+        # Free space, snapshots and the archive.
         self._update_free_space()
         for write_class in (WriteClass.ORDINARY, WriteClass.URGENT):  # also without proposals: leases must expire
             self._hand_over_if_short(write_class, ENTRY_OVERHEAD_BYTES, now_ms)
-        may_take = self.feed.epoch is not None and not self.state_hashes.in_doubt
+        may_take_snapshot = self.feed.epoch is not None and not self.state_hashes.in_doubt
         self.snapshots.poll(
-            now_ms, applied_index=self.feed.applied_index if may_take else None, log_bytes=self.log_bytes
+            now_ms, applied_index=self.feed.applied_index if may_take_snapshot else None, log_bytes=self.log_bytes
         )
         if self.snapshots.needs_compaction(self.log_bytes, now_ms):
-            self._drop_older()
+            self._compact_to_newest_snapshot()
+        # Memory must keep the entries after this index, for the application and for the upload.
         needed_after = self.feed.applied_index
         if self.archive is not None:
             if self.archive.needs_entry:
@@ -306,15 +319,15 @@ class PeerEngine:
     # -- free space ---------------------------------------------------------------------------------------------------
 
     def _update_free_space_unless_ample(self) -> None:
-        """Every entry passes here. Ticks and measurements of the disk always update the free space."""
+        """Skip the update while space is plentiful, because this runs for every entry. Ticks and measurements of the
+        disk always update the free space."""
         if self.log_bytes not in self.capacity.ample_while:
             self._update_free_space()
 
     def _update_free_space(self) -> None:
-        """Recompute this member's free space, tell the core, log a change of pressure, and drop what the disk can
-        spare."""
+        """Recompute this member's free space, and tell the core. On a disk that is low, drop the older snapshot."""
         state, capacity, snapshots = self.state, self.capacity, self.snapshots
-        before, snapshots.space.size_bytes = capacity.pressure, self.feed.state_bytes
+        pressure_before, snapshots.space.size_bytes = capacity.pressure, self.feed.state_bytes
         capacity.update(
             log_bytes=self.log_bytes,
             unwritten=state.log.size_of_last(state.log.last.index - state.durable_index),
@@ -324,17 +337,20 @@ class PeerEngine:
             snapshot_error=snapshots.error,
         )
         snapshots.space.disk = capacity.disk
-        if capacity.pressure is not before:
+        if capacity.pressure is not pressure_before:
             self._ports.note("pressure", {"pressure": capacity.pressure.name.lower(), "warning": capacity.warning})
         if capacity.free_space != state.free_space:
             self.handle(events.FreeSpaceMeasured(now_ms=self._clock.now_ms(), free_space=capacity.free_space))
         if snapshots.space.take_need_to_drop_older(state.snapshot):
-            self._drop_older()
+            self._compact_to_newest_snapshot()
 
-    def _drop_older(self) -> None:
+    def _compact_to_newest_snapshot(self) -> None:
+        """Remove the older snapshot, and the log files up to the newest snapshot."""
         snapshot = self.state.snapshot
         if snapshot is not None and snapshot.last.index == self.state.log.base.index:
-            self._perform(effects.Compact(to=snapshot.last.index))  # files outlast a release, or a crash
+            # The log in memory already begins there, so the core has nothing to compact. The files may still exist,
+            # after a crash, or because the entries were only released from memory.
+            self._perform(effects.Compact(to=snapshot.last.index))
         else:
             self.handle(events.CompactionRequested(now_ms=self._clock.now_ms()))
 
@@ -350,10 +366,12 @@ class PeerEngine:
             return application_messages.LogFull(is_disk=any(each.is_disk for each in shortages), why=why)
         if free_space.has_space(self.state, write_class, size_bytes):
             return None
+        # The other voters have space, but this leader has none.
         self._hand_over_if_short(write_class, size_bytes, now_ms)
         return application_messages.Overloaded()
 
     def _hand_over_if_short(self, write_class: WriteClass, size_bytes: int, now_ms: int) -> None:
+        """Transfer leadership if this leader has no space for such an entry, and a majority of the voters has."""
         if (request := self._successor.request(self.state, write_class, size_bytes, now_ms)) is not None:
             self.handle(request)
 
@@ -368,8 +386,8 @@ class PeerEngine:
         self.application_gone()
         if read_lease.is_held(self.state, self._clock.now_ms()):  # its holder may live on, and apply nothing more
             return application_messages.NotReady(why="the read lease of an earlier attachment has yet to end")
-        known = request.cluster_id == self.genesis.cluster_id
-        applied_index = request.applied_index if known else LogIndex(0)
+        has_our_state = request.cluster_id == self.genesis.cluster_id
+        applied_index = request.applied_index if has_our_state else LogIndex(0)
         snapshot, cluster_id = self.state.snapshot, application_messages.ClusterId(self.genesis.cluster_id)
         if snapshot is not None and (applied_index == 0 or applied_index < self.state.log.base.index):
             return application_messages.Restore(
@@ -379,7 +397,7 @@ class PeerEngine:
                 index=snapshot.last.index,
             )
         self.feed.attach(request.epoch, applied_index)
-        if known:
+        if has_our_state:
             self.state_hashes.attached(applied_index, request.provenance)
             self.state_hashes.computed(request.checkpoints)
         self._ports.note("application", {"attached_at": applied_index})
@@ -403,7 +421,7 @@ class PeerEngine:
     def hashes_reported(self, report: HashReport) -> None:
         """Handle another peer's report of state hashes."""
         if report.cluster_id == self.genesis.cluster_id:
-            self.state_hashes.reported(report)
+            self.state_hashes.receive(report)
         else:
             self.dropped["foreign_cluster"] += 1
 
@@ -413,16 +431,17 @@ class PeerEngine:
         if answer is None:
             self.feed.lost(call_id, now_ms)
             return
-        news = self.feed.answered(call_id, answer, self.state.log.last.index, now_ms)
-        if isinstance(news, application_messages.Stopped):
-            self._ports.failed(f"the state machine stopped at index {news.index}: {news.why}")
+        outcome = self.feed.answered(call_id, answer, self.state.log.last.index, now_ms)
+        if isinstance(outcome, application_messages.Stopped):
+            self._ports.failed(f"the state machine stopped at index {outcome.index}: {outcome.why}")
         else:
-            self.state_hashes.computed(news)
-        if self.state.holder is not None:
+            self.state_hashes.computed(outcome)
+        if self.state.holder is not None:  # our application may hold a read lease
             self.handle(events.HolderApplied(now_ms=now_ms, index=self.feed.applied_index))
-        self._pump_application()
+        self._feed_application()
 
-    def _pump_application(self) -> None:
+    def _feed_application(self) -> None:
+        """Send the application the committed entries that it lacks, as far as the feed allows more calls."""
         if self.feed.epoch is not None and self.feed.next_index <= self.state.log.base.index:
             self.application_gone()  # the entries it needs are compacted, so it must restore a snapshot
             self._ports.cut_application()
@@ -462,18 +481,18 @@ class PeerEngine:
             case effects.FetchSnapshot():
                 now_ms = self._clock.now_ms()
                 if (stored := self.snapshots.offered(effect, now_ms)) is not None:
-                    self._internal.append(events.SnapshotStored(now_ms=now_ms, snapshot=stored))
+                    self._events_to_step.append(events.SnapshotStored(now_ms=now_ms, snapshot=stored))
             case effects.Compact(to=to):
                 self.snapshots.compacting(to)
                 self._ports.compact(to)
             case effects.StateReplaced(snapshot=snapshot):
                 self._ports.note("state_replaced", {"index": snapshot.last.index})
             case effects.CommitAdvanced():
-                pass  # handle() pumps the application after every event
+                pass  # handle() feeds the application after every event
             case effects.ConfigurationChanged(index=index):
                 self._configuration_changed(index)
             case answer if answer.question_id == INTERNAL_REQUEST_ID:
-                pass
+                pass  # this peer asked, and no caller waits
             case answer:  # any `Answer`, so a new kind of question needs no change here
                 self._ports.answered(answer)
 
@@ -496,7 +515,7 @@ class PeerEngine:
             elif self.window.admit(message.rpc_id, message.envelope.to, kind_of(message.envelope.message), now_ms):
                 self._ports.call(message.rpc_id, message.envelope)
             else:
-                self._internal.append(
+                self._events_to_step.append(
                     events.RequestFailed(now_ms=now_ms, rpc_id=message.rpc_id, to=message.envelope.to)
                 )
 
@@ -513,8 +532,8 @@ class PeerEngine:
 
     def _configuration_changed(self, index: LogIndex) -> None:
         configurations = self.state.configurations
-        mine = standing_in(configurations.in_force, self.state.directory_id)
-        self._ports.note("config", {"index": index, "this_member": mine})
+        standing = standing_in(configurations.in_force, self.state.directory_id)
+        self._ports.note("config", {"index": index, "this_member": standing})
         self._ports.others_changed(tuple(each.member_id for each in configurations.others(self.state.member_id)))
 
     def _note_incarnation(self, event: events.Event) -> None:
@@ -522,7 +541,9 @@ class PeerEngine:
         restarted = self._incarnations.met(event)
         if restarted is not None:
             for rpc_id in self.window.target_restarted(restarted):
-                self._internal.append(events.RequestFailed(now_ms=self._clock.now_ms(), rpc_id=rpc_id, to=restarted))
+                self._events_to_step.append(
+                    events.RequestFailed(now_ms=self._clock.now_ms(), rpc_id=rpc_id, to=restarted)
+                )
 
 
 def _rejection(

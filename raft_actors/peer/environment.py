@@ -150,8 +150,8 @@ class Environment(Protocol):
         open."""
 
     def record_start(self, last: EntryId) -> Mapping[str, EntryId]:
-        """Write the STARTS file, and return the end of each earlier start. Call it once the storage is open, with its
-        last entry. Raises OSError."""
+        """Note this launch of the group in the STARTS file, and return the last log entry of each earlier launch. Call
+        it once the storage is open, with its last entry. Raises OSError."""
 
     def superseded_reason(self) -> str | None:
         """Returns the reason in the DEPOSED file. Removes a file about another archive or an earlier generation."""
@@ -211,4 +211,6 @@ class Ports(HashPorts, SnapshotPorts, InvitationPorts, ArchivePorts, Protocol):
     def timers_changed(self, *, is_redrawn: bool = False) -> None:
         """Wake the timer daemons: the election deadline moved earlier, the role changed, or a standby's delay began.
 
-        `is_redrawn`: a running timer has drawn a shorter timeout, so the deadline is a whole election timeout away."""
+        `is_redrawn`: the deadline moved only because a running timer drew a shorter random timeout. It is still a whole
+        election timeout away, so no wake-up is needed.
+        """

@@ -4,10 +4,11 @@ The *application* is the process with the state machine, and can crash independe
 (*attaches*) with a random *epoch*; calls of earlier epochs are ignored. engine.py asks `next_call` what to send. At
 most two calls are in flight, so that one is in transit while the other is applied.
 
-Leases must not expire while the leader's application cannot take their renewals (core/log_time.py), so `served_ms`
-records when the application last kept up. The feed notes the log's last index as a target. When the application has
-applied that index, `served_ms` advances and the feed notes the next target. An idle application gets empty calls
-(*probes*) for this. `served_ms` stands still during a long backlog, and while entries cannot be committed.
+The feed also measures whether the application keeps up, because leases must not expire while the leader's application
+cannot take their renewals (core/log_time.py). The feed notes the log's last index, say 100, as a *target*. When the
+application has applied entry 100, `served_ms` becomes the current time, and the log's new last index is the next
+target. So `served_ms` stands still during a long backlog, and while entries cannot be committed. An idle application
+gets empty calls (*probes*), so that its `served_ms` advances too.
 """
 
 from __future__ import annotations
@@ -65,13 +66,16 @@ class ApplicationFeed:
         """Numbers of the attached application's proposals appended during the current leadership, by index."""
         self._last_call_id = 0
         self._called_ms = now_ms
+        """When the latest call was sent."""
         self._absent_since_ms: int | None = now_ms
-        self._due_ms: int | None = None
+        """Since when no application is attached; None while one is."""
+        self._entry_due_ms: int | None = None
+        """The log time at which the application next needs an entry, for example to expire a lease; None if never."""
         self.applied_index = LogIndex(0)
         self.state_bytes: int | None = None
         """The size of the state at `applied_index`; None if the application has not reported one."""
         self.served_ms: int | None = None
-        """When the attached application last showed that it takes commands; None if it has not."""
+        """When the attached application last reached its target index; None if it has not yet."""
         self._target_index: LogIndex | None = None
         """The applied index at which `served_ms` next advances; None before the application's first answer."""
 
@@ -87,7 +91,7 @@ class ApplicationFeed:
         self.next_index = LogIndex(applied_index + 1)
         self._under_way.clear()
         self._proposals.clear()
-        self._absent_since_ms = self._due_ms = self.served_ms = self._target_index = self.state_bytes = None
+        self._absent_since_ms = self._entry_due_ms = self.served_ms = self._target_index = self.state_bytes = None
         self.applied_index = applied_index
 
     def detach(self, now_ms: int) -> None:
@@ -101,7 +105,7 @@ class ApplicationFeed:
     def entry_due_ms(self, last_index: LogIndex) -> int | None:
         """Returns the log time at which the application needs another entry. None if nothing is due, or if the
         application has yet to apply the whole log; checking after that is early enough."""
-        return self._due_ms if self.applied_index == last_index else None
+        return self._entry_due_ms if self.applied_index == last_index else None
 
     def appended(self, index: LogIndex, proposal: int) -> None:
         """Record that this leader appended the application's proposal number `proposal` at `index`."""
@@ -110,7 +114,8 @@ class ApplicationFeed:
     def leadership_ended(self) -> TermLost | None:
         """Returns a notice of the application's proposals whose outcome another leader decides; None without any.
 
-        No later call names them. So an application acknowledges only what its own peer committed as leader.
+        No later apply call marks those entries as the application's proposals. So an application acknowledges only what
+        its own peer committed as leader.
         """
         if self.epoch is None or not self._proposals:
             return None
@@ -157,7 +162,7 @@ class ApplicationFeed:
         del self._under_way[call_id]
         match answer:
             case Applied(applied_index=applied_index, checkpoints=checkpoints, next_due_ms=due_ms):
-                self.applied_index, self._due_ms = max(self.applied_index, applied_index), due_ms
+                self.applied_index, self._entry_due_ms = max(self.applied_index, applied_index), due_ms
                 self.state_bytes = answer.state_bytes
                 self._note_progress(last_index, now_ms)
                 for index in [index for index in self._proposals if index <= applied_index]:

@@ -51,7 +51,8 @@ class ElectionTimer:
     def restart(self, timer_id: int, now_ms: int, *, rank: int | None = None) -> None:
         """Draw a new timeout (Raft §5.2: "election timeouts are chosen randomly from a fixed interval").
 
-        With `rank` (0 or more), the leader is known to be gone: wait only for that rank instead.
+        With `rank`, the leader is known to be gone, and the followers campaign in the order of their ranks: rank 0
+        after 10 ms, rank 1 after 60 ms, and so on.
         """
         wait_ms = self._rng.randint(*self._timeout_ms) if rank is None else FIRST_RANK_MS + rank * NEXT_RANK_MS
         self.deadline = ElectionDeadline(timer_id=timer_id, at_ms=now_ms + wait_ms)
@@ -83,16 +84,19 @@ class LeaderHealth:
     def __init__(self, application_absent_ms_max: int, now_ms: int) -> None:
         self._application_absent_ms_max = application_absent_ms_max
         self._durable_seq = 0
-        self._wrote_ms = now_ms
+        """The newest durable write at the last poll."""
+        self._disk_ok_ms = now_ms
+        """When the disk last finished a write, or held every committed entry."""
 
     def why_not(self, state: State, application_absent_ms: int, now_ms: int) -> str | None:
         """Returns why this peer should not lead, or None if it is healthy."""
         if state.durable_seq != self._durable_seq or state.durable_index >= state.commit_index:
-            self._durable_seq, self._wrote_ms = state.durable_seq, now_ms
+            self._durable_seq, self._disk_ok_ms = state.durable_seq, now_ms
         led_ms = now_ms if state.leading is None else now_ms - state.leading.since_ms
+        # Only the absence since the election counts.
         if min(application_absent_ms, led_ms) > self._application_absent_ms_max:
             return "its application is away"
-        if now_ms - self._wrote_ms > DISK_SILENT_MS_MAX:
+        if now_ms - self._disk_ok_ms > DISK_SILENT_MS_MAX:
             return "its disk stands still"
         return None
 
@@ -113,10 +117,10 @@ class Successor:
         """Returns the transfer to begin now so that such an entry can be appended, or None."""
         if state.leading is None or has_space(state, write_class, size_bytes) or now_ms < self._paused_until_ms:
             return None
-        able = voters_with_space(state, state.leading, write_class, size_bytes, now_ms)
-        able = [progress for progress in able if progress.has_answered]
-        if len(able) < majority(len(state.configurations.in_force.voters())):
+        candidates = voters_with_space(state, state.leading, write_class, size_bytes, now_ms)
+        candidates = [progress for progress in candidates if progress.has_answered]
+        if len(candidates) < majority(len(state.configurations.in_force.voters())):
             return None
         self._paused_until_ms = now_ms + HAND_OVER_PAUSE_MS
-        best = max(able, key=lambda progress: progress.match_index)
+        best = max(candidates, key=lambda progress: progress.match_index)
         return TransferRequested(now_ms=now_ms, question_id=INTERNAL_REQUEST_ID, to=best.directory_id)

@@ -1,7 +1,10 @@
 """Tracks how much of the log the newest snapshot covers, and says when the log's size calls for the next snapshot.
 
-For example, with a target size of 64 MiB, a snapshot is due after every 32 MiB of new entries. Throughout, `log_bytes`
-is the current size of the log's files.
+For example, with a target size of 64 MiB, a snapshot is due after every 32 MiB of new entries. The log's files are kept
+from the second newest snapshot on, so they stay near the target. An idle log that is still above the target gets one
+more snapshot, or is compacted up to the newest one.
+
+Throughout, `log_bytes` is the current size of the log's files.
 """
 
 from __future__ import annotations
@@ -23,43 +26,46 @@ REPLAY_COST: Final = 16
 
 
 class LogSize:
+    """`SnapshotManager` (snapshots.py) reports each snapshot and compaction to this class, and asks what is due."""
+
     def __init__(self, state: State, config: RaftConfig, log_bytes: int) -> None:
         self._state, self._config = state, config
         self._covered_bytes = 0
         """Approximate number of log bytes that the newest snapshot covers."""
         if state.snapshot is not None:
-            held = state.log.last.index - state.snapshot.last.index
-            self._covered_bytes = max(0, log_bytes - state.log.size_of_last(held))
-        self._covering_bytes = 0
+            entries_after_snapshot = state.log.last.index - state.snapshot.last.index
+            self._covered_bytes = max(0, log_bytes - state.log.size_of_last(entries_after_snapshot))
+        self._being_covered_bytes = 0
         """Approximate number of log bytes that the snapshot in progress will cover."""
         self._state_bytes = 0
         """Size of the newest snapshot that this process wrote; 0 before the first."""
-        self._written: tuple[WriteSeq, int] | None = None
-        """The newest write to the log, and when `note_writes` first saw it."""
-        self._compactions = 0
+        self._newest_write: tuple[WriteSeq, int] | None = None
+        """The number of the newest write to the log, and the time at which `note_writes` first saw it."""
+        self._unfinished_compactions = 0
         """Compactions that the disk has not finished; until then the log's size says nothing."""
         self._files_base = state.log.base.index
         """The entry after which the log's files begin; the log in memory may begin later."""
 
     def note_writes(self, now_ms: int) -> None:
-        if self._written is None or self._written[0] != self._state.write_seq:
-            self._written = self._state.write_seq, now_ms
+        """Note the time if the log was written since the last call. Called on every tick, to detect an idle log."""
+        if self._newest_write is None or self._newest_write[0] != self._state.write_seq:
+            self._newest_write = self._state.write_seq, now_ms
 
     def taking_snapshot(self, log_bytes: int) -> None:
-        self._covering_bytes = log_bytes
+        self._being_covered_bytes = log_bytes
 
     def snapshot_stored(self, state_bytes: int, log_bytes: int, *, was_fetched: bool) -> None:
         self._state_bytes = state_bytes
-        self._covered_bytes = log_bytes if was_fetched else self._covering_bytes
+        self._covered_bytes = log_bytes if was_fetched else self._being_covered_bytes
 
     def compacting(self, to: LogIndex) -> None:
         self._files_base = max(self._files_base, to)
-        self._compactions += 1
+        self._unfinished_compactions += 1
 
     def compacted(self, removed_bytes: int) -> None:
-        self._compactions -= 1
+        self._unfinished_compactions -= 1
         self._covered_bytes = max(0, self._covered_bytes - removed_bytes)
-        self._covering_bytes = max(0, self._covering_bytes - removed_bytes)
+        self._being_covered_bytes = max(0, self._being_covered_bytes - removed_bytes)
 
     def needs_snapshot(self, log_bytes: int, now_ms: int) -> bool:
         has_grown = self.bytes_since_snapshot(log_bytes) >= self._target_bytes() // 2
@@ -69,7 +75,7 @@ class LogSize:
         """Whether the log is idle and too large, and only a compaction up to the newest snapshot can shrink it."""
         log, snapshot = self._state.log, self._state.snapshot
         if snapshot is None or not self._files_base < snapshot.last.index == log.last.index:
-            return False
+            return False  # the files hold nothing that the snapshot covers, or a newer snapshot is possible
         # The target depends on the state's size, which a process learns from its first snapshot.
         return self._state_bytes > 0 and self._is_idle_and_too_large(log_bytes, now_ms)
 
@@ -79,8 +85,8 @@ class LogSize:
         return self.bytes_since_snapshot(log_bytes) >= max(REPLAY_BYTES_MIN, state_bytes // REPLAY_COST)
 
     def _is_idle_and_too_large(self, log_bytes: int, now_ms: int) -> bool:
-        is_idle = self._written is not None and now_ms - self._written[1] >= IDLE_MS
-        return is_idle and not self._compactions and log_bytes > self._target_bytes()
+        is_idle = self._newest_write is not None and now_ms - self._newest_write[1] >= IDLE_MS
+        return is_idle and not self._unfinished_compactions and log_bytes > self._target_bytes()
 
     def bytes_since_snapshot(self, log_bytes: int) -> int:
         """Returns roughly how many of `log_bytes` come after the newest snapshot."""
@@ -92,5 +98,5 @@ class LogSize:
         The target is `snapshot_log_bytes`, or the state's size if that is larger and not small: a snapshot writes the
         whole state, so snapshots then write about twice as much as the log. It is capped so that the log never fills.
         """
-        large = self._state_bytes if self._state_bytes > SMALL_STATE_BYTES else 0
-        return min(max(self._config.snapshot_log_bytes, large), self._config.log_bytes_max // 2)
+        large_state_bytes = self._state_bytes if self._state_bytes > SMALL_STATE_BYTES else 0
+        return min(max(self._config.snapshot_log_bytes, large_state_bytes), self._config.log_bytes_max // 2)

@@ -9,6 +9,9 @@ leader that added it may crash before inviting it, so *every* leader invites eac
 The invitation names a directory id; any other directory ignores it, as does a peer already in the group. By accepting,
 the directory becomes a member with an empty log, and gets all further data from leaders. Like every member, it counts
 only where a configuration says so.
+
+`well_formed` is here too. It validates a question that another process sends to the leader, such as a change of
+members.
 """
 
 from __future__ import annotations
@@ -42,7 +45,7 @@ class MemberView:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Membership:
-    """A leader's view, confirmed by a round of the read index: nothing newer was committed a moment ago."""
+    """A leader's view of the members. A majority confirmed the leadership just before, as for a linearizable read."""
 
     leader: MemberId
     term: Term
@@ -73,6 +76,7 @@ def membership_of(state: State, now_ms: int) -> Membership | None:
         return None
 
     def progress_of(directory_id: DirectoryId) -> tuple[int, int, bool]:
+        """Returns the member's `lag`, `silent_ms` and `has_answered`."""
         progress = leading.progress.get(directory_id)
         if progress is None:  # ourselves
             return max(0, state.commit_index - state.durable_index), 0, True
@@ -161,6 +165,7 @@ class Invitations:
         """The directory being invited, by slot. A call to a replaced directory may never end if its process is
         stopped; that call does not block inviting the replacement."""
         self._invited_ms: dict[MemberId, int] = {}
+        """When each member was last invited."""
 
     def poll(self, now_ms: int) -> None:
         """Invite the silent members that are due. The engine calls this on every tick."""

@@ -9,9 +9,11 @@ threads (runtime.py). The states are:
                            restarted by hand (a STOPPED file keeps it so)
         any  -> killed     `kill` was called
 
-The constructor stores its arguments and starts a thread; it cannot fail, because an actor whose constructor raises on
-a restart is dead permanently and its name is gone. A write that fails ends the process: what is on the disk is not
-known any more, only a fresh recovery can tell; then bring-up waits 1, 2, then 4 s between its attempts.
+The constructor only stores its arguments and starts the *bring-up* thread, which opens the directory. The constructor
+must not fail, because an actor whose constructor raises on a restart is dead permanently and its name is gone.
+
+A failed write ends the process, because only a fresh recovery can tell what is on the disk. Ray restarts the actor.
+While the disk still fails, bring-up waits 1, 2, then 4 s between its attempts.
 """
 
 from __future__ import annotations
@@ -73,6 +75,7 @@ IO_RETRY_S: Final = (1.0, 4.0)
 CLOSE_S: Final = 5.0
 """Seconds to wait for the log's final synced mark after a failure."""
 OPENING: Final = "it cannot open its data directory"
+"""What `status` says about this member while attempts to open its directory fail."""
 
 
 class Peer:
@@ -96,18 +99,22 @@ class Peer:
         self.journal = EventJournal(options.group, options.member_id)
         self._status = PeerStatus(options=options, retried=retried or Failures())
         self._failures: list[str] = []
-        self._killed: PeerFailed | None = None
+        """Every failure so far, for `kill` to raise."""
+        self._kill_error: PeerFailed | None = None
+        """What the first `kill` raised; later calls raise it too."""
         self._storage: Storage | None = None
         self.runtime: Runtime | None = None
         """The runtime while the peer runs, else None. It may be about to stop."""
         self._uploads: lazily.UploadDaemon | None = None
         """Set with `runtime`, if the group has an archive."""
         self._superseded: str | None = None
-        """The reason in the DEPOSED file when the directory was opened."""
+        """Why another cluster owns the archive, if the DEPOSED file said so when the directory was opened."""
         self._restorable_id: str | None = None
-        """The id in the COUNTS file at that time."""
+        """The `pending_id` that the COUNTS file held when the directory was opened. If it is that of this launch of the
+        group, the member already knows that the group is restorable from its archive."""
         self._earlier_starts: Mapping[str, EntryId] = {}
-        """Where each earlier start ended, from the keeper and from the directory. The keeper may not know them."""
+        """The last log entry of each earlier launch of the group, by start id (storage/starts.py). This merges what the
+        keeper knows with the directory's own record."""
         self._dropped_archive: str | None = None
         """The path of an archive that the directory's last start had, and this one has not."""
         self._writers: tuple[Writer, ...] = ()
@@ -116,29 +123,31 @@ class Peer:
         """Guards the lifecycle fields above, never a write or an operation of the running peer."""
         self._bootstrapping = threading.Lock()
         """Held while this directory is initialised. No call waits for it: the disk may hang, and callers retry."""
-        self._leave = threading.Event()
+        self._kill_requested = threading.Event()
         self._kill_done = threading.Event()
-        self._stopping: threading.Thread | None = None
+        self._failure_cleanup: threading.Thread | None = None
         """The thread that stops what a failure left running."""
-        self._bring_up = threading.Thread(target=self._bring_up_run, name="bring-up", daemon=True)
+        self._bring_up = threading.Thread(target=self._run_bring_up, name="bring-up", daemon=True)
         self._bring_up.start()
 
     # -- bring-up -----------------------------------------------------------------------------------------------------
 
-    def _bring_up_run(self) -> None:
+    def _run_bring_up(self) -> None:
         lock_backoff, io_backoff = Backoff(*LOCK_RETRY_S), Backoff(*IO_RETRY_S)
-        while not self._leave.is_set():
+        while not self._kill_requested.is_set():
             try:
                 self._open()
                 return
             except DirectoryLocked as rejection:
-                self._say(str(rejection))
+                self._report_waiting(str(rejection))
                 self._status.retried.record(OPENING, rejection, grace_s=SUCCESSOR_S)
                 wait_s = lock_backoff.next_pause()
             except (StorageFailed, DirectoryNotWritable, OSError) as failure:
                 # Mounted late, or read-only after an error. Retry: the operator who fixes that may not restart us.
                 wait_s = io_backoff.next_pause()
-                self._say(f"cannot read or write the data directory, tried again in {wait_s:.0f} s: {failure}")
+                self._report_waiting(
+                    f"cannot read or write the data directory, tried again in {wait_s:.0f} s: {failure}"
+                )
                 self._status.retried.record(OPENING, failure)
             except StorageError as rejection:
                 self._reject(rejection)
@@ -149,7 +158,7 @@ class Peer:
             except Exception as bug:
                 self._fail(f"bring-up: {describe(bug)}", bug)
                 return
-            self._leave.wait(wait_s)
+            self._kill_requested.wait(wait_s)
 
     def _reject(self, rejection: StorageError) -> None:
         """Fail the peer: its data directory is unusable until an operator repairs it."""
@@ -173,7 +182,7 @@ class Peer:
             raise
         self._dropped_archive = self._dropped_archive or self._environment.dropped_archive()
         with self._lock:
-            if self._leave.is_set():
+            if self._kill_requested.is_set():
                 storage.close()
                 return
             self._storage = storage
@@ -188,9 +197,9 @@ class Peer:
             if self._status.genesis is None:
                 self._enter(PeerState.UNINITIALISED)
             else:
-                self._run(storage, self._status.genesis)
+                self._start_runtime(storage, self._status.genesis)
 
-    def _run(self, storage: Storage, genesis: Genesis) -> None:
+    def _start_runtime(self, storage: Storage, genesis: Genesis) -> None:
         recovered = storage.recovered
         state = State.restore(
             settings=self._options.config.core(),
@@ -271,11 +280,11 @@ class Peer:
                     return None
                 if (rejection := why_not()) is not None:
                     return rejection
-            return self._begin(genesis)
+            return self._write_genesis_and_start(genesis)
         finally:
             self._bootstrapping.release()
 
-    def _begin(self, genesis: Genesis) -> str | None:
+    def _write_genesis_and_start(self, genesis: Genesis) -> str | None:
         """Write the genesis and start the runtime. Returns None or an error message. The caller holds `_bootstrapping`.
 
         The write may hang, and `kill` must not wait for it, so `_lock` is held only before and after it. A thread that
@@ -284,7 +293,7 @@ class Peer:
         written = threading.Event()
         with self._lock:
             storage = self._storage
-            if self._leave.is_set() or storage is None:
+            if self._kill_requested.is_set() or storage is None:
                 return f"member {self._options.member_id} is being killed"
             self._writers = (written,)
         try:
@@ -295,11 +304,11 @@ class Peer:
         finally:
             written.set()
         with self._lock:
-            if self._leave.is_set():
+            if self._kill_requested.is_set():
                 return f"member {self._options.member_id} is being killed"
             self._status.genesis = genesis
             try:
-                self._run(storage, genesis)
+                self._start_runtime(storage, genesis)
             except Exception as bug:  # only some daemons may be running, which is worse than none
                 why = f"startup failed: {type(bug).__name__}: {bug}"
                 self._fail(why, bug)
@@ -319,18 +328,20 @@ class Peer:
             self._status.will_restart = isinstance(cause, StorageFailed)
             self._enter(PeerState.FAILED)
             self.journal.note("error", {"why": why}, level=logging.ERROR)
-            self._stopping = threading.Thread(
+            self._failure_cleanup = threading.Thread(
                 target=self._stop_after_failure, args=(why, cause), name="stop", daemon=True
             )
-            self._stopping.start()
+            self._failure_cleanup.start()
 
     def _stop_after_failure(self, why: str, cause: BaseException | None) -> None:
+        """After a disk error, end the process. Otherwise stop the daemons and close the storage. A member that was
+        running, or whose log is damaged, also gets a STOPPED file, so that a restart does not run it again."""
         if self._status.will_restart:
             self._environment.end_process(why)
             return
-        ran = self.runtime is not None
+        was_running = self.runtime is not None
         self._stop_runtime(5.0)
-        if ran or isinstance(cause, LogDamaged):
+        if was_running or isinstance(cause, LogDamaged):
             try:
                 self._environment.write_stopped(why)
             except (StorageError, OSError) as failure:
@@ -344,9 +355,9 @@ class Peer:
         for the first and has the same outcome.
         """
         with self._lock:
-            first = not self._leave.is_set()
-            self._leave.set()
-        if not first:
+            is_first_call = not self._kill_requested.is_set()
+            self._kill_requested.set()
+        if not is_first_call:
             if not self._kill_done.wait(timeout_s):
                 late = (
                     f"member {self._options.member_id}: kill: did not end within {timeout_s:.1f} s; "
@@ -357,18 +368,18 @@ class Peer:
             deadline_s = time.monotonic() + timeout_s
             self._stop_runtime(timeout_s)
             self._bring_up.join(max(0.1, deadline_s - time.monotonic()))
-            if self._stopping is not None:  # that thread may still be using the storage
-                self._stopping.join(max(0.1, deadline_s - time.monotonic()))
+            if self._failure_cleanup is not None:  # that thread may still be using the storage
+                self._failure_cleanup.join(max(0.1, deadline_s - time.monotonic()))
             self._close_storage(max(0.1, deadline_s - time.monotonic()))
             with self._lock:
                 self._enter(PeerState.KILLED)
                 if self._failures:
-                    self._killed = PeerFailed(
+                    self._kill_error = PeerFailed(
                         f"member {self._options.member_id}: {'; '.join(self._failures)}", failures=list(self._failures)
                     )
             self._kill_done.set()
-        if self._killed is not None:
-            raise self._killed
+        if self._kill_error is not None:
+            raise self._kill_error
 
     def _stop_runtime(self, timeout_s: float) -> None:
         with self._lock:
@@ -391,8 +402,8 @@ class Peer:
         self._environment.clear_stopped()
         self._environment.end_process("restarted by hand")
 
-    # -- requests of other peers; bytes may come in fragments (network/actors.py)
-    # --------------------------------------------
+    # -- requests of other peers ---------------------------------------------------------------------------------------
+    # A large request arrives split into several `bytes` arguments (network/actors.py).
 
     def receive(self, *data: bytes) -> bytes | None:
         """Handle any Raft request from a peer (core/messages.py `Request`). Returns the encoded reply, or None."""
@@ -491,7 +502,8 @@ class Peer:
             runtime.save_snapshot(int(timeout_s * 1000), only_for_long_replay=True)
 
     def await_followers(self, timeout_s: float) -> None:
-        """Before a shutdown: if this peer leads, wait until the followers in step hold its log, or for `timeout_s`."""
+        """Before a shutdown: if this peer leads, wait until the followers that keep up hold its log, or for
+        `timeout_s`."""
         if (runtime := self.runtime) is not None:
             runtime.await_followers(int(timeout_s * 1000))
 
@@ -500,7 +512,7 @@ class Peer:
         whole log, check the archive, and mark the orderly end. Returns whether it has. Raises `FlushFailed` and
         `Superseded`.
 
-        `verifies`: the check reads the newest point, and does not only list it.
+        `verifies`: the check reads the archive's newest restore point back, instead of only listing its objects.
         """
         uploads = self._uploads
         return uploads is not None and uploads.end(timeout_s, closed_s, verifies=verifies)
@@ -567,7 +579,8 @@ class Peer:
             self._status.state = state
             self.journal.note("state", {"state": state.value})
 
-    def _say(self, error: str) -> None:
+    def _report_waiting(self, error: str) -> None:
+        """Show in `status` why bring-up is waiting, and log the reason if it is new."""
         with self._lock:
             changed, self._status.error = self._status.error != error, error
         if changed:

@@ -4,10 +4,15 @@ The *engine* (engine.py) is the peer's Raft logic, which is single-threaded and 
 `Runtime` and passes it every incoming call, from other peers and from the *application*, the process with the state
 machine. The daemons are named after those of Ruaft, the Rust library that this project re-creates.
 
-Data flows one way. Handler threads, timers, the disk and finished calls put jobs into the inbox. The thread that holds
-the engine's mutex is the engine thread, and steps the engine (work_queues.py). The engine's ports fill the queues of
-the disk, snapshot, sync log entries and apply command daemons, which do the slow work: encode, write, call. Nothing
-waits for ever.
+Data flows one way. Ray's handler threads, timers, the disk and finished calls put jobs into the inbox. The thread that
+holds the engine's mutex is the engine thread, and steps the engine (work_queues.py). The engine fills the queues of
+four daemons, which do the slow work: "disk" and "snapshot" write files, "sync log entries" calls other peers, and
+"apply command" sends to the application. Three more daemons are timers: "election timer", "heartbeats", and "verify
+authority", which ends overdue reads.
+
+Most calls that need an answer work like `propose`. The calling thread draws a number and a *mailbox* from
+`PendingReplies`, submits a job that carries the number, and waits at the mailbox. The engine answers under that number,
+in the same step or a later one. Nothing waits for ever.
 """
 
 from __future__ import annotations
@@ -51,6 +56,7 @@ T = TypeVar("T")
 ASK_TIMEOUT_MS: Final = 1000
 """Default timeout of a question to the leader."""
 FOLLOWERS_POLL_MS: Final = 10
+"""Time between two checks by `await_followers`."""
 
 
 class Gauges(TypedDict, total=False):
@@ -87,7 +93,8 @@ class Runtime:
         is_pending: bool = False,
         superseded: str | None = None,
     ) -> None:
-        """`archive_uri`, `is_pending`: as for `PeerEngine`. `superseded`: the reason in the DEPOSED file."""
+        """`archive_uri`: the path of the group's archive, if any. `is_pending`: the group is not yet known to be
+        restorable from there. `superseded`: why the archive is another cluster's now, if the DEPOSED file says so."""
         self._config = config
         self._clock = clock = MonotonicClock()
         self._transport = transport
@@ -117,8 +124,8 @@ class Runtime:
         self._queues.inbox.begin(self.engine)
         self._disk = disk = Disk(storage, self._queues, self._snapshot_reader, idle_mark_ms=config.idle_mark_ms)
         writers = (
-            Daemon("disk", disk.write, self._daemon_died, queues.disk.wake),
-            Daemon("snapshot", disk.file, self._daemon_died, lambda: queues.files.put(None)),
+            Daemon("disk", disk.run_disk_daemon, self._daemon_died, queues.disk.wake),
+            Daemon("snapshot", disk.run_snapshot_daemon, self._daemon_died, lambda: queues.files.put(None)),
         )
         self.writers = (*writers, disk)
         """The storage's writers. Until all have ended, no other thread may write to the storage or close it."""
@@ -171,14 +178,14 @@ class Runtime:
         request_id = RequestId(number)
         event = RequestReceived(now_ms=self._clock.now_ms(), request_id=request_id, envelope=envelope)
 
-        def write() -> None:
+        def write_or_wake_disk() -> None:
             """Write in this thread, unless the reply is ready: the queued writes then belong to other requests."""
             if mailbox.empty():
                 self._disk.write_here()
             else:
                 self._queues.wake_disk()
 
-        self._queues.inbox.put_and_work(lambda engine: engine.handle(event), write)
+        self._queues.inbox.put_and_work(lambda engine: engine.handle(event), afterwards=write_or_wake_disk)
         reply: Envelope | None = self._queues.waiting.wait(number, mailbox, self._config.rpc_deadline_ms)
         if reply is not None:
             return encode_envelope(reply)
@@ -269,7 +276,8 @@ class Runtime:
         self._queues.inbox.put(job)
 
     def application_proposes(self, data: bytes, link: ApplicationLink, number: int, write_class: WriteClass) -> None:
-        """Handle the application's proposal. Only a rejection is answered; an apply call names appended proposals."""
+        """Handle the application's proposal. Only a rejection is answered: an appended proposal's `number` returns to
+        the application later, with the committed entry."""
         proposal_id = self._queues.waiting.register(partial(self._proposal_ended, link, number))
         self._queues.inbox.put_and_work(lambda engine: engine.propose(proposal_id, data, write_class))
 
@@ -332,9 +340,9 @@ class Runtime:
         if request.cluster_id != self._cluster_id:
             self._queues.inbox.put(lambda engine: engine.dropped.update(["foreign_cluster"]))
             return None
-        most = self._config.snapshot_slice_bytes_max if request.by_reference else INLINE_BYTES_MAX
+        bytes_max = self._config.snapshot_slice_bytes_max if request.by_reference else INLINE_BYTES_MAX
         try:
-            return self._snapshot_reader.read(request, max(1, min(request.bytes_max, most)))
+            return self._snapshot_reader.read(request, max(1, min(request.bytes_max, bytes_max)))
         except (SnapshotDamaged, OSError) as damage:
             self._failed(str(damage), StorageFailed(str(damage)))
             return None
@@ -361,7 +369,8 @@ class Runtime:
         return answer
 
     def await_followers(self, timeout_ms: int) -> None:
-        """Wait until no follower in step lacks an entry, as a standby does during its delay, or for `timeout_ms`."""
+        """Wait until every follower has the leader's last entry, or for `timeout_ms`. A follower on standby gets
+        entries late. A follower whose position in the log is still being probed is not waited for."""
         deadline_ms = self._clock.now_ms() + timeout_ms
         while (left_ms := deadline_ms - self._clock.now_ms()) > 0 and self.query(_has_lagging_follower, left_ms):
             time.sleep(min(FOLLOWERS_POLL_MS, left_ms) / 1000)
@@ -394,10 +403,11 @@ class Runtime:
         inbox = self._queues.inbox
         while not stop.is_set():
             inbox.wait(max(0.0, self._queues.tick_at_s - time.monotonic()))
-            inbox.work(TICK_S, self._check)
+            inbox.work(TICK_S, self._tick_if_due)
         inbox.close(TICK_S)
 
-    def _check(self, engine: PeerEngine) -> None:
+    def _tick_if_due(self, engine: PeerEngine) -> None:
+        """Tick the engine every two heartbeat intervals, or earlier if `tick_soon` has moved `tick_at_s`."""
         self._stalls.check(self._queues.tick_at_s)
         now_s = time.monotonic()
         if now_s >= self._queues.tick_at_s:
@@ -406,8 +416,11 @@ class Runtime:
             freeze_what_lasts()
 
     def _watch_deadlines(self, stop: threading.Event) -> None:
-        """Wake the engine daemon at each deadline. The daemon rechecks it, as earlier jobs may have moved it."""
-        reported = None
+        """Run the election timer daemon: queue the job of the engine's deadline, once, when that deadline passes.
+
+        The job checks the deadline again, because earlier jobs in the inbox may have moved it.
+        """
+        queued_deadline = None
         with self._queues.timers:  # so that no notification is lost between the check and the wait
             while not stop.is_set():
                 deadline = self.engine.deadline()
@@ -417,21 +430,22 @@ class Runtime:
                 at_ms, job = deadline
                 wait_s = (at_ms - self._clock.now_ms()) / 1000
                 if wait_s <= 0:
-                    if deadline != reported:
+                    if deadline != queued_deadline:
                         self._queues.inbox.put(job)
-                    reported, wait_s = deadline, TICK_S
+                    queued_deadline, wait_s = deadline, TICK_S
+                # A restarted election timer does not wake this thread, so look again before it can be due.
                 self._queues.timers.wait(min(wait_s, self._config.election_timeout_ms_min / 1000))
 
     def _run_heartbeats(self, stop: threading.Event) -> None:
         """Emit one event per heartbeat interval, except on a follower: leaders broadcast, candidates retry."""
 
-        def speaks() -> bool:
+        def leads_or_campaigns() -> bool:
             return self.engine.state.role is not Role.FOLLOWER
 
         while not stop.is_set():
             with self._queues.timers:
-                self._queues.timers.wait_for(lambda: speaks() or stop.is_set())
-            if not stop.wait(self._heartbeat_interval_s) and speaks():
+                self._queues.timers.wait_for(lambda: leads_or_campaigns() or stop.is_set())
+            if not stop.wait(self._heartbeat_interval_s) and leads_or_campaigns():
                 self._queues.inbox.put_and_work(PeerEngine.heartbeat_due)
 
     def _watch_reads(self, stop: threading.Event) -> None:
@@ -441,7 +455,7 @@ class Runtime:
             waiting.has_deadlines.wait()
             if not stop.wait(self._heartbeat_interval_s):
                 for read_id in waiting.take_overdue(self._clock.now_ms()):
-                    self._queues.inbox.put(partial(_abandon, self._queues, read_id))
+                    self._queues.inbox.put(partial(_abandon_read, self._queues, read_id))
 
     def _daemon_died(self, name: str, failure: BaseException) -> None:
         self._failed(f"{name}: {type(failure).__name__}: {failure}", failure)
@@ -454,6 +468,6 @@ def _has_lagging_follower(engine: PeerEngine) -> bool:
     )
 
 
-def _abandon(queues: Queues, read_id: int, engine: PeerEngine) -> None:
+def _abandon_read(queues: Queues, read_id: int, engine: PeerEngine) -> None:
     engine.abandon_read(read_id)
     queues.waiting.resolve(read_id, None)

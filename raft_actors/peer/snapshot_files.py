@@ -80,6 +80,7 @@ class SnapshotFileWriter:
     def __init__(self, storage: Storage) -> None:
         self._storage = storage
         self._job = 0
+        """The newest job that was begun or abandoned. Orders of earlier jobs write nothing."""
         self._sink: SnapshotSink | None = None
         """The file of `_job`; None before it is created and after the job ends."""
 
@@ -128,22 +129,23 @@ IDLE_MS_MAX: Final = 30_000
 
 
 @dataclass(slots=True)
-class _Reading:
+class _OpenSnapshot:
     """One reader's open snapshot, read slice by slice."""
 
     source: SnapshotSource
     slicer: StateSlicer
     read_ms: int
+    """When the reader last asked for a slice."""
     is_open: bool = True
 
     def at(self, offset: int, bytes_max: int, now_ms: int) -> tuple[Slice, bytes] | None:
-        """Returns the slice at `offset`; None if that is before the kept slice or beyond the read position."""
+        """Returns the slice at `offset`: the latest slice again, or the next one. None for any other offset."""
         self.read_ms = now_ms
         found = self.slicer.again(offset, bytes_max)
         if found is None and offset == self.slicer.offset:
             found = self.slicer.read(bytes_max)
             if found[0].ends:
-                self.close()  # a removed file frees its space only then; a retry gets the kept slice
+                self.close()  # a removed file frees its space only once closed; a retry gets the kept slice
         return found
 
     def close(self) -> None:
@@ -158,7 +160,7 @@ class SnapshotSliceReader:
     def __init__(self, open_snapshot: Callable[[LogIndex], SnapshotSource], now_ms: Callable[[], int]) -> None:
         self._open = open_snapshot
         self._now_ms = now_ms
-        self._readings: dict[DirectoryId, _Reading] = {}
+        self._open_snapshots: dict[DirectoryId, _OpenSnapshot] = {}
         """Each reader's open snapshot, least recently used first."""
         self._closed = False
         self._lock = threading.Lock()
@@ -177,17 +179,17 @@ class SnapshotSliceReader:
             try:
                 return self._read(request.asker, last, offset, bytes_max)
             except BaseException:
-                if request.asker in self._readings:
+                if request.asker in self._open_snapshots:
                     self._close(request.asker)  # a further read of a broken stream would look like its end
                 raise
 
     def sweep(self) -> None:
         """Close files that are no longer read. Call this periodically."""
-        if not self._readings or not self._lock.acquire(blocking=False):
+        if not self._open_snapshots or not self._lock.acquire(blocking=False):
             return  # no file is open, or a read is in progress: try next time
         try:
             now_ms = self._now_ms()
-            idle = [asker for asker, each in self._readings.items() if now_ms - each.read_ms >= IDLE_MS_MAX]
+            idle = [asker for asker, each in self._open_snapshots.items() if now_ms - each.read_ms >= IDLE_MS_MAX]
             for asker in idle:
                 self._close(asker)
         finally:
@@ -198,31 +200,33 @@ class SnapshotSliceReader:
         self._closed = True  # a read in progress sees this without the lock
         if self._lock.acquire(timeout=max(0.0, timeout_s)):
             try:
-                for asker in tuple(self._readings):
+                for asker in tuple(self._open_snapshots):
                     self._close(asker)
             finally:
                 self._lock.release()
 
     def _read(self, asker: DirectoryId, last: EntryId, offset: int, bytes_max: int) -> tuple[Slice, bytes] | None:
-        reading = self._readings.pop(asker, None)
+        reading = self._open_snapshots.pop(asker, None)
         if reading is not None:
-            self._readings[asker] = reading  # now the most recently used
+            self._open_snapshots[asker] = reading  # now the most recently used
             if reading.slicer.last == last and (found := reading.at(offset, bytes_max, self._now_ms())):
                 return found
-            self._close(asker)
-        if not self._begin(asker, last, offset):
+            self._close(asker)  # the reader wants another snapshot, or another offset: open the file anew
+        if not self._open_at(asker, last, offset):
             return None
-        return self._readings[asker].at(offset, bytes_max, self._now_ms())
+        return self._open_snapshots[asker].at(offset, bytes_max, self._now_ms())
 
-    def _begin(self, asker: DirectoryId, last: EntryId, offset: int) -> bool:
+    def _open_at(self, asker: DirectoryId, last: EntryId, offset: int) -> bool:
         """Open the file and skip to `offset`. Returns False if there is no such snapshot."""
         try:
             source = self._open(last.index)
         except SnapshotGone:
             return False
-        reading = self._readings[asker] = _Reading(source, StateSlicer(last, source.chunks()), self._now_ms())
-        while len(self._readings) > READERS_MAX:
-            self._close(next(iter(self._readings)))
+        reading = self._open_snapshots[asker] = _OpenSnapshot(
+            source, StateSlicer(last, source.chunks()), self._now_ms()
+        )
+        while len(self._open_snapshots) > READERS_MAX:
+            self._close(next(iter(self._open_snapshots)))
         if source.meta.last != last:
             self._close(asker)
             return False
@@ -232,4 +236,4 @@ class SnapshotSliceReader:
         return True
 
     def _close(self, asker: DirectoryId) -> None:
-        self._readings.pop(asker).close()
+        self._open_snapshots.pop(asker).close()

@@ -1,7 +1,12 @@
 """Moves one snapshot into a file: requests its slices in order, has each written, and has the complete file named.
 
-The slices come from this member's application, or from the leader that has offered its snapshot. snapshots.py decides
-when a job begins and what follows from its end, and has the safety argument.
+A *slice* is a byte range of the state. The slices come from this member's application, or from the leader that has
+offered its snapshot. The snapshot daemon writes them, and answers each order:
+
+    ask -> accept (orders `StoreSlice`) -> slice_written    for each slice; the next is requested during the write
+    name_if_ready (orders `NameSnapshot`)                   renames the temporary file, so that a restart finds it
+
+snapshots.py decides when a job begins and what follows from its end, and has the safety argument.
 """
 
 from __future__ import annotations
@@ -56,24 +61,29 @@ class Job:
         self._state, self._config, self._ports, self._provenance = state, config, ports, provenance
         self.number, self.began_ms = number, now_ms
         self.source = None if offer is None else offer.source
+        """The leader from which the snapshot is fetched; None for our own application."""
         self.meta = None if offer is None else offer.snapshot
         """The snapshot's position in the log. For our own application, the first slice tells it."""
-        self._after = WriteSeq(0) if offer is None else offer.after
+        self._name_after_seq = WriteSeq(0) if offer is None else offer.after
         """The write to the log that must be durable before the file gets its name."""
         self.received = 0
         """Bytes received so far."""
         self.unwritten = 0
         """Slices that were received and are not in the file."""
         self.is_complete = False
+        """Whether the last slice has been received."""
         self.is_abandoned = False
         """An abandoned job remains until its file is reported ended."""
         self._is_naming = False
+        """Whether `NameSnapshot` has been ordered."""
         self._progress_ms = now_ms
+        """When a slice was last received or written."""
         self._asked_ms: int | None = None
         """When the slice in flight was requested; None if no slice is in flight."""
         self._lost_ms: int | None = None
         """When the last slice was lost, if no request was made since."""
         self._mode = SliceTransferMode()
+        """Decides whether slices travel through Ray's object store or inline."""
 
     def describe(self) -> str:
         what = "taking one" if self.source is None else f"fetching one from member {self.source}"
@@ -113,8 +123,8 @@ class Job:
         """Accept the requested slice, and ignore any other. Returns why the job must fail, if it must."""
         if self.is_abandoned or self.is_complete or slice_.offset != self.received:
             return None
-        if self.meta is None and slice_.last.index > stored_index:
-            self.meta, self._after = snapshot_of(self._state, slice_.last), self._state.write_seq
+        if self.meta is None and slice_.last.index > stored_index:  # the first slice of our own application
+            self.meta, self._name_after_seq = snapshot_of(self._state, slice_.last), self._state.write_seq
         if self.meta is None or slice_.last != self.meta.last or slice_.last.index <= stored_index:
             return f"the state after {slice_.last} is of no use here"
         if len(data) != slice_.size or (slice_.size == 0 and not slice_.ends):
@@ -139,9 +149,10 @@ class Job:
         self.name_if_ready()
 
     def name_if_ready(self) -> None:
+        """Order the final name once all slices are in the file, and the log write that must precede it is durable."""
         if not self.is_complete or self.is_abandoned or self._is_naming or self.unwritten:
             return
-        if self._state.durable_seq >= self._after:
+        if self._state.durable_seq >= self._name_after_seq:
             self._is_naming = True
             self._ports.file(NameSnapshot(job=self.number))
 
@@ -166,7 +177,8 @@ class Job:
         return None
 
     def must_yield_to(self, leader: MemberId, now_ms: int) -> bool:
-        """Whether the job must yield to an offer: it snapshots our lagging application, or its old source is silent."""
+        """Whether to abandon this job for the snapshot that `leader` offers. A snapshot of our own lagging application
+        always yields. A fetch from another member yields once that member is silent."""
         if self.is_abandoned or self.is_complete or self.source == leader:
             return False
         silent_ms = now_ms - self._progress_ms

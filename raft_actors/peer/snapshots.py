@@ -4,10 +4,11 @@ The parts: snapshot_job.py moves the slices of one snapshot. log_size.py and sna
 or a full disk calls for a snapshot. core/snapshotting.py decides what a durable snapshot means for Raft.
 
 Every member takes a snapshot of its own application when its log has grown enough, and fetches a snapshot when a leader
-offers it (Raft §7). Both cases proceed alike: request the slices in order, write each, give the complete file its name,
-tell the core. The storage writes one file at a time, so there is one job at a time.
+offers it (Raft §7). Either is a *job*, and both proceed alike: request the *slices* (byte ranges of the state) in
+order, write each to a temporary file, give the complete file its final name, and tell the core. The storage writes one
+file at a time, so there is one job at a time.
 
-The argument.
+Why this is safe, and always makes progress:
 
 - A local snapshot stands for a prefix of the log. Its first slice names the last applied entry, and it gets a
   `SnapshotMeta` only if that entry is committed here, held by our log, and above every snapshot we have.
@@ -48,8 +49,8 @@ from raft_actors.retry import RetryTimer
 RETRY_MS: Final = (1_000, 60_000)
 """First and longest wait after a snapshot that failed."""
 RELEASE_SHARE: Final = 8
-"""Covered entries stay in memory while they are less than this share of `snapshot_log_bytes`."""
-OFFERS_APART: Final = 4
+"""Entries that a snapshot covers stay in memory while they are less than 1/8 of `snapshot_log_bytes`."""
+OFFER_EXPIRY_HEARTBEATS: Final = 4
 """Number of heartbeat intervals after which an offer expires unless it is repeated."""
 
 
@@ -102,12 +103,12 @@ class SnapshotManager:
         self._log_size = LogSize(state, config, log_bytes)
         self.space = SpacePolicy(has_snapshot=self.stored is not None)
         self._job: Job | None = None
-        self._jobs = state.incarnation.start_count << 32
+        self._last_job_number = state.incarnation.start_count << 32
         """The last job number. Unique across restarts, so late slices meant for an earlier process are ignored."""
-        self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
+        self._take_backoff, self._fetch_backoff = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         """Separate backoffs: failures to snapshot the application must not delay a fetch that this member needs."""
         self._fetching_from: MemberId | None = None
-        self._lacking_ms: int | None = None
+        self._offered_ms: int | None = None
         """When a leader last offered a snapshot above all that we have."""
         self._wanted: dict[int, LogIndex] = {}
         """For each request that is waiting: the index that the snapshot must reach."""
@@ -132,12 +133,15 @@ class SnapshotManager:
         """
         if self.stored is not None and self.stored.last.index >= offer.snapshot.last.index:
             return self.stored
-        self._lacking_ms = now_ms
+        self._offered_ms = now_ms
         if offer.source != self._fetching_from:
-            self._fetching_from, self._fetching = offer.source, RetryTimer(*RETRY_MS)  # a new source has no backoff
+            self._fetching_from, self._fetch_backoff = (
+                offer.source,
+                RetryTimer(*RETRY_MS),
+            )  # a new source has no backoff
         if self._job is not None and self._job.must_yield_to(offer.source, now_ms):
             self._job.abandon()  # else the job could delay a needed member for STALL_TIMEOUT_MS
-        if self._job is None and now_ms >= self._fetching.until_ms:
+        if self._job is None and now_ms >= self._fetch_backoff.until_ms:
             self._begin(offer, now_ms)
         return None
 
@@ -147,14 +151,14 @@ class SnapshotManager:
             self._ports.save_ended(number, Saved(index=self._stored_index))
         else:
             self._wanted[number] = index
-            self._taking.shorten(0)  # a manual request suggests that the last failure's cause is fixed
+            self._take_backoff.shorten(0)  # a manual request suggests that the last failure's cause is fixed
 
     def poll(self, now_ms: int, *, applied_index: LogIndex | None, log_bytes: int) -> None:
         """Advance or start a job; called on every tick. `applied_index` is None if no application may be asked."""
         self._log_size.note_writes(now_ms)
         if self.space.take_reason_to_retry():
-            self._taking.shorten(0)
-            self._fetching.shorten(0)
+            self._take_backoff.shorten(0)
+            self._fetch_backoff.shorten(0)
         job = self._job
         if job is not None:
             if (why := job.supervise(now_ms)) is not None:
@@ -162,7 +166,7 @@ class SnapshotManager:
         elif applied_index is None:
             if self._wanted:
                 self._not_saved("this member's application is away, or states are being compared; ask again")
-        elif not self._is_lacking(now_ms) and self._is_due(applied_index, log_bytes, now_ms):
+        elif not self._is_offer_open(now_ms) and self._is_due(applied_index, log_bytes, now_ms):
             if self.space.would_waste_reserve():
                 self.error = "the disk is too full for a snapshot: delete data, or free space on that disk"
                 self._not_saved(self.error)
@@ -171,22 +175,23 @@ class SnapshotManager:
             self.space.taking_snapshot()
             self._begin(None, now_ms)
 
-    def _is_lacking(self, now_ms: int) -> bool:
+    def _is_offer_open(self, now_ms: int) -> bool:
         """Whether a leader is offering a snapshot that we lack. Each offer would abort a local snapshot."""
-        apart_ms = OFFERS_APART * self._config.heartbeat_interval_ms
-        return self._lacking_ms is not None and now_ms - self._lacking_ms < apart_ms
+        expiry_ms = OFFER_EXPIRY_HEARTBEATS * self._config.heartbeat_interval_ms
+        return self._offered_ms is not None and now_ms - self._offered_ms < expiry_ms
 
     def _is_due(self, applied_index: LogIndex, log_bytes: int, now_ms: int) -> bool:
-        if now_ms < self._taking.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
-            return False
+        """Whether to take a snapshot of our application now: a caller, the disk or the size of the log asks for one."""
+        if now_ms < self._take_backoff.until_ms or not self._stored_index < applied_index <= self._state.commit_index:
+            return False  # backing off, or the application has no committed state beyond the stored snapshot
         is_wanted = any(index <= applied_index for index in self._wanted.values())
         frees_space = self.space.needs_snapshot(self.bytes_since_snapshot(log_bytes), now_ms)
         return is_wanted or frees_space or self._log_size.needs_snapshot(log_bytes, now_ms)
 
     def _begin(self, offer: FetchSnapshot | None, now_ms: int) -> None:
-        self._jobs += 1
+        self._last_job_number += 1
         self._job = job = Job(
-            self._jobs,
+            self._last_job_number,
             offer,
             now_ms,
             state=self._state,
@@ -250,8 +255,8 @@ class SnapshotManager:
 
     def _finish(self, job: Job, log_bytes: int, now_ms: int) -> SnapshotMeta:
         assert job.meta is not None, "a snapshot without a position in the log has got a name"
-        self.stored, self._lacking_ms, self.error = job.meta, None, None
-        self._taking, self._fetching = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
+        self.stored, self._offered_ms, self.error = job.meta, None, None
+        self._take_backoff, self._fetch_backoff = RetryTimer(*RETRY_MS), RetryTimer(*RETRY_MS)
         self._log_size.snapshot_stored(job.received, log_bytes, was_fetched=job.source is not None)
         self.space.snapshot_stored(job.began_ms, now_ms, was_fetched=job.source is not None)
         index = job.meta.last.index
@@ -280,12 +285,13 @@ class SnapshotManager:
     def _failed(self, job: Job, why: str, now_ms: int) -> None:
         self.error = why
         self.space.snapshot_failed()
-        (self._taking if job.source is None else self._fetching).grow(now_ms)
+        (self._take_backoff if job.source is None else self._fetch_backoff).grow(now_ms)
         self._ports.note("snapshot_failed", {"why": why, "source": job.source})
         if job.source is None:
             self._not_saved(why)
 
     def _not_saved(self, why: str) -> None:
+        """Tell every caller that waits for a snapshot that none was saved."""
         wanted, self._wanted = self._wanted, {}
         for number in wanted:
             self._ports.save_ended(number, NotSaved(why=why))
@@ -307,7 +313,8 @@ class SnapshotManager:
         return self._log_size.bytes_since_snapshot(log_bytes)
 
     def should_release(self, needed_after: LogIndex) -> bool:
-        """Whether memory holds much of the log that neither this member nor another needs."""
+        """Whether to drop from memory the entries that the newest snapshot covers: they are many, and the application
+        and the upload need only the entries after `needed_after`."""
         is_much = releasable_bytes(self._state) >= max(1, self._config.snapshot_log_bytes // RELEASE_SHARE)
         return is_much and needed_after >= self._stored_index
 

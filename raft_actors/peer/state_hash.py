@@ -1,15 +1,24 @@
 """Detects a member whose state has diverged, for example through a non-deterministic state machine, and stops it.
 
-The peer's engine drives `HashWatch`. An *application* is the process with a member's state machine, a *checkpoint* is
-its state hash at one log index, and a *directory* id identifies a member by its disk.
+An *application* is the process with a member's state machine. Every application hashes each entry *and its results*
+into a running state hash. A *checkpoint* is that hash at a log index that is a multiple of 1,024. Members report their
+checkpoints to the leader. A checkpoint is *agreed* once a majority of the voters has reported it, and the leader then
+announces it to all members. For example, with the voters A, B and C at index 1,024:
 
-Every application hashes each entry *and its results* into a state hash. Members report the state hash to the leader at
-every multiple of 1,024. A value is *agreed* when a majority of the voters reports it at one index. Only members that
-differ from an agreed value fail: an early minority may be right. A state restored from a snapshot is attributed to the
-directory that computed it until the next agreed point, and each directory counts once. Otherwise one wrong member and
-those that restored its snapshot could outvote the correct members. A value that all voters report is agreed too,
-regardless of its origin, since no voter is outvoted. While reports differ and none is agreed, the leader rejects
-proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
+    A reports x    nothing is known yet
+    B reports y    the leader is *in doubt*: the reports differ, and none is agreed
+    C reports x    x is agreed; B hears of that, and fails
+
+Only a member that differs from an agreed checkpoint fails, because an early minority may be right. A leader in doubt
+rejects proposals and reads but keeps replicating, so that a lagging member can catch up and break the tie.
+
+A copied state is no independent evidence. If C had restored B's snapshot, C would report y too, and one wrong member
+would outvote A. So each report names the member that *computed* the state, by the id of its data directory, and each
+such member counts once. A restored state is attributed to the member that computed it until the state matches a later
+agreed checkpoint. A checkpoint that all voters report is agreed regardless of its origin, since no voter is outvoted.
+
+`OwnHashes` is every member's side of this, and `HashComparison` is the leader's. The peer's engine drives `HashWatch`,
+which connects the two and sends the messages.
 """
 
 from __future__ import annotations
@@ -33,14 +42,15 @@ KEPT_MAX: Final = 64
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HashReport:
-    """Member to leader: my state hashes that are not agreed yet. Leader to member: what is agreed."""
+    """The one message of this protocol: a member's report to the leader, or the leader's announcement to a member."""
 
     cluster_id: ClusterId
     directory_id: DirectoryId
-    """Directory of the member that reports."""
+    """The sender's directory."""
     computed_by: DirectoryId
     """The member that computed the state: the reporter, or the member whose snapshot the reporter restored."""
     agreed: bool
+    """False in a report: `checkpoints` are the sender's own. True in an announcement: `checkpoints` are agreed."""
     checkpoints: tuple[Checkpoint, ...]
 
 
@@ -48,51 +58,54 @@ HASH_REPORT: Final[Codec[HashReport]] = Codec(HashReport, version=1)
 
 
 class OwnHashes:
-    """This member's checkpoints that are not agreed yet."""
+    """Checks this member's checkpoints against the agreed ones. At each index, either of the two may arrive first."""
 
     def __init__(self) -> None:
-        self._computed: dict[LogIndex, bytes] = {}
-        self._agreed: dict[LogIndex, bytes] = {}
+        self._awaiting_agreement: dict[LogIndex, bytes] = {}
+        """The hashes that our application computed, and that we keep reporting to the leader."""
+        self._agreed_hashes: dict[LogIndex, bytes] = {}
+        """The hashes that the leader announced. Our application may not have reached their indexes yet."""
         self.confirmed: Checkpoint | None = None
-        """Our newest checkpoint that was agreed."""
+        """Our newest checkpoint that matched an agreed checkpoint."""
 
-    def open(self) -> tuple[Checkpoint, ...]:
+    def to_report(self) -> tuple[Checkpoint, ...]:
         """Returns the checkpoints to keep reporting until they are agreed, oldest first."""
         return tuple(
-            Checkpoint(index=index, state_hash=state_hash) for index, state_hash in sorted(self._computed.items())
+            Checkpoint(index=index, state_hash=state_hash)
+            for index, state_hash in sorted(self._awaiting_agreement.items())
         )
 
     def reset(self) -> None:
         """Forget the computed checkpoints, because the state was replaced. Agreed checkpoints remain."""
-        self._computed.clear()
+        self._awaiting_agreement.clear()
 
-    def computed(self, checkpoint: Checkpoint) -> Checkpoint | None:
+    def record_computed(self, checkpoint: Checkpoint) -> Checkpoint | None:
         """Record our own checkpoint. Returns the agreed checkpoint if it differs: this member must then fail."""
-        agreed = self._agreed.get(checkpoint.index)
-        if agreed is None:
-            self._computed[checkpoint.index] = checkpoint.state_hash
-            _forget_oldest(self._computed)
-        elif agreed != checkpoint.state_hash:
-            return Checkpoint(index=checkpoint.index, state_hash=agreed)
+        agreed_hash = self._agreed_hashes.get(checkpoint.index)
+        if agreed_hash is None:
+            self._awaiting_agreement[checkpoint.index] = checkpoint.state_hash
+            _forget_oldest(self._awaiting_agreement)
+        elif agreed_hash != checkpoint.state_hash:
+            return Checkpoint(index=checkpoint.index, state_hash=agreed_hash)
         elif self.confirmed is None or self.confirmed.index < checkpoint.index:
             self.confirmed = checkpoint  # this member lagged, and heard of the agreement first
         return None
 
-    def agreed(self, checkpoint: Checkpoint) -> bool:
+    def record_agreed(self, checkpoint: Checkpoint) -> bool:
         """Record an agreed checkpoint. Returns False if ours differs: this member must then fail."""
-        self._agreed[checkpoint.index] = checkpoint.state_hash
-        _forget_oldest(self._agreed)
-        own = self._computed.pop(checkpoint.index, None)
+        self._agreed_hashes[checkpoint.index] = checkpoint.state_hash
+        _forget_oldest(self._agreed_hashes)
+        own = self._awaiting_agreement.pop(checkpoint.index, None)
         if own == checkpoint.state_hash:
             self.confirmed = checkpoint
-        for index in [index for index in self._computed if index < checkpoint.index]:
-            del self._computed[index]  # in a hash chain, a match implies that all earlier points match
+        for index in [index for index in self._awaiting_agreement if index < checkpoint.index]:
+            del self._awaiting_agreement[index]  # in a hash chain, a match implies that all earlier points match
         return own is None or own == checkpoint.state_hash
 
-    def reopen(self) -> None:
+    def report_confirmed_again(self) -> None:
         """Report the last agreed checkpoint again: a new leader that does not know it could stay in doubt for ever."""
         if self.confirmed is not None:
-            self._computed.setdefault(self.confirmed.index, self.confirmed.state_hash)
+            self._awaiting_agreement.setdefault(self.confirmed.index, self.confirmed.state_hash)
 
 
 @dataclass(slots=True)
@@ -104,7 +117,7 @@ class HashComparison:
     _reports: dict[LogIndex, dict[DirectoryId, tuple[bytes, DirectoryId]]] = field(default_factory=dict)
     """The state hash and the directory that computed it, by index and reporter."""
 
-    def report(
+    def add_report(
         self,
         directory: DirectoryId,
         checkpoint: Checkpoint,
@@ -113,17 +126,16 @@ class HashComparison:
         computed_by: DirectoryId,
     ) -> bool:
         """Record one member's state hash. Returns True if this report makes it agreed (once per index)."""
-        known = self.agreed is not None and checkpoint.index <= self.agreed.index
-        if known or directory not in voters:
+        is_decided = self.agreed is not None and checkpoint.index <= self.agreed.index
+        if is_decided or directory not in voters:
             return False
         at_index = self._reports.setdefault(checkpoint.index, {})
         at_index[directory] = checkpoint.state_hash, computed_by
-        reported = [at_index[voter] for voter in voters if voter in at_index]
-        computations = {by for state_hash, by in reported if state_hash == checkpoint.state_hash}
-        all_equal = len(reported) == len(voters) and all(
-            state_hash == checkpoint.state_hash for state_hash, _ in reported
-        )
-        if len(computations) >= majority(len(voters)) or all_equal:
+        votes = [at_index[voter] for voter in voters if voter in at_index]
+        # Voters whose states were computed by the same member count as one.
+        independent_origins = {origin for state_hash, origin in votes if state_hash == checkpoint.state_hash}
+        is_unanimous = len(votes) == len(voters) and all(state_hash == checkpoint.state_hash for state_hash, _ in votes)
+        if len(independent_origins) >= majority(len(voters)) or is_unanimous:
             self.agreed = checkpoint
             for index in [index for index in self._reports if index <= checkpoint.index]:
                 del self._reports[index]
@@ -161,11 +173,11 @@ class HashWatch:
         self._own = OwnHashes()
         self._comparison = HashComparison()
         self._computed_by = state.directory_id
-        """The member that computed our application's state, as far as it is not agreed."""
-        self._copied_to = LogIndex(0)
-        """The applied index of a state that was restored from a snapshot. Agreement up to this index does not confirm
-        that state: it may have diverged between the agreed checkpoint and the snapshot.
-        """
+        """The member to which our application's state is attributed: this member, unless the state was restored from a
+        snapshot and has matched no agreed checkpoint since."""
+        self._restored_index = LogIndex(0)
+        """The applied index with which a restored state attached; 0 for a state that was not restored. Agreement up to
+        this index does not confirm that state: it may have diverged between the agreed checkpoint and the snapshot."""
 
     @property
     def in_doubt(self) -> bool:
@@ -175,18 +187,20 @@ class HashWatch:
     def leader_changed(self, news: RoleChanged) -> None:
         """Restart the comparison for a new leader, which does not know what was agreed."""
         if news.leader is not None:
-            self._own.reopen()
+            self._own.report_confirmed_again()
         if news.role is Role.LEADER:
             self._comparison = HashComparison()
 
     def attached(self, applied_index: LogIndex, provenance: Provenance | None) -> None:
-        """Record an attaching application's index and provenance; None means that it applied every entry itself.
+        """Begin anew with an application that has attached. `provenance` says who computed its state; None means that
+        the application applied every entry itself.
 
-        `computed` follows with this state's own checkpoints, so a previous state's are never reported as its work.
+        The previous application's checkpoints are dropped, so that they are never reported as this one's work. The
+        engine calls `computed` next, with the new application's checkpoints.
         """
         self._own.reset()
         self._computed_by = self._state.directory_id if provenance is None else provenance.computed_by
-        self._copied_to = LogIndex(0) if provenance is None else applied_index
+        self._restored_index = LogIndex(0) if provenance is None else applied_index
 
     def provenance(self) -> Provenance:
         """Returns the provenance to write into a snapshot of our application's state."""
@@ -194,61 +208,65 @@ class HashWatch:
 
     def computed(self, checkpoints: Iterable[Checkpoint]) -> None:
         """Record checkpoints that our application has passed; it repeats them when it attaches."""
-        news = False
+        has_any = False
         for checkpoint in checkpoints:
-            news = True
-            if self._own.computed(checkpoint) is not None:
-                self._differs(checkpoint)
+            has_any = True
+            if self._own.record_computed(checkpoint) is not None:
+                self._fail_as_diverged(checkpoint)
                 return
-            self._vouch_if_confirmed(checkpoint)
-        if news:
-            self.report()
+            self._count_as_own_if_confirmed(checkpoint)
+        if has_any:
+            self.send_report()
 
-    def report(self) -> None:
+    def send_report(self) -> None:
         """Send the leader the checkpoints not yet agreed. Also called periodically, because reports may be lost."""
-        checkpoints = self._own.open()
+        checkpoints = self._own.to_report()
         leader = self._state.leader_hint
         if not checkpoints or leader is None:
             return
-        report = self._report_of(checkpoints, agreed=False)
+        report = self._message_with(checkpoints, agreed=False)
         if leader == self._state.member_id:
-            self.reported(report)
+            self.receive(report)
         else:
             self._ports.report_hashes(leader, report)
 
-    def reported(self, report: HashReport) -> None:
-        """A member of our cluster reports its state hashes, or the leader says what is agreed."""
+    def receive(self, report: HashReport) -> None:
+        """Handle the leader's announcement of an agreed checkpoint or, as the leader, a member's report."""
         if report.agreed:
             for checkpoint in report.checkpoints:
-                self._agreed(checkpoint)
+                self._learn_agreement(checkpoint)
         elif self._state.role is Role.LEADER:
             for checkpoint in report.checkpoints:
                 self._compare(report, checkpoint)
 
     def _compare(self, report: HashReport, checkpoint: Checkpoint) -> None:
+        """As the leader, count one reported checkpoint. If its index has the newest agreement, announce that."""
         voters = {voter.directory_id for voter in self._state.configurations.in_force.voters()}
-        news = self._comparison.report(report.directory_id, checkpoint, voters, computed_by=report.computed_by)
+        is_newly_agreed = self._comparison.add_report(
+            report.directory_id, checkpoint, voters, computed_by=report.computed_by
+        )
         agreed = self._comparison.agreed
         if agreed is None or agreed.index != checkpoint.index:
             return
-        answer = self._report_of((agreed,), agreed=True)
+        announcement = self._message_with((agreed,), agreed=True)
         for member in self._state.configurations.others(self._state.member_id):
-            if news or member.directory_id == report.directory_id:  # a member that still reports missed the result
-                self._ports.report_hashes(member.member_id, answer)
-        self._agreed(agreed)
+            # A member that reports a checkpoint after its agreement has missed the announcement.
+            if is_newly_agreed or member.directory_id == report.directory_id:
+                self._ports.report_hashes(member.member_id, announcement)
+        self._learn_agreement(agreed)
 
-    def _agreed(self, checkpoint: Checkpoint) -> None:
-        if self._own.agreed(checkpoint):
-            self._vouch_if_confirmed(checkpoint)
+    def _learn_agreement(self, checkpoint: Checkpoint) -> None:
+        if self._own.record_agreed(checkpoint):
+            self._count_as_own_if_confirmed(checkpoint)
         else:
-            self._differs(checkpoint)
+            self._fail_as_diverged(checkpoint)
 
-    def _vouch_if_confirmed(self, checkpoint: Checkpoint) -> None:
-        if self._own.confirmed == checkpoint and checkpoint.index > self._copied_to:
+    def _count_as_own_if_confirmed(self, checkpoint: Checkpoint) -> None:
+        if self._own.confirmed == checkpoint and checkpoint.index > self._restored_index:
             # The state is confirmed correct, so from here on it counts as this member's own computation.
             self._computed_by = self._state.directory_id
 
-    def _report_of(self, checkpoints: tuple[Checkpoint, ...], *, agreed: bool) -> HashReport:
+    def _message_with(self, checkpoints: tuple[Checkpoint, ...], *, agreed: bool) -> HashReport:
         return HashReport(
             cluster_id=ClusterId(self._state.cluster_id),
             directory_id=self._state.directory_id,
@@ -257,7 +275,7 @@ class HashWatch:
             checkpoints=checkpoints,
         )
 
-    def _differs(self, checkpoint: Checkpoint) -> None:
+    def _fail_as_diverged(self, checkpoint: Checkpoint) -> None:
         self._ports.failed(
             f"this member's state differs from the majority's at index {checkpoint.index}: its state machine is not "
             "deterministic, or its memory or code differs from the others'; replace the member"

@@ -217,6 +217,7 @@ class PeerStatus:
 
     options: PeerOptions
     retried: Failures
+    """The exceptions that the retry loops of the peer's process have met."""
     state: PeerState = PeerState.STARTING
     error: str | None = None
     """What the peer waits for, or why it failed."""
@@ -231,6 +232,7 @@ class PeerStatus:
     started_s: float = field(default_factory=time.monotonic)
 
     def describe(self, running: State | None) -> OwnDescription:
+        """`running` is the Raft state if the peer runs, else None."""
         configurations = None if running is None else running.configurations
         return {
             "group": self.options.group,
@@ -273,9 +275,9 @@ class PeerStatus:
 
     def why_not_invited(self, join: Join) -> str | None:
         """Returns why this peer cannot accept the invitation, or None if it can."""
-        mine = self.incarnation is not None and self.incarnation.directory_id == join.directory_id
-        empty = self.state is PeerState.UNINITIALISED and self.genesis is None
-        if mine and empty and join.genesis.group == self.options.group:
+        is_for_us = self.incarnation is not None and self.incarnation.directory_id == join.directory_id
+        is_empty = self.state is PeerState.UNINITIALISED and self.genesis is None
+        if is_for_us and is_empty and join.genesis.group == self.options.group:
             return None
         return f"member {self.options.member_id} is not invited, or not empty any more"
 

@@ -31,6 +31,7 @@ LOOKUP_RETRY_S: Final = (0.05, 1.0)
 """First and longest wait between lookups of a name that is not there."""
 CLOSE_S: Final = 0.2
 LOOKING_UP: Final = "it cannot look up the other members"
+"""What `status` says about this member while lookups fail."""
 
 
 def _slice_answered(done: Callable[[Fetched], None], answer: tuple[bytes, Any] | None) -> None:
@@ -43,10 +44,10 @@ def _slice_answered(done: Callable[[Fetched], None], answer: tuple[bytes, Any] |
         done((head, memoryview(data)))
         return
 
-    def followed(future: Future[Any]) -> None:
+    def resolved(future: Future[Any]) -> None:
         done(SliceLost.LOST if future.exception() is not None else (head, memoryview(future.result())))
 
-    data[0].future().add_done_callback(followed)
+    data[0].future().add_done_callback(resolved)  # the reference is wrapped in a list
 
 
 class RayTransport:
@@ -69,7 +70,9 @@ class RayTransport:
         self._hello = hello
         self._handles: dict[MemberId, Any] = {}
         self._missing = set(others)
+        """The members whose handles the background thread has yet to find."""
         self._ungreeted = set(others)
+        """The members to which `hello` has yet to be sent."""
         self._lock = threading.Lock()
         self._lookups = Lookups("peer lookups", self._look_up, LOOKUP_RETRY_S)
         self._lookups.start()
@@ -97,7 +100,7 @@ class RayTransport:
         completion thread, so they may only put into a queue."""
         handle = self._handles.get(to)
         if handle is None:
-            self._lost(to, None)
+            self._look_up_again(to, None)
             lost()
             return
 
@@ -107,7 +110,7 @@ class RayTransport:
                 answered(future.result())
                 return
             if isinstance(error, ActorDiedError):
-                self._lost(to, handle)
+                self._look_up_again(to, handle)
             lost()
 
         try:
@@ -131,7 +134,7 @@ class RayTransport:
         self._wire.close()
         self._lookups.close(CLOSE_S)
 
-    def _lost(self, to: MemberId, handle: Any) -> None:
+    def _look_up_again(self, to: MemberId, handle: Any) -> None:
         """Look the member up again, unless a lookup is pending or has already replaced `handle`."""
         with self._lock:
             if to in self._missing or self._handles.get(to) is not handle:

@@ -76,10 +76,12 @@ class UploadDaemon:
             wall_clock_us=lambda: time.time_ns() // 1000,
             rng=random.Random(),
         )
-        self._is_stored = self._archive.superseded is not None
+        self._has_deposed_file = self._archive.superseded is not None
         """Whether the DEPOSED file exists."""
-        self._storing = threading.Lock()
-        self._unstored_id = options.pending_id if was_pending else None
+        self._writing_deposed_file = threading.Lock()
+        """Held during that write. No thread waits for it, because the disk may hang."""
+        self._id_for_counts_file = options.pending_id if was_pending else None
+        """The id to write to the COUNTS file once the generation is restorable; None if nothing is left to write."""
         self._stop = threading.Event()
         threading.Thread(target=self._run, name="upload", daemon=True).start()
 
@@ -94,7 +96,7 @@ class UploadDaemon:
             notice = SUPERSEDED_NOTICE.decode(data)
             if notice.cluster_id == self._runtime.engine.genesis.cluster_id:
                 self._supersede(notice.why, time.monotonic() + ASK_TIMEOUT_MS / 1000)
-                return b"" if self._is_stored else None
+                return b"" if self._has_deposed_file else None
         return None
 
     def drain(self, timeout_s: float) -> None:
@@ -107,7 +109,11 @@ class UploadDaemon:
         )
 
     def end(self, timeout_s: float, closed_s: float, *, verifies: bool) -> bool:
-        """See `Peer.end_archive`."""
+        """Record a clean shutdown in the archive, if this peer leads. Returns whether that was done.
+
+        Writes are rejected for `closed_s`. Once a majority has confirmed the leadership, the whole log is uploaded.
+        Raises `FlushFailed` if that takes longer than `timeout_s`, and `Superseded`.
+        """
         archive, now_ms, deadline_s = self._archive, self._runtime.engine.now_ms, time.monotonic() + timeout_s
         with contextlib.suppress(_Stopped):
             self._on_engine_thread(lambda: archive.reject_writes(now_ms() + round(closed_s * 1000)), deadline_s)
@@ -138,10 +144,10 @@ class UploadDaemon:
 
     def _store_restorable_mark(self) -> None:
         """Write the COUNTS file, so that after a restart the member need not ask the other members or the bucket."""
-        if self._unstored_id is not None and not self._archive.is_pending:
+        if self._id_for_counts_file is not None and not self._archive.is_pending:
             try:
-                self._environment.write_restorable_mark(self._unstored_id)
-                self._unstored_id = None
+                self._environment.write_restorable_mark(self._id_for_counts_file)
+                self._id_for_counts_file = None
             except (StorageError, OSError) as failure:
                 LOG.debug("could not write the COUNTS file, which marks the generation as restorable: %s", failure)
 
@@ -173,11 +179,11 @@ class UploadDaemon:
         If the write fails, the other members repeat their notices, and each notice retries the write.
         """
         self._on_engine_thread(lambda: self._archive.supersede(why), deadline_s)
-        if not self._is_stored and self._storing.acquire(blocking=False):
+        if not self._has_deposed_file and self._writing_deposed_file.acquire(blocking=False):
             try:
                 self._environment.write_superseded(why)
-                self._is_stored = True
+                self._has_deposed_file = True
             except (StorageError, OSError) as failure:
                 LOG.debug("could not write the DEPOSED file, which marks the store as superseded: %s", failure)
             finally:
-                self._storing.release()
+                self._writing_deposed_file.release()

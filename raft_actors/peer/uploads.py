@@ -52,7 +52,7 @@ class CommittedLog:
         self._engine = engine
         self._on_engine_thread = on_engine_thread
         self._open_file = open_file
-        self._asking = RetryTimer(*RETRY_MS)
+        self._snapshot_requests = RetryTimer(*RETRY_MS)
         """Spaces out requests for a snapshot, because each request cancels the backoff after a failed snapshot."""
 
     def committed(self) -> EntryId:
@@ -60,6 +60,7 @@ class CommittedLog:
         return self._on_engine_thread(lambda: state.log.entry_id_at(state.commit_index))
 
     def read_log(self, after: LogIndex, bytes_max: int) -> tuple[Term, Sequence[Entry]] | None:
+        """Returns the term of entry `after` and the committed entries that follow; None if the log lacks that entry."""
         state, first = self._engine.state, LogIndex(after + 1)
 
         def read() -> tuple[Term, Sequence[Entry]] | None:
@@ -70,15 +71,19 @@ class CommittedLog:
         return self._on_engine_thread(read)
 
     def open_snapshot(self, at_least: LogIndex) -> SnapshotSource | None:
+        """Opens the newest snapshot if it covers `at_least`. Otherwise requests one, and returns None for now.
+
+        Raises `SnapshotFailed` if the last attempt to take a snapshot failed.
+        """
         engine = self._engine
         if (stored := engine.snapshots.stored) is not None and stored.last.index >= at_least:
-            self._asking.reset()
+            self._snapshot_requests.reset()
             try:
                 return self._open_file(stored.last.index)
             except SnapshotGone:  # a newer one has just replaced it
                 return None
-        if (now_ms := engine.now_ms()) >= self._asking.until_ms:
-            self._asking.grow(now_ms)
+        if (now_ms := engine.now_ms()) >= self._snapshot_requests.until_ms:
+            self._snapshot_requests.grow(now_ms)
             self._on_engine_thread(lambda: engine.save_snapshot(INTERNAL_REQUEST_ID))
         if (error := engine.snapshots.error) is not None:
             raise SnapshotFailed(f"the archive needs a snapshot, and the leader cannot take one: {error}")
@@ -109,6 +114,7 @@ class Uploads:
         self._source = CommittedLog(engine, on_engine_thread, open_snapshot)
         self._bucket: Bucket | None = None
         self._uploader: tuple[Term, Uploader] | None = None
+        """The term as leader for which the uploader was created, and the uploader; None while there is none."""
 
     async def step(self) -> int | None:
         """Runs one step if one is due. Returns the time of the next call, or None to wait for `wake_uploader`."""
@@ -119,7 +125,7 @@ class Uploads:
                 self.close()
             return due_ms
         try:
-            progress = await self._work(order)
+            progress = await self._run_order(order)
         except Exception as failure:  # the bucket cannot be opened, or a bug: neither may stop the member
             self.close()
             why = str(failure) if isinstance(failure, RaftActorsError) else describe(failure)
@@ -143,7 +149,7 @@ class Uploads:
         if uploader is not None:
             uploader[1].close()
 
-    async def _work(self, order: UploadOrder) -> UploadProgress:
+    async def _run_order(self, order: UploadOrder) -> UploadProgress:
         uploader = self._uploader_of(order)
         uploader.note_change(order.change)
         ending = EndCheck.VERIFIED if order.verifies else EndCheck.LISTED

@@ -52,7 +52,8 @@ class CallWindow:
     """All open calls of one peer."""
 
     def __init__(self, *, open_max: int, pending_max: int, deadline_ms: int) -> None:
-        """`open_max` calls per target and kind; with probes never more than `pending_max`."""
+        """At most `open_max` calls are open per target and kind. While all of them are overdue, an extra call (a
+        *probe*) is allowed now and then, up to `pending_max` in all. A call is overdue after `deadline_ms`."""
         assert open_max <= pending_max, f"{open_max} open calls are more than Ray takes, {pending_max}"
         self._deadline_ms = deadline_ms
         self._calls: dict[RpcId, _OpenCall] = {}
@@ -102,20 +103,23 @@ class CallWindow:
 
 
 DIRECTORIES_REMEMBERED: Final = 16
-"""Directories remembered per slot. Disks are replaced by hand, so no message from an older disk is still in flight."""
+"""Directories remembered per member. Disks are replaced by hand, so no message from an older disk is still in
+flight."""
 
 
 class Incarnations:
-    """Tracks the highest start counter of each directory that has sent messages from a member's slot."""
+    """Notices that another member's process was replaced. An *incarnation* is one process of a member. Every message
+    names its sender's incarnation: the id of the data directory, and how often that directory was opened."""
 
     def __init__(self, cluster_id: bytes) -> None:
         self._cluster_id = cluster_id
         self._starts: dict[MemberId, dict[DirectoryId, int]] = {}
+        """The highest start counter seen, by member and directory."""
 
     def met(self, event: Event) -> MemberId | None:
         """Returns the sender if this event shows that its process was replaced, else None.
 
-        A process is new if its start counter is higher, or its directory was never seen in that slot. A late message
+        A process is new if its start counter is higher, or its directory was never seen for that member. A late message
         from an earlier process is ignored, even if its directory has been replaced.
         """
         match event:

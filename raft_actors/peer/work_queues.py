@@ -108,7 +108,7 @@ class Inbox(Sleep):
         holds_mutex = self._mutex.acquire(blocking=False)
         if holds_mutex:
             try:
-                self._do_present()
+                self._run_queued()
             finally:
                 self._mutex.release()
         if self._jobs:  # another thread held the mutex, or more jobs arrived while this thread held it
@@ -116,15 +116,15 @@ class Inbox(Sleep):
         if holds_mutex:
             (afterwards or self._afterwards)()
 
-    def work(self, timeout_s: float, also: Job) -> None:
-        """Run the queued jobs, then `also`, in the engine daemon, if it acquires the mutex within `timeout_s`."""
+    def work(self, timeout_s: float, last_job: Job) -> None:
+        """Run the queued jobs, then `last_job`, if the mutex is acquired within `timeout_s`. For the engine daemon."""
         if not self._mutex.acquire(timeout=timeout_s):
             self.wake()  # retry at once
             return
         try:
-            self._do_present()
+            self._run_queued()
             if self._engine is not None:
-                self._do(also, self._engine)
+                self._run_job(last_job, self._engine)
         finally:
             self._mutex.release()
         if self._jobs:
@@ -143,14 +143,14 @@ class Inbox(Sleep):
 
     # -- inside -------------------------------------------------------------------------------------------------------
 
-    def _do_present(self) -> None:
+    def _run_queued(self) -> None:
         """Run the jobs that are queued now. The caller holds the mutex."""
         if self._engine is None:
             return
         for _ in range(len(self._jobs)):
-            self._do(self._jobs.popleft(), self._engine)
+            self._run_job(self._jobs.popleft(), self._engine)
 
-    def _do(self, job: Job, engine: PeerEngine) -> None:
+    def _run_job(self, job: Job, engine: PeerEngine) -> None:
         if self._closed:
             return
         try:
@@ -174,9 +174,10 @@ class WorkQueue:
         self._inbox = inbox
         self._on_failure = on_failure
         self._jobs: queue.SimpleQueue[Work] = queue.SimpleQueue()
-        self._waiting = 0
+        self._unfinished = 0
+        """Number of jobs that are queued for the daemon, or that the daemon is running."""
         self._lock = threading.Lock()
-        """Guards `_waiting`. It is never held while a job runs."""
+        """Guards `_unfinished`. It is never held while a job runs."""
 
     def put(self, job: Work, *, direct: bool = False) -> None:
         """Queue the job for the daemon, or run it now.
@@ -184,9 +185,9 @@ class WorkQueue:
         Pass `direct=True` if the job is small and cannot block, so that the engine thread may run it.
         """
         with self._lock:
-            idle = self._waiting == 0
+            idle = self._unfinished == 0
             if not (direct and idle and len(self._inbox) == 0):
-                self._waiting += 1
+                self._unfinished += 1
                 self._jobs.put(job)
                 return
         try:
@@ -206,7 +207,7 @@ class WorkQueue:
                 job()
             finally:
                 with self._lock:
-                    self._waiting -= 1
+                    self._unfinished -= 1
 
 
 class Daemon:

@@ -107,7 +107,7 @@ class Bench:
         """Queues the writes, runs the daemon's loop until they are done, and returns the reports to the engine."""
         self.queues.writes.extend(writes)
         self.queues.disk.wake()
-        self.disk.write(Until(lambda: not self.queues.writes))
+        self.disk.run_disk_daemon(Until(lambda: not self.queues.writes))
         return self.heard()
 
     def heard(self) -> list[tuple[object, ...]]:
@@ -176,7 +176,7 @@ class TestWritingInTheCallersThread:
         storage = BlockingStorage()
         storage.may_end.set()
         bench, stop = Bench(storage), threading.Event()
-        daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        daemon = threading.Thread(target=bench.disk.run_disk_daemon, args=(stop,), daemon=True)
         sleeps, wait = threading.Event(), bench.queues.disk.wait
 
         def sleep(timeout_s: float) -> None:
@@ -205,7 +205,7 @@ class TestWritingInTheCallersThread:
         assert storage.at_work.wait(LONG_S)
         bench.queues.writes.append(persist(2))
         bench.disk.write_here()  # returns at once
-        daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        daemon = threading.Thread(target=bench.disk.run_disk_daemon, args=(stop,), daemon=True)
         daemon.start()
         storage.may_end.set()
         first.join(LONG_S)
@@ -225,7 +225,7 @@ class TestWritingInTheCallersThread:
         bench.queues.writes.append(persist(2))
         bench.disk.write_here()
         with pytest.raises(StorageFailed, match="the disk is broken"):
-            bench.disk.write(threading.Event())
+            bench.disk.run_disk_daemon(threading.Event())
         assert (len(storage.writers), bench.told.news) == (1, [])
 
     def test_the_daemon_ends_when_the_disk_answers_and_nothing_is_written_after_that(self) -> None:
@@ -237,7 +237,7 @@ class TestWritingInTheCallersThread:
         writer.start()
         assert storage.at_work.wait(LONG_S)
         stop.set()
-        daemon = threading.Thread(target=bench.disk.write, args=(stop,), daemon=True)
+        daemon = threading.Thread(target=bench.disk.run_disk_daemon, args=(stop,), daemon=True)
         daemon.start()
         daemon.join(0.1)
         assert daemon.is_alive()
@@ -297,7 +297,7 @@ class TestWritingInTheCallersThread:
                 stop.set()
 
         bench.queues.disk.wait = wait  # type: ignore[method-assign]
-        bench.disk.write(stop)
+        bench.disk.run_disk_daemon(stop)
         assert waits[0] is not None
         assert waits[0] > 60
         assert waits[1] is not None
@@ -316,7 +316,7 @@ class TestFiles:
             bench.queues.files.put(StoreSlice(job=job, meta=meta, slice_=slice_, data=memoryview(b"state")))
             if job < 3:
                 bench.queues.files.put(AbandonSnapshot(job=job) if job == 1 else NameSnapshot(job=job))
-        bench.disk.file(Until(bench.queues.files.empty))
+        bench.disk.run_snapshot_daemon(Until(bench.queues.files.empty))
         assert bench.heard() == [
             ("filed", 1, FileStep.WRITTEN),
             ("filed", 1, FileStep.ENDED),
@@ -335,7 +335,7 @@ class TestFiles:
         bench.disk._storage = MemoryStorage.open(
             MemoryDisk(directory_id=directory_id(1)), group=GROUP, member_id=MemberId(1)
         )
-        daemon = threading.Thread(target=bench.disk.file, args=(stop,))
+        daemon = threading.Thread(target=bench.disk.run_snapshot_daemon, args=(stop,))
         daemon.start()
         for _ in range(100):
             bench.queues.files.put(None)

@@ -515,7 +515,7 @@ class TestProvenance:
         self.agreed(bench, checkpoint)
         bench.attach(10, provenance=COPIED)
         bench.receive(append(2))  # a new leader, to which the hash is reported again
-        bench.engine.state_hashes.report()
+        bench.engine.state_hashes.send_report()
         self.agreed(bench, checkpoint)
         assert bench.engine.state_hashes.provenance().computed_by == COPIED.computed_by
 
@@ -524,7 +524,7 @@ class TestProvenance:
         self.computed(bench)
         bench.attach(10, provenance=COPIED)
         bench.ports.reports.clear()
-        bench.engine.state_hashes.report()
+        bench.engine.state_hashes.send_report()
         assert bench.ports.reports == []
 
     def test_attaching_without_provenance_makes_the_state_the_members_own(self) -> None:

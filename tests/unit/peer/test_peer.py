@@ -380,7 +380,7 @@ class TestFailure:
         peer = begin(node, QUICK)
         wait_for_state(peer, "failed")
         wait_for(lambda: node.transport.closed)
-        stopping = peer._stopping
+        stopping = peer._failure_cleanup
         assert stopping is not None
         wait = stopping.join
 
@@ -457,7 +457,7 @@ class TestKill:
         assert node.opening.wait(LONG_S)
         with ThreadPoolExecutor(max_workers=1) as other:
             first = other.submit(peer.kill, LONG_S)
-            wait_for(peer._leave.is_set)
+            wait_for(peer._kill_requested.is_set)
             with pytest.raises(PeerFailed, match=r"kill: did not end within 0\.0 s; the peer is still stopping"):
                 peer.kill(0.0)
             node.may_open.set()
@@ -469,7 +469,7 @@ class TestKill:
         node = Node()
         peer = begin(node)
         wait_for_state(peer, "uninitialised")
-        peer._leave.set()  # as `kill` does first
+        peer._kill_requested.set()  # as `kill` does first
         assert peer.bootstrap(encode_genesis(genesis(1))) == "member 1 is being killed"
         assert node.disk.groups == []
-        peer._leave.clear()
+        peer._kill_requested.clear()

@@ -10,7 +10,7 @@ import pytest
 
 from raft_actors.core.types import EntryId, LogIndex
 from raft_actors.peer.snapshot_files import FileStep
-from raft_actors.peer.snapshots import OFFERS_APART
+from raft_actors.peer.snapshots import OFFER_EXPIRY_HEARTBEATS
 from tests.support.core.builders import snapshot
 from tests.unit.peer.snapshot_bench import CONFIG, DEADLINE_MS, Bench
 
@@ -86,7 +86,7 @@ def test_an_own_snapshot_resumes_when_the_offers_stop() -> None:
     bench = Bench().taking()
     bench.offered(snapshot(1, 20), source=2)
     bench.filed(FileStep.ENDED)
-    bench.poll(OFFERS_APART * CONFIG.heartbeat_interval_ms)
+    bench.poll(OFFER_EXPIRY_HEARTBEATS * CONFIG.heartbeat_interval_ms)
     assert len(bench.slice_requests) == 2
 
 

@@ -31,7 +31,7 @@ def report(
     computed_by: DirectoryId | None = None,
 ) -> bool:
     """Reports a hash, by default computed by the reporter. Returns whether this report completed an agreement."""
-    return comparison.report(reporter, checkpoint, voters, computed_by=computed_by or reporter)
+    return comparison.add_report(reporter, checkpoint, voters, computed_by=computed_by or reporter)
 
 
 class TestAgreement:
@@ -156,7 +156,7 @@ class TestACopyThatLags:
         watch = HashWatch(state, NoPorts())
         watch.attached(LogIndex(copied_to), Provenance(computed_by=origin, agreed=None))
         cluster_id = ClusterId(state.cluster_id)
-        watch.reported(
+        watch.receive(
             HashReport(
                 cluster_id=cluster_id, directory_id=origin, computed_by=origin, agreed=True, checkpoints=(at(1024),)
             )
@@ -169,57 +169,57 @@ class TestACopyThatLags:
 class TestOwnHashes:
     def test_hashes_are_reported_until_they_are_agreed(self) -> None:
         own = OwnHashes()
-        assert own.computed(at(1024)) is None
-        assert own.computed(at(2048)) is None
-        assert own.open() == (at(1024), at(2048))
-        assert own.open() == (at(1024), at(2048))
+        assert own.record_computed(at(1024)) is None
+        assert own.record_computed(at(2048)) is None
+        assert own.to_report() == (at(1024), at(2048))
+        assert own.to_report() == (at(1024), at(2048))
 
     def test_agreement_ends_the_reports_up_to_it(self) -> None:
         own = OwnHashes()
         for index in (1024, 2048, 3072):
-            own.computed(at(index))
-        assert own.agreed(at(2048))
-        assert own.open() == (at(3072),)
+            own.record_computed(at(index))
+        assert own.record_agreed(at(2048))
+        assert own.to_report() == (at(3072),)
 
     def test_another_leader_is_told_what_was_agreed_last(self) -> None:
         own = OwnHashes()
-        own.computed(at(1024))
-        own.computed(at(2048))
-        own.agreed(at(1024))
-        own.reopen()
-        assert own.open() == (at(1024), at(2048))
-        own.agreed(at(1024))
-        assert own.open() == (at(2048),)
+        own.record_computed(at(1024))
+        own.record_computed(at(2048))
+        own.record_agreed(at(1024))
+        own.report_confirmed_again()
+        assert own.to_report() == (at(1024), at(2048))
+        own.record_agreed(at(1024))
+        assert own.to_report() == (at(2048),)
 
     def test_an_agreed_hash_that_was_not_computed_here_is_not_reported(self) -> None:
         own = OwnHashes()
-        own.agreed(at(1024))
-        own.reopen()
-        assert own.open() == ()
+        own.record_agreed(at(1024))
+        own.report_confirmed_again()
+        assert own.to_report() == ()
 
     def test_a_mismatch_is_detected_when_the_agreement_arrives(self) -> None:
         own = OwnHashes()
-        own.computed(at(1024, WRONG))
-        assert not own.agreed(at(1024))
+        own.record_computed(at(1024, WRONG))
+        assert not own.record_agreed(at(1024))
 
     def test_a_mismatch_is_detected_when_the_hash_is_computed_later(self) -> None:
         """The member lagged when the others agreed."""
         own = OwnHashes()
-        assert own.agreed(at(1024))
-        assert own.computed(at(1024)) is None
-        assert own.computed(at(1024, WRONG)) == at(1024)
+        assert own.record_agreed(at(1024))
+        assert own.record_computed(at(1024)) is None
+        assert own.record_computed(at(1024, WRONG)) == at(1024)
 
     def test_a_member_that_lagged_tells_another_leader_what_was_agreed_too(self) -> None:
         own = OwnHashes()
-        own.agreed(at(1024))
-        own.agreed(at(2048))
+        own.record_agreed(at(1024))
+        own.record_agreed(at(2048))
         for index in (1024, 2048, 1024):  # its application restarts, and applies the log again
-            own.computed(at(index))
-        own.reopen()
-        assert own.open() == (at(2048),)
+            own.record_computed(at(index))
+        own.report_confirmed_again()
+        assert own.to_report() == (at(2048),)
 
     def test_the_number_of_kept_hashes_is_bounded(self) -> None:
         own = OwnHashes()
         for index in range(1, KEPT_MAX + 11):
-            own.computed(at(index))
-        assert own.open() == tuple(at(index) for index in range(11, KEPT_MAX + 11))
+            own.record_computed(at(index))
+        assert own.to_report() == tuple(at(index) for index in range(11, KEPT_MAX + 11))

@@ -163,7 +163,7 @@ class TestInbox:
 
         def own() -> None:
             inbox.wait(LONG_S)
-            inbox.work(LONG_S, also=lambda engine: done.append(2))
+            inbox.work(LONG_S, last_job=lambda engine: done.append(2))
 
         owner = threading.Thread(target=own)
         owner.start()
@@ -189,7 +189,7 @@ class TestInbox:
         first.join(LONG_S)
         assert order == [1]
         inbox.wait(LONG_S)  # it has been woken, or this takes too long
-        inbox.work(LONG_S, also=lambda engine: order.append(3))
+        inbox.work(LONG_S, last_job=lambda engine: order.append(3))
         assert order == [1, 2, 3]
 
     def test_a_callers_follow_up_replaces_the_default_follow_up(self) -> None:
@@ -197,7 +197,7 @@ class TestInbox:
         inbox = Inbox(lambda failure: None, lambda: done.append("wakes the disk"))
         inbox.put_and_work(lambda engine: None, lambda: done.append("writes"))
         inbox.put_and_work(lambda engine: None)
-        inbox.work(0.0, also=lambda engine: None)
+        inbox.work(0.0, last_job=lambda engine: None)
         assert done == ["writes", "wakes the disk", "wakes the disk"]
 
     def test_a_submitting_thread_runs_only_the_jobs_already_queued(self) -> None:
@@ -224,7 +224,7 @@ class TestInbox:
         def own() -> None:
             while not stop.is_set() or len(inbox):
                 inbox.wait(0.01)
-                inbox.work(LONG_S, also=lambda engine: None)
+                inbox.work(LONG_S, last_job=lambda engine: None)
 
         def bring(put: Callable[[Callable[[PeerEngine], None]], None]) -> None:
             for _ in range(300):
@@ -250,7 +250,7 @@ class TestInbox:
         done: list[int] = []
         inbox.put_and_work(broken)
         inbox.put_and_work(lambda engine: done.append(1))
-        inbox.work(0.0, also=lambda engine: done.append(2))
+        inbox.work(0.0, last_job=lambda engine: done.append(2))
         assert [str(failure) for failure in failures] == ["two leaders in a term"]
         assert done == []
         assert len(inbox) == 0
