@@ -1,8 +1,11 @@
 """What the package reads of CPython's internals: reference counts, frames, bytecode and private attributes.
 
 Python promises none of this, so check this file first when a new Python comes out. Three answers decide what a durable
-actor saves: `outside_references`, `written_among` and `may_suspend`. Each is tried on a known case at import. If that
-trial fails, the function falls back to a way that costs time and loses nothing.
+actor saves: `outside_references`, `written_among` and `may_suspend`. Each is checked on a known case at import. If that
+check fails, the function falls back to a way that costs time and loses nothing.
+
+A pickler's *memo* is its table of the objects that it has written, so that a second occurrence becomes a reference. An
+unpickler has a matching memo.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ def _reference_count(mapping: Mapping[Any, Any], key: Any) -> int:
 
 
 def _count_own_references() -> int | None:
-    """Returns the count of an object that only a mapping holds. None: the count does not show a further holder."""
+    """Returns the reference count of an object that only a mapping holds. None: this Python's counts are of no use,
+    because a further holder does not add 1."""
     if not hasattr(sys, "getrefcount"):
         return None
     mapping = {0: object()}
@@ -57,7 +61,7 @@ _OWN_REFERENCES: Final = _count_own_references()
 
 
 def memo_of(pickler: pickle.Pickler) -> dict[int, tuple[int, Any]]:
-    """Returns the number and the object for the id of each object that the pickler has written, except numbers."""
+    """Maps the id of each written object to its place in the memo and the object. Ints and floats are never there."""
     return pickler.memo.copy()
 
 
@@ -161,6 +165,7 @@ def _yields(function: Any) -> bool:
 
 
 _AWAIT_YIELDS: Final = _yields(asyncio.sleep)
+"""Whether this Python compiles an `await` to the opcode that `_yields` looks for."""
 
 
 # -- locks, events, semaphores and queues -----------------------------------------------------------------------------
@@ -176,11 +181,11 @@ WAITER_ATTRIBUTES: Final[dict[type, frozenset[str]]] = {
 }
 """The attributes in which each class keeps its waiters and their event loop."""
 LOCKED_ATTRIBUTE: Final = "_locked"
-"""Whether an `asyncio.Lock` is acquired."""
+"""The attribute that says whether an `asyncio.Lock` is acquired."""
 PERMITS_ATTRIBUTE: Final = "_value"
-"""The free permits of a semaphore."""
+"""The attribute with the free permits of a semaphore."""
 _ENTER: Final = asyncio.Lock.__aenter__.__code__
-"""Locks, semaphores and conditions share this method."""
+"""The code of `__aenter__`, which asyncio's locks, semaphores and conditions share."""
 
 
 def lock_of(condition: object) -> object:
@@ -193,7 +198,7 @@ def items_in_progress(items: queue.Queue[Any]) -> int:
 
 
 def put_beyond_maxsize(items: queue.Queue[Any], added: Iterable[Any]) -> None:
-    """For a queue that no other thread uses."""
+    """Adds items to a queue even if it is full. Takes no mutex, so no other thread may be using the queue."""
     for each in added:
         items._put(each)
         items.unfinished_tasks += 1
@@ -212,7 +217,9 @@ def permits_handed_over(semaphore: asyncio.Semaphore) -> int:
 def count_with_blocks(coroutines: Iterable[object]) -> Counter[int]:
     """Counts the `with` and `async with` blocks that these suspended coroutines are in, by the id of the primitive.
 
-    A block keeps its `__aexit__` method on the stack of its coroutine, from before it awaits `__aenter__`."""
+    A block keeps its `__aexit__` method on the stack of its coroutine, so the search counts those methods. It follows
+    awaited coroutines, and the generators of `contextmanager` functions. The method is there from before the block
+    awaits `__aenter__`, so a block that still waits in `__aenter__` is subtracted again."""
     blocks, seen, pending = Counter[int](), set[int](), list(coroutines)
     while pending:
         if id(coroutine := pending.pop()) in seen:
@@ -228,10 +235,11 @@ def count_with_blocks(coroutines: Iterable[object]) -> Counter[int]:
                 blocks[_lock_id(manager)] += 1
             elif isinstance(each, CoroutineType | AsyncGeneratorType | GeneratorType):
                 pending.append(each)
-    return +blocks
+    return +blocks  # without the counts of 0 and below
 
 
 def _lock_id(manager: object) -> int:
+    """Returns the id under which a block is counted. A block on an asyncio condition holds the condition's lock."""
     return id(lock_of(manager) if isinstance(manager, asyncio.Condition) else manager)
 
 
@@ -255,5 +263,6 @@ def added_attributes(thread: threading.Thread) -> dict[str, Any]:
 
 
 def result_and_exception(task: Any) -> tuple[Any, BaseException | None]:
-    """The public methods would keep asyncio from logging an exception that is never retrieved."""
+    """Returns a finished task's result and exception. The public methods would mark the exception as retrieved, and
+    asyncio would then not log it."""
     return task._result, task._exception

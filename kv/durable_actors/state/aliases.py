@@ -59,23 +59,26 @@ def find_aliases(
         return []
     parts_of = partial(saved_parts, skipped=[codec.actor], separate_tables=tables)
     parts = parts_of([entry.value for entry in used])
-    common = cpython.written_among(pickled.pickler, set(parts))
+    common = cpython.written_among(pickled.pickler, set(parts))  # the ids of the parts that the attributes hold too
     objects_of_entries = (same_memory(entry.value) for entry in used)
-    whole = {
+    whole_entries = {  # the aliases, by id
         id(each): each for objects in objects_of_entries if common.intersection(map(id, objects)) for each in objects
     }
 
-    suspects = {key for key in common.difference(whole) if _can_change(parts[key])}
-    held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole.values()], separate_tables=tables)
-    shared = {key for key in suspects and held_by(list(attributes.values())) if not codec.is_saved_by_name(parts[key])}
+    # The attributes hold every part of an alias, which is fine. So search them again, without entering the aliases.
+    suspects = {key for key in common.difference(whole_entries) if _can_change(parts[key])}
+    held_by = partial(saved_among, suspects, skipped=[codec.actor, *whole_entries.values()], separate_tables=tables)
+    held_directly = suspects and held_by(list(attributes.values()))
+    shared = {key for key in held_directly if not codec.is_saved_by_name(parts[key])}
     for entry in used if shared else ():
         if shared_here := [part for key, part in parts_of([entry.value]).items() if key in shared]:
-            if not (is_restart or entry.entries.aliased.get(entry.key)):
+            if not (is_restart or entry.entries.aliased.get(entry.key)):  # the sharing is new, and a call's doing
                 part = min(shared_here, key=lambda each: type(each) is dict)  # name an object, not its `__dict__`
                 name = next((name for name, value in attributes.items() if id(part) in held_by([value])), "")
                 raise _shared_part_error(f"{type(codec.actor).__name__}.{name}", part, entry)
             entry.shares_a_part = True
-    return _without_repeated_constants([entry for entry in used if entry.shares_a_part or id(entry.value) in whole])
+    aliases = [entry for entry in used if entry.shares_a_part or id(entry.value) in whole_entries]
+    return _without_repeated_constants(aliases)
 
 
 def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
@@ -89,7 +92,8 @@ def _used_entries(tables: Mapping[int, TableEntries]) -> list[UsedEntry]:
 
 
 def _without_repeated_constants(aliases: list[UsedEntry]) -> list[UsedEntry]:
-    """One frozen record may be the value of a million keys, and every snapshot compares every alias."""
+    """Keeps only the first key of each constant value. One frozen record may be the value of a million keys, and every
+    snapshot compares every alias."""
     first = {id(entry.value): entry for entry in reversed(aliases)}
     return [entry for entry in aliases if first[id(entry.value)] is entry or not is_constant(entry.value)]
 

@@ -15,7 +15,7 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.errors import DurableActorError
 
 WHOLE: Final = "__state__"
-"""Stands for the attribute names if `__getstate__` returns something other than a dict of attributes."""
+"""The name of the only saved "attribute" if `__getstate__` returns something other than a dict of attributes."""
 _ONLY_STR: Final = frozenset({str})
 
 
@@ -44,7 +44,7 @@ def all_attributes(actor: object) -> dict[str, Any]:
 
 
 def _merged(state: Any) -> Any:
-    """The default state of an object with slots is a pair: its `__dict__`, and its slots."""
+    """Joins the default state of an object with slots, a pair of its `__dict__` and its slots, into one dict."""
     match state:
         case tuple([dict() | None as attributes, dict() as slots]):
             return {**(attributes or {}), **slots}
@@ -64,11 +64,13 @@ def set_attributes(actor: object, attributes: dict[str, Any], created: Collectio
             cls.__setstate__(actor, state)
         return
     own = getattr(actor, "__dict__", {})
+    # The attributes must end up in their saved order. Assigning keeps the place of an existing name, and appends a new
+    # name. That is enough if the existing names are the first of the saved names, in the same order.
     is_in_order = [name for name in own if name in attributes] == list(attributes)[: len(own.keys() & attributes)]
     for name, value in attributes.items():
         if isinstance(getattr(cls, name, None), MemberDescriptorType):
             object.__setattr__(actor, name, value)
             continue
-        if not is_in_order:  # only then, because a thread that `__init__` has started may be reading the attribute
+        if not is_in_order:  # remove only if necessary: a thread of `__init__` may be reading the attribute
             own.pop(name, None)
         own[name] = value

@@ -4,9 +4,17 @@ Each pickle has a *path*: its key below the actor's prefix. A small pickle is st
 into *chunks* that are named by their hash, and its path holds the list of these names. So if one cell of a 100 MB array
 changes, the commit writes one chunk and the list, and removes the old chunk.
 
-The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A large pickle with many small buffers is
-first *divided* into three parts (packing.py), and its path holds one list for each part.
-docs/internals/formats.md#durable-actors has the layout.
+The input is a pickle as a list of byte strings, its *pieces* (pieces.py). A piece holds either a *frame* of pickle
+opcodes, or the raw bytes of a large buffer. A large pickle with many small buffers is first *divided* into three parts
+(packing.py): the buffers, the *outline* around them, and the lengths that join both again. So a path has one of three
+values (docs/internals/formats.md#durable-actors):
+
+    b"..."                                                                       a small pickle
+    ["9f2c...", "07ab..."]                                                       the names of a large pickle's chunks
+    {"outline": [...], "lengths": [...], "buffers": [...], "padding": b"..."}    a divided pickle
+
+`ChunkedValues` handles the small pickles itself, and has a `_LargeValue` for each other path. Several rules below serve
+one promise: a write that shrinks a pickle must not grow the store, because a full store would reject the write.
 """
 
 from __future__ import annotations
@@ -36,6 +44,7 @@ DIVIDED_MARGIN: Final = 1.25
 WRITES_BETWEEN_SEARCHES: Final = 32
 """Whether to divide a pickle is decided again after so many writes, or when its frames have doubled."""
 PADDING_BYTES_MAX: Final = 32 * 1024
+"""The most zeros that are stored with a divided pickle, to keep space for its later writes."""
 KEY_COST_BYTES: Final = 1024
 """More than the store's quota counts for the key of a chunk."""
 
@@ -52,13 +61,13 @@ def chunk_names(value: Any) -> list[str]:
 
 
 def sizes_by_path(stored: Mapping[str, Any]) -> dict[str, int]:
-    """Returns the bytes of each path with its chunks. `stored`: a generation by path, or the changes of a snapshot."""
+    """Returns the bytes of each path with its chunks. `stored`: the stored keys by path, or a snapshot's changes."""
     sizes = {}
     for path, value in stored.items():
         if value is not MISSING and not path.startswith(CHUNKS):
             names = chunk_names(value)
-            own = [*names, value["padding"]] if type(value) is dict else names or [value]
-            sizes[path] = sum(map(len, own)) + sum(len(stored.get(CHUNKS + x, b"")) for x in set(names))
+            at_path = [*names, value["padding"]] if type(value) is dict else names or [value]
+            sizes[path] = sum(map(len, at_path)) + sum(len(stored.get(CHUNKS + x, b"")) for x in set(names))
     return sizes
 
 
@@ -69,7 +78,7 @@ class ChunkedValues:
         self._large: dict[str, _LargeValue] = {}
 
     def read(self, stored: Mapping[str, Any]) -> dict[str, Pieces]:
-        """Returns the values of a generation, by path. Raises `ValueUnreadable`."""
+        """Returns the pickle of each path. `stored`: the stored keys by path. Raises `ValueUnreadable`."""
         values = {path: [value] for path, value in stored.items() if not path.startswith(CHUNKS)}
         self._large = {path: _LargeValue(path) for path in values if type(stored[path]) is not bytes}
         try:
@@ -111,14 +120,21 @@ class _LargeValue:
         self._by_piece: dict[int, list[_StoredChunk]] = {}
         """All chunks, by the id of the piece that they make up."""
         self._packs: list[_StoredChunk] = []
+        """The chunks that hold the buffers of a divided pickle."""
         self.is_divided = False
+        """Whether the stored pickle is divided."""
         self._divided: DividedPickle | None = None
-        self._size_bytes = self._padding_bytes = self._searched_bytes = self._writes_since_search = 0
+        """The division of the last write, which speeds up the next division. None after a read."""
+        self._size_bytes = self._padding_bytes = 0
+        """The sizes of the stored pickle when it is joined, and of its padding."""
+        self._frame_bytes_at_decision = self._writes_since_decision = 0
+        """The size of the frames when `_divide` last decided on the form, and the writes since then."""
 
     def read(self, stored: Mapping[str, Any]) -> Pieces:
+        """Returns the stored pickle, and notes its chunks so that the next `put` can keep them."""
         value = stored[self._path]
         self.sizes = {name: len(stored[CHUNKS + name]) for name in chunk_names(value)}
-        data = {name: _opened(name, stored[CHUNKS + name]) for name in self.sizes}
+        data = {name: _decompressed(name, stored[CHUNKS + name]) for name in self.sizes}
         self._by_piece = {id(x): [_StoredChunk(name, memoryview(x), xxh3_64_intdigest(x))] for name, x in data.items()}
         if value and type(value) is list:
             self._size_bytes = sum(len(data[name]) for name in value)
@@ -132,6 +148,7 @@ class _LargeValue:
         return [joined]
 
     def put(self, pieces: Pieces, changes: Changes) -> None:
+        """Adds the changes that replace the stored pickle: the new chunks, the path, the removal of unused chunks."""
         writer = _ChunkWriter(self._path, self._by_piece, changes)
         old_bytes, self._size_bytes = self._size_bytes, sum(map(len, pieces))
         may_grow = self._size_bytes > old_bytes or not self.is_divided
@@ -154,8 +171,10 @@ class _LargeValue:
         changes.update({CHUNKS + name: MISSING for name in old if name not in self.sizes})
 
     def _padding(self, old_sizes: dict[str, int], *, may_grow: bool) -> bytes:
-        """A shorter outline may compress worse, and a full store must still accept the removal of an item. So a write
-        that grows the pickle adds zeros, and any other write gives up as many of them as it needs."""
+        """Returns the zeros to store with a divided pickle. `old_sizes`: of the chunks before this write.
+
+        A shorter outline may compress worse, and a full store must still accept the removal of an item. So a write
+        that grows the pickle adds zeros, and any other write gives up as many zeros as its chunks have grown."""
         compressed_bytes = sum(size for name, size in self.sizes.items() if name.startswith(COMPRESSED))
         wanted = min(4 * KEY_COST_BYTES + compressed_bytes // 8, PADDING_BYTES_MAX)
         growth = sum(self.sizes.values()) - sum(old_sizes.values())
@@ -164,12 +183,17 @@ class _LargeValue:
         return bytes(self._padding_bytes)
 
     def _divide(self, pieces: Pieces, growth_bytes: int) -> DividedPickle | None:
-        """Returns None if the value is better stored as it is. A write that shrinks the value keeps the present form,
-        because the other form might not fit into a full store."""
+        """Returns the divided pickle, or None if the value is better stored as it is.
+
+        Most writes keep the present form, divided or not, and only now and then a new decision is due. A write that
+        shrinks the value always keeps the form, because the other form might not fit into a full store."""
         frame_bytes = sum(len(x) for x in pieces if len(x) != CHUNK_BYTES and frame_start(x) is not None)
-        self._writes_since_search += 1
-        is_due = frame_bytes > 2 * self._searched_bytes or self._writes_since_search >= WRITES_BETWEEN_SEARCHES
-        is_due &= growth_bytes > 0 if self.is_divided else growth_bytes >= 0 and frame_bytes > CHUNK_BYTES
+        self._writes_since_decision += 1
+        is_due = (
+            frame_bytes > 2 * self._frame_bytes_at_decision or self._writes_since_decision >= WRITES_BETWEEN_SEARCHES
+        )
+        may_change_form = growth_bytes > 0 if self.is_divided else (growth_bytes >= 0 and frame_bytes > CHUNK_BYTES)
+        is_due &= may_change_form
         if not (is_due or self.is_divided):
             return None
         from raft_actors.kv.durable_actors.state.packing import DividedPickle  # noqa: PLC0415 - few actors need it
@@ -177,11 +201,11 @@ class _LargeValue:
         divided = DividedPickle(pieces, self._divided)
         if not is_due:
             return divided
-        self._searched_bytes, self._writes_since_search = frame_bytes, 0
+        self._frame_bytes_at_decision, self._writes_since_decision = frame_bytes, 0
         return divided if divided.is_worthwhile(DIVIDED_MARGIN if self.is_divided else 1) else None
 
 
-def _opened(name: str, data: bytes) -> bytes:
+def _decompressed(name: str, data: bytes) -> bytes:
     if not name.startswith(COMPRESSED):
         return data
     data = (decompressor := zlib.decompressobj()).decompress(data, CHUNK_BYTES + 1)
@@ -194,15 +218,17 @@ class _ChunkWriter:
     """Names the chunks of one write of a path, and adds those that are not stored yet to the changes."""
 
     def __init__(self, path: str, earlier: dict[int, list[_StoredChunk]], changes: Changes) -> None:
+        """`earlier`: the chunks of the path's last write, by the id of their piece."""
         self._salt = path.encode(errors="surrogatepass") + b"\0"
-        self._earlier = earlier
-        self._known = {chunk.fast_hash: chunk for chunk in chain.from_iterable(earlier.values())}
+        self._earlier_by_piece = earlier
+        self._by_fast_hash = {chunk.fast_hash: chunk for chunk in chain.from_iterable(earlier.values())}
         self._changes = changes
         self.by_piece: Final[dict[int, list[_StoredChunk]]] = {}
+        """The chunks of this write, by the id of their piece."""
 
     def add(self, piece: bytes, starts: list[int] | None = None, *, compress: bool = False) -> list[_StoredChunk]:
         """Returns the chunks of the piece. `starts`: where a chunk has to begin."""
-        if not (chunks := self._earlier.get(id(piece))):
+        if not (chunks := self._earlier_by_piece.get(id(piece))):
             chunks = [
                 self._chunk(piece, at, min(at + CHUNK_BYTES, end), compress=compress)
                 for start, end in pairwise([*(starts or [0]), len(piece)])
@@ -212,11 +238,12 @@ class _ChunkWriter:
         return chunks
 
     def _chunk(self, piece: bytes, start: int, end: int, *, compress: bool) -> _StoredChunk:
+        """Returns the chunk for `piece[start:end]`, and adds it to the changes unless the path has an equal chunk."""
         view = memoryview(piece)[start:end]
-        known = self._known.get(fast_hash := xxh3_64_intdigest(view))
+        known = self._by_fast_hash.get(fast_hash := xxh3_64_intdigest(view))
         if known is not None and len(known.data) == len(view) and piece.startswith(known.data, start):
             return _StoredChunk(known.name, view, fast_hash)
         name = (COMPRESSED if compress else "") + hashlib.sha256(self._salt + view).hexdigest()[:32]
         self._changes[CHUNKS + name] = zlib.compress(view, 1) if compress else piece[start:end]
-        self._known[fast_hash] = chunk = _StoredChunk(name, view, fast_hash)
+        self._by_fast_hash[fast_hash] = chunk = _StoredChunk(name, view, fast_hash)
         return chunk

@@ -1,6 +1,6 @@
 """The warning about a container that belongs to the class, such as `items = []`, which methods change through `self`.
 
-It is no attribute of the object, so it is not saved, and every restart empties it.
+Such a container is no attribute of the object, so it is not saved, and every restart empties it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class ClassContainers:
         self._class_name = cls.__name__
         members = {name: inspect.getattr_static(cls, name, None) for name in dir(cls) if not name.startswith("__")}
         self._watched = {
-            name: (each, _outline(each))
+            name: (each, _summary(each))
             for name, each in members.items()
             if isinstance(each, list | dict | set | deque)
         }
@@ -30,7 +30,7 @@ class ClassContainers:
     def warn_of_changes(self) -> None:
         if not self._watched:
             return
-        for name in [name for name, (each, outline) in self._watched.items() if _outline(each) != outline]:
+        for name in [name for name, (each, summary) in self._watched.items() if _summary(each) != summary]:
             del self._watched[name]
             warn_once(
                 "%s has changed, but belongs to the class and is not saved: create it in __init__",
@@ -38,7 +38,8 @@ class ClassContainers:
             )
 
 
-def _outline(container: list[object] | dict[object, object] | set[object] | deque[object]) -> object:
+def _summary(container: list[object] | dict[object, object] | set[object] | deque[object]) -> object:
+    """Returns a value that differs after most changes of the container: the ids of its items, or its length."""
     if len(container) > ITEMS_MAX:
         return len(container)
     return list(map(id, container.values() if isinstance(container, dict) else container))

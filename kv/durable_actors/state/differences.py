@@ -33,7 +33,7 @@ ARRAY_ITEMS: Final = 10_000
 _CONTAINERS: Final[tuple[Any, ...]] = (OrderedDict, dict, list, tuple, deque, set, frozenset, bytearray, array.array)
 _COMPOUND: Final = (TypeKind.TUPLE, TypeKind.RECORD, TypeKind.CONTAINER, TypeKind.ARRAY, TypeKind.MUTABLE)
 DATA: Final = (TypeKind.SCALAR, TypeKind.CONSTANT, TypeKind.DATA_FRAME, *_COMPOUND)
-"""The other kinds, such as locks, handles and tables, are saved in a way of their own, or are no state."""
+"""The kinds that are compared. The others, such as locks and tables, are saved in their own way, or are no state."""
 _ABSENT: Final = object()
 
 
@@ -50,12 +50,15 @@ class Difference(NamedTuple):
 
 
 class _Pair(NamedTuple):
+    """An object of the live value, and the object at the same path in the copy."""
+
     path: str
     live: Any
     copy: Any
     cause: type | None = None
+    """The nearest class on the path that has pickle methods of its own."""
     is_public: bool = True
-    """False among the private attributes of `cause`."""
+    """False among the private attributes of `cause`, where a difference is not reported."""
 
 
 def _has_own_pickle(cls: type) -> bool:
@@ -78,11 +81,11 @@ def differences(live: Mapping[str, Any], copies: Mapping[str, Any]) -> Iterator[
                 continue
             if kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
                 seen.add(key)
-            is_own = _is_of_one_class(pair) and decides_its_pickle(pair.live)
-            current = pair._replace(cause=type(pair.live)) if is_own else pair
+            has_own_pickle = _is_of_one_class(pair) and decides_its_pickle(pair.live)
+            current = pair._replace(cause=type(pair.live)) if has_own_pickle else pair
             how = _how_it_differs(current)
             if how is None and kind_of(pair.live) not in (TypeKind.SCALAR, TypeKind.CONSTANT):
-                pairs += islice(_parts(current, is_own), max(0, OBJECTS_MAX - len(pairs)))
+                pairs += islice(_parts(current, has_own_pickle), max(0, OBJECTS_MAX - len(pairs)))
         if how is not None and pair.is_public:
             yield Difference(pair.path, how, current.cause)
 
@@ -97,12 +100,12 @@ def decides_its_pickle(value: Any) -> bool:
 
 
 def _is_of_one_class(pair: _Pair) -> bool:
-    """By name, because a load takes the newest version of a class."""
+    """Whether both objects have the same class. Compares names, because a load takes the newest version of a class."""
     return type(pair.live).__name__ == type(pair.copy).__name__
 
 
 def _how_it_differs(pair: _Pair) -> str | None:
-    """Looks at the two objects, and not at their parts."""
+    """Returns the `how` of a `Difference`, or None. Looks only at the two objects, and not at their parts."""
     live, copy, kind = pair.live, pair.copy, kind_of(pair.live)
     if copy is _ABSENT:
         return "does not come back"
@@ -112,6 +115,7 @@ def _how_it_differs(pair: _Pair) -> str | None:
         is_equal = live == copy or repr(live) == repr(copy)  # NaN equals nothing
         return None if is_equal else "comes back with another value"
     if kind is TypeKind.ARRAY:
+        # The letters stand for numbers, times and fixed-width strings. Other bytes, such as addresses, may differ.
         is_equal = live.shape == copy.shape and (live.dtype.kind not in "biufcmMSU" or _sample(live) == _sample(copy))
         return None if is_equal else "comes back with other items"
     has_gained_keys = type(live) is dict and 0 < len(live) < len(copy)  # a `__setstate__` may add default settings
@@ -129,7 +133,8 @@ def _container_base(value: Any) -> Any:
 
 
 def _length(value: Any) -> int | None:
-    """Asks only a class with its own pickle. Another's attributes show any loss, and its `__len__` may be a request."""
+    """Returns the length of a container, or of an object with pickle methods of its own; else None. The attributes of
+    any other object show what it has lost, and its `__len__` may make a request to a server."""
     if (base := _container_base(value)) is not None:
         return int(base.__len__(value))
     with contextlib.suppress(TypeError):
@@ -137,22 +142,24 @@ def _length(value: Any) -> int | None:
     return None
 
 
-def _parts(pair: _Pair, is_own: bool) -> Iterator[_Pair]:
-    """`is_own`: whether the class has pickle methods of its own."""
-    cls, copied = type(pair.live), _attributes(pair.copy, is_own)
-    for name, value in _attributes(pair.live, is_own).items():
+def _parts(pair: _Pair, has_own_pickle: bool) -> Iterator[_Pair]:
+    """Yields a pair for each attribute of the live object, and for some of its items."""
+    cls, copied = type(pair.live), _attributes(pair.copy, has_own_pickle)
+    for name, value in _attributes(pair.live, has_own_pickle).items():
         if hasattr(member := getattr(cls, name, None), "__get__") and not hasattr(member, "__set__"):
             continue  # the value of a cached property
         copy = copied.get(name, _ABSENT)
-        is_public = not name.startswith("_") if is_own else pair.is_public
+        is_public = not name.startswith("_") if has_own_pickle else pair.is_public
         yield _Pair(f"{pair.path}.{name}", value, copy, pair.cause, is_public)
     for key, value, copy in _items(pair.live, pair.copy):
         yield _Pair(f"{pair.path}[{key}]", value, copy, pair.cause, pair.is_public)
 
 
-def _attributes(value: Any, is_own: bool) -> dict[str, Any]:
+def _attributes(value: Any, has_own_pickle: bool) -> dict[str, Any]:
     attributes = attributes_of(value)
-    if is_own and "grad_fn" in dir(type(value)):  # a tensor of PyTorch 2.13, whose attributes are not in its dict
+    if has_own_pickle and "grad_fn" in dir(
+        type(value)
+    ):  # a tensor of PyTorch 2.13, whose attributes are not in its dict
         attributes |= {"grad": value.grad} if value.is_leaf else {"grad_fn": value.grad_fn}
     return attributes
 
@@ -165,17 +172,18 @@ def _items(live: Any, copy: Any) -> Iterator[tuple[str, Any, Any]]:
             if type(item) in (int, str, bytes) and not base.__contains__(copy, item):
                 yield "...", item, _ABSENT
     elif base in (dict, OrderedDict):
-        for (key, value), (_, at_its_place) in zip(_ends(base.items(live)), _ends(base.items(copy)), strict=False):
+        for (key, value), (_, at_same_position) in zip(_ends(base.items(live)), _ends(base.items(copy)), strict=False):
             if type(key) in (int, str, bytes):
                 yield f"{key!r:.40}", value, dict.get(copy, key, _ABSENT)
             elif len(base.keys(live)) == len(base.keys(copy)):  # the copy of such a key may not equal the key
-                yield "...", value, at_its_place
+                yield "...", value, at_same_position
     elif base is not None:
         for index in _ends(range(base.__len__(live))):
             yield str(index), base.__getitem__(live, index), base.__getitem__(copy, index)
 
 
 def _ends(items: Any) -> list[Any]:
+    """Returns the first and the last `END_ITEMS` items."""
     return (
         list(items) if len(items) <= 2 * END_ITEMS else [*islice(items, END_ITEMS), *islice(reversed(items), END_ITEMS)]
     )

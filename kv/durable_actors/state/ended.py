@@ -18,11 +18,12 @@ from raft_actors.kv.durable_actors.stored_names import EndedTask, cancelled_futu
 
 
 def reduce_thread(thread: threading.Thread) -> tuple[Any, ...]:
-    """The attributes that a subclass has added, such as a result, are saved."""
+    """Saves a thread as ended, with the attributes that a subclass has added, such as a result."""
     return ended_thread, (type(thread), thread.name, thread.daemon), cpython.added_attributes(thread)
 
 
 def reduce_future(future: concurrent.futures.Future[Any]) -> Any:
+    """Saves a future as cancelled, unless it is done."""
     return NotImplemented if future.done() else (cancelled_future, ())
 
 
@@ -35,6 +36,7 @@ class TaskReducer:
         self._is_saveable = weakref.WeakKeyDictionary[Any, bool]()
 
     def reduce(self, task: asyncio.Task[Any]) -> tuple[Any, ...]:
+        # The pair (result, exception), or () for a task that comes back as cancelled.
         ending = cpython.result_and_exception(task) if task.done() and not task.cancelled() else ()
         if ending and task not in self._is_saveable:
             self._is_saveable[task] = True  # first, because the result may refer back to the task

@@ -8,6 +8,9 @@ No call may scan a table, so a snapshot compares only the entries that code can 
 - those that a call which is still open has used, and the last ones that background work has taken;
 - those to which anything else refers, such as an attribute, a task or a thread.
 
+*Background work* is a task or thread that belongs to no open call. The table notes which keys code assigns, takes and
+removes: its *uses*. A snapshot calls four methods of `TableEntries`: `collect_uses`, `compare`, `apply` and `watch`.
+
 An entry is stored under a number that counts insertions (pages.py). So the numbers give the table's order, and a key
 may have any length. The stored bytes are the key as JSON, a newline, and the encoded value.
 """
@@ -42,8 +45,8 @@ from raft_actors.kv.protocol.encoded import Encoded
 SHARED_ENTRIES_WARNING: Final = 1000
 """The actor logs a warning when every snapshot has to compare this many entries of one table."""
 BACKGROUND_ENTRIES_MAX: Final = 100
-"""Background work has no end at which its entries could be released. So many of its last ones are still compared, in
-case it holds a part of one."""
+"""How many of the entries that background work has taken last are still compared, in case the work holds a part of one.
+Unlike a call, background work has no end after which its entries could be left alone."""
 _ABSENT: Final = object()
 
 
@@ -51,7 +54,9 @@ _ABSENT: Final = object()
 class _SavedEntry:
     number: int
     key_text: bytes
+    """The key as JSON."""
     pieces: Pieces
+    """The encoded value."""
 
 
 @dataclass(slots=True)
@@ -73,17 +78,19 @@ class TableEntries:
         """The table's present entries count as new."""
         self.table: Final = table
         self.number: Final = number
+        """Identifies the table in the stored keys, and in the attributes' pickles."""
         self.attribute = ""
         """The attribute that holds the table, for error messages."""
         self._codec = codec
         self._stored = EntryKeys(number, chunks)
         self._saved: dict[Any, _SavedEntry] = {}
         self._next_number = 0
+        """The number for the next new entry."""
         self._uses = TableUses(dict.fromkeys(table))
         """The uses that the next snapshot saves."""
         self._new_uses = TableUses()
         """Where the table notes further uses."""
-        self._taken: dict[Any, set[Author]] = {}
+        self._takers: dict[Any, set[Author]] = {}
         """The open calls that have taken each entry, and may change it after an await."""
         self._shared: set[Any] = set()
         """The entries to which a task, an attribute or a variable still refers."""
@@ -93,8 +100,9 @@ class TableEntries:
         """The last entries that background work has taken, oldest first."""
         self._loss_check = LossCheck()
         self._references: dict[Any, list[SavedReference]] = {}
+        """The `ObjectRef`s in each entry that has any. This keeps their outcomes alive (references.py)."""
         self._pending: dict[Any, list[SavedReference]] = {}
-        """Those of each entry's references that its last pickle holds as lost, because they were pending."""
+        """Of each entry's references, those that were not ready when the entry was last pickled."""
         table._uses = self._new_uses
 
     def load(self, values: Mapping[str, Pieces]) -> None:
@@ -135,6 +143,7 @@ class TableEntries:
         return entries
 
     def _read(self, key: Any) -> Any:
+        """Decodes a loaded entry at its first use. Raises `ValueUnreadable`."""
         saved = self._saved[key]
         try:
             value, is_outdated = self._codec.decode_entry(b"".join(saved.pieces))
@@ -161,13 +170,14 @@ class TableEntries:
                 self._uses.touched.pop(key, None)
             self._uses.removed |= new.removed
             self._uses.touched |= new.touched
-        is_watching = self._taken or self._shared or self.aliased or self._in_background
+        is_watching = self._takers or self._shared or self.aliased or self._in_background
         return bool(self._uses.touched or self._uses.removed or is_watching)
 
     def _compared_keys(self) -> dict[Any, None]:
-        """New keys are in the order of the table. Aliases keep their order, so that their pickle stays the same."""
+        """Returns the keys whose entries may have changed, as an ordered set. New keys are in the order of the table.
+        Aliases keep their order, so that their pickle stays the same."""
         aliased = [key for key in self.aliased if key not in self._uses.removed]
-        return dict.fromkeys([*aliased, *self._uses.touched, *self._taken, *self._shared, *self._in_background])
+        return dict.fromkeys([*aliased, *self._uses.touched, *self._takers, *self._shared, *self._in_background])
 
     def compared_values(self) -> Iterator[tuple[Any, Any]]:
         """Yields the key and the value of each entry that may have changed."""
@@ -178,10 +188,12 @@ class TableEntries:
                 yield key, value
 
     def compare(self) -> Comparison:
-        """Notes nothing, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
-        # The holders are counted first. Otherwise a thread could change an entry that is already pickled, and drop it.
+        """Encodes the entries that may have changed, and returns those whose bytes differ. The saved entries stay as
+        they are, so a snapshot may still fail afterwards. Raises `TypeMismatch`."""
+        # Find the shared entries first. Otherwise a thread could change an entry that is already pickled, and then drop
+        # its reference, so that no later snapshot would compare the entry.
         comparison = Comparison({}, {key for key in self._compared_keys() if self._is_shared(key)})
-        met = self._codec.references.met
+        met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
         for key, value in self.compared_values():
             saved = None if key in self._uses.removed else self._saved.get(key)
             old, met_before = None if saved is None else saved.pieces, len(met)
@@ -234,14 +246,14 @@ class TableEntries:
         calls = {call for call in authors if not call.is_background}
         for key in self._uses.touched:
             if type(self.table._entries.get(key)) not in SCALARS:
-                self._taken.setdefault(key, set()).update(calls)
-                if len(calls) < len(authors):
+                self._takers.setdefault(key, set()).update(calls)
+                if len(calls) < len(authors):  # an author is background work: move the key to the newest end
                     self._in_background.pop(key, None)
                     self._in_background[key] = None
         self._uses.touched.clear()
         if open_calls := {call for call in calls if call.is_open}:
             for key in (*self._shared, *self.aliased):  # a call can have reached these without the table
-                self._taken.setdefault(key, set()).update(open_calls)
+                self._takers.setdefault(key, set()).update(open_calls)
         for key in list(self._in_background)[:-BACKGROUND_ENTRIES_MAX]:
             del self._in_background[key]
         if len(shared & self._shared) >= SHARED_ENTRIES_WARNING:
@@ -252,8 +264,8 @@ class TableEntries:
                 len(shared),
             )
         self._shared = shared
-        still_open = {key: {call for call in takers if call.is_open} for key, takers in self._taken.items()}
-        self._taken = {key: takers for key, takers in still_open.items() if takers}
+        still_open = {key: {call for call in takers if call.is_open} for key, takers in self._takers.items()}
+        self._takers = {key: takers for key, takers in still_open.items() if takers}
 
     def _is_shared(self, key: Any) -> bool:
         """Whether something other than the table and the entry's own parts refers to a value that can change."""
@@ -266,10 +278,12 @@ class TableEntries:
             return True
 
     def _has_strong_holder(self, key: Any) -> bool:
-        """Takes the key, because a variable with the value would count as a holder."""
+        """Whether the entry's reference count shows a holder other than the table and the entry's own parts.
+
+        The argument is the key, because a variable with the value would count as a holder."""
         entries = self.table._entries
-        bases = dict(enumerate(same_memory(entries[key])[1:]))
-        if bases and cpython.outside_references(bases, 0) > 1:  # a slice of the entry
+        bases = dict(enumerate(same_memory(entries[key])[1:]))  # {0: the base of an array}, or empty
+        if bases and cpython.outside_references(bases, 0) > 1:  # one is the entry's, and any other is a slice's
             return True
         if not cpython.outside_references(entries, key):
             return False
@@ -277,16 +291,18 @@ class TableEntries:
         parts = saved_parts([entries[key]], skipped=[self._codec.actor, self.table])
         objects = [part for part in parts.values() if kind_of(part) in (TypeKind.MUTABLE, TypeKind.RECORD)]
         parts |= {id(vars(part)): vars(part) for part in objects if type(part).__dictoffset__}
-        own = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
-        return cpython.outside_references(entries, key) != own
+        # `parts` and `objects` are included, because these two variables refer to the entry too.
+        explained = sum(each is entries[key] for each in cpython.referents(parts, objects, *parts.values()))
+        return cpython.outside_references(entries, key) != explained
 
     def _has_weak_holder(self, value: Any) -> bool:
+        """Whether other code has a weak reference to the value, through which it could change the value."""
         if not (references := dict(enumerate(weakref.getweakrefs(value)))):
             return False
         # A pandas frame has one weak reference to itself, and our reducer has one to each lock and semaphore.
         kind = kind_of(value)
-        own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
-        return sum(cpython.outside_references(references, key) for key in references) != int(own)
+        has_own = kind is TypeKind.DATA_FRAME or (kind is TypeKind.PRIMITIVE and self._codec.primitives.follows(value))
+        return sum(cpython.outside_references(references, key) for key in references) != int(has_own)
 
     def remove(self, changes: Changes) -> None:
         """Adds the changes that remove all entries. The table is no longer part of the state, but stays usable."""
@@ -306,4 +322,5 @@ def _split_off_key(stored: Pieces) -> tuple[bytes, Pieces]:
 
 
 def _with_tuples(key: Any) -> Any:
+    """Turns the lists of a decoded key back into tuples, which JSON does not have."""
     return tuple(map(_with_tuples, key)) if type(key) is list else key

@@ -25,6 +25,7 @@ def reduce_to_placeholder(obj: Any, *, is_state: bool) -> Any:
         reduction = reducer(obj) if reducer else obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     if isinstance(reduction, str):  # the name of a global variable, which a load does not copy
         return reduction
+    # Elements 1 to 4 of a reduction: the constructor's arguments, the state, a list's items, and a dict's items.
     return TrialPlaceholder, (), [*reduction[1:3], *(list(items or ()) for items in reduction[3:5])]
 
 
@@ -36,7 +37,8 @@ def is_due_to_placeholder(failure: BaseException | None) -> bool:
 
 
 class TrialPlaceholder:
-    """Any use raises an error that names this class. So does `isinstance`, which reads `__class__`."""
+    """Takes an object's place in a trial load, and ignores its state. Any other use raises an error that names this
+    class. So does `isinstance`, which reads `__class__`."""
 
     def __getattribute__(self, name: str) -> Any:
         if name != "__setstate__":

@@ -41,7 +41,8 @@ class _TooLarge(Exception):
 
 
 def _digest(value: Any, budget: Iterator[int], outer: tuple[int, ...]) -> bytes:
-    """`outer`: the ids of the objects that contain this one."""
+    """Hashes the value's class name and content. `budget`: gives one item for each object that may still be visited.
+    `outer`: the ids of the objects that contain this one."""
     if next(budget, None) is None or id(value) in outer:
         raise _TooLarge
     kind, outer = type(value), (*outer, id(value))

@@ -3,6 +3,9 @@
 `__init__` starts a thread that waits in `self.jobs.get()`. If the load replaced the queue, the thread would wait for
 ever. So such an object, if it is directly in an attribute, is pickled as `load_in_place("jobs", copy)`. A restart
 answers that call with `__init__`'s queue, and later moves the copy's contents into that queue.
+
+`InPlaceReducer` writes such pickles. `InPlaceLoad` reads them, and calls the object of `__init__` the *original*. A
+start calls `resolve` for each object during the load, `fill` when it installs the attributes, and `wake` at its end.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ def _by_name(attributes: Mapping[str, Any]) -> dict[str, Any]:
 
 
 class InPlaceReducer:
-    """Reduces these objects for one pickler."""
+    """Reduces, for one pickler, the events, locks and queues that are directly in an attribute."""
 
     def __init__(self, attributes: Mapping[str, Any], primitives: PrimitiveReducer) -> None:
         # One `_Copy` for each object ends the recursion if an item refers back to its queue.
@@ -60,22 +63,26 @@ class _Copy:
 
 
 class InPlaceLoad:
-    """The loads of one start. Nothing of `__init__`'s changes before `fill`, so a trial simply does not call that."""
+    """The loads of one start. No original changes before `fill`, so a trial load simply does not call `fill`."""
 
     def __init__(self, created: Mapping[str, Any]) -> None:
         """`created`: the attributes after `__init__`, without the transient ones."""
         self.originals: Final = _by_name(created)
         self._loaded: dict[str, Any] = {}
+        """The loaded copies for which `resolve` has returned the original, by name."""
         self._initial = {name: _contents(each) for name, each in self.originals.items()}
+        """What each original held after `__init__`."""
         self._abandoned: list[tuple[queue.Queue[Any], int]] = []
         """How many items the earlier process had taken from each queue, without a `task_done`."""
 
     def begin(self) -> None:
+        """Starts a load, and forgets any earlier load."""
         self._loaded.clear()
 
     def resolve(self, name: str, loaded: Any) -> Any:
         """Returns `__init__`'s object of this name if that can stand for the loaded one, and else the loaded one."""
         original = self.originals.get(name)
+        # `__init__` may have put one object under two names, whereas the saved state has two objects there.
         is_taken = any(self.originals[other] is original for other in self._loaded if other != name)
         if type(original) is not type(loaded) or is_taken:
             return loaded
@@ -89,7 +96,7 @@ class InPlaceLoad:
             if type(original := self.originals[name]) in _LOCKS:
                 continue
             with _conditions(original)[0]:
-                added = _added(_contents(original), self._initial[name])
+                added = _added_items(_contents(original), self._initial[name])
                 if isinstance(original, queue.Queue):
                     self._abandoned.append((original, cpython.items_in_progress(loaded)))
                     loaded.unfinished_tasks += max(0, cpython.items_in_progress(original))
@@ -99,8 +106,11 @@ class InPlaceLoad:
                 vars(original).update({key: x for key, x in vars(loaded).items() if type(x) not in _LOCKS})
 
     def wake(self, *, has_threads: bool) -> None:
-        """`has_threads`: whether the start has created any. Then threads are taken to be the consumers of the queues,
-        and `join` must not wait for the items that died with them. Otherwise a later call may report such an item."""
+        """Wakes the threads that wait on an original, so that they see its saved contents.
+
+        `has_threads`: whether the actor has threads. If so, threads are taken to be the consumers of the queues. The
+        items that the earlier process had taken then count as done, so that `join` does not wait for them. Without
+        threads these items stay unfinished, because a later call may report one with `task_done`."""
         for items, count in self._abandoned if has_threads else ():
             with items.mutex:
                 items.unfinished_tasks -= max(0, min(count, cpython.items_in_progress(items)))
@@ -119,7 +129,8 @@ def _contents(primitive: Any) -> list[Any]:
     return list(getattr(primitive, "queue", ()))
 
 
-def _added(present: list[Any], initial: list[Any]) -> list[Any]:
+def _added_items(present: list[Any], initial: list[Any]) -> list[Any]:
+    """Returns the present items that are not among the initial items, by identity and counting repeats."""
     expected, added = Counter(map(id, initial)), []
     for each in present:
         expected[id(each)] -= 1
@@ -129,6 +140,7 @@ def _added(present: list[Any], initial: list[Any]) -> list[Any]:
 
 
 def _conditions(signal: Any) -> list[threading.Condition]:
+    """Returns the conditions inside an event or a queue. All of them share one lock."""
     return [each for each in vars(signal).values() if type(each) is threading.Condition]
 
 

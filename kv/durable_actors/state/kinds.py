@@ -192,7 +192,7 @@ def contents(frozen: Any) -> Iterable[Any]:
     if kind_of(frozen) is TypeKind.RECORD:
         fields = [getattr(frozen, field.name, None) for field in dataclasses.fields(frozen)]
         return [*fields, *getattr(frozen, "__dict__", {}).values()]
-    if hasattr(frozen, "__self__"):
+    if hasattr(frozen, "__self__"):  # a bound method or a built-in function
         return [frozen.__self__]
     keyword_defaults = frozen.__kwdefaults__ or {}
     return [frozen.__closure__, frozen.__defaults__, *keyword_defaults.values(), *vars(frozen).values()]

@@ -32,16 +32,18 @@ class LossCheck:
 
     def __init__(self) -> None:
         self._snapshots = self._commits = self._classes = 0
+        """The snapshots so far, those of them that found a change, and the last `class_count`."""
 
     def is_due(self, class_count: int, *, has_changed: bool) -> bool:
-        """Counts a snapshot. `class_count`: how many classes the state has held so far.
+        """Counts a snapshot, and returns whether it should check. `class_count`: how many classes the state has held.
 
+        A check is due for a new class, and when the count of the snapshots or of the commits reaches a power of two.
         Snapshots without a change count too, because a change that the pickle misses causes no commit."""
         self._snapshots += 1
         self._commits += has_changed
         has_new_class, self._classes = self._classes < class_count, class_count
-        is_turn = self._snapshots.bit_count() == 1 or (has_changed and self._commits.bit_count() == 1)
-        return class_count > 0 and (is_turn or has_new_class)
+        is_power_of_two = self._snapshots.bit_count() == 1 or (has_changed and self._commits.bit_count() == 1)
+        return class_count > 0 and (is_power_of_two or has_new_class)
 
 
 def warn_of_losses(values: Iterable[tuple[str, Any]], actor: object) -> None:
@@ -83,17 +85,19 @@ class _TooLarge(Exception):
 
 
 class _Copier:
-    """Copies data, and puts a placeholder for everything else, so that no `__setstate__` reaches the live actor."""
+    """Copies data, and puts a placeholder for everything else, so that no `__setstate__` reaches the live actor.
+
+    The copier is both the file of its pickler (`write`), and the pickler's hook for each object (`reduce`)."""
 
     def __init__(self, actor: object) -> None:
         self._actor = actor
         self._bytes_left = BYTES_MAX
         self._file = io.BytesIO()
         self._copied_classes: dict[type, bool] = {}
-        """Whether each has pickle methods of its own."""
+        """The classes in the value that is being copied, and whether each has pickle methods of its own."""
 
     def copy(self, value: Any) -> Any:
-        """Returns the value itself if its pickle is known to be complete."""
+        """Returns the value after pickling and loading it, or the value itself if its pickle cannot lose anything."""
         if type(value) in SCALARS:
             return value
         self._file, self._copied_classes = io.BytesIO(), {}

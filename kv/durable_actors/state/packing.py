@@ -1,8 +1,11 @@
 """Takes the small buffers out of a pickle's frames, and puts them back.
 
-For example, the pickle of a deque of 1,000 arrays of 10 kB is divided into three parts:
+A *frame* is a run of about 64 KiB of opcodes, with the small buffers (arrays, `bytes`, long strings) in between. If a
+deque drops its first array, all later bytes shift, and chunks.py would have to write every chunk again. So the pickle
+of a deque of 1,000 arrays of 10 kB, for example, is divided into three parts:
 
-- the *buffers*: the 10 MB of the arrays, one after the other. They are stored in *packs* of whole buffers;
+- the *buffers*: the 10 MB of the arrays, one after the other. They are stored in *packs* of whole buffers, and a pack
+  keeps its bytes when earlier buffers are removed;
 - the *outline*: all other bytes, here 25 kB of opcodes;
 - the *lengths*: how many bytes to take from the outline and from the buffers, in turn.
 
@@ -33,11 +36,14 @@ BYTES_LENGTH_MIN: Final = 16
 BUFFER_SHARE_MIN: Final = 0.1
 """A pickle is divided only if buffers are this share of its frames."""
 OUTLINE_SHARE_MAX: Final = 0.2
-"""Around tiny buffers, the compressed outline may be this share of the frames. An eviction writes it again."""
+"""If the buffers are tiny, or smaller in sum than the outline, the compressed outline may be at most this share of the
+frames. The removal of one item may write the whole outline again."""
 TINY_BYTES: Final = 256
+"""Buffers are tiny if their average size is below this."""
 BUFFER_DISTANCE_MIN: Final = 40
-"""With fewer bytes of frames for each buffer, as in a list of hashes, the pass costs more than writing everything."""
+"""The least bytes of frames for each buffer. With fewer, as in a list of hashes, dividing costs more than it saves."""
 _PREFIX_BYTES: Final = 64
+"""How many bytes `pack_starts` compares before it computes a hash."""
 _LENGTH_WIDTHS: Final = {
     pickle.SHORT_BINBYTES: 1,
     pickle.BINBYTES: 4,
@@ -52,9 +58,11 @@ def _other_opcodes() -> re.Pattern[bytes]:
     """Returns the pattern for a run of opcodes without a buffer. A loop in Python would take ten times as long."""
 
     def counted(codes: bytes, limit: int) -> bytes:
+        """Matches one of these opcodes, a length byte below `limit`, and that many bytes."""
         return b"[%b](?:%b)" % (codes, b"|".join(b"\\x%02x.{%d}" % (length, length) for length in range(limit)))
 
     def fixed(width: int) -> bytes:
+        """Matches any opcode whose argument has `width` bytes."""
         codes = [each.code for each in pickletools.opcodes if (each.arg.n if each.arg else 0) == width]
         return b"[%b]%b" % (re.escape("".join(codes).encode("latin-1")), b"." * width)
 
@@ -67,17 +75,22 @@ _OTHER_OPCODES: Final = _other_opcodes()
 
 @dataclass(slots=True)
 class _DividedPiece:
+    """One piece of a pickle, and its share of the three parts."""
+
     piece: bytes
     outline: bytes
     lengths: list[int]
+    """Pairs of lengths: bytes of the outline, then bytes of a buffer. The last pair has 0 for the buffer."""
     buffers: list[memoryview]
     is_frame: bool
 
 
 def _divide(piece: bytes) -> _DividedPiece:
+    """Takes the buffers out of a frame. A piece that is no frame goes into the outline as a whole."""
     if (at := frame_start(piece)) is None:
         return _DividedPiece(piece, piece, [len(piece), 0], [], is_frame=False)
     view, outline, lengths, buffers, taken = memoryview(piece), [], list[int](), [], 0
+    # Each round skips to the next opcode with a buffer, which is `piece[start:at]`. `piece[:taken]` is divided already.
     while skipped := _OTHER_OPCODES.match(piece, at):
         opcode = skipped.end()
         if (width := _LENGTH_WIDTHS.get(piece[opcode : opcode + 1])) is None:
@@ -110,7 +123,7 @@ class DividedPickle:
             each.piece, each.buffers = piece, [view[start:at]]
 
     def is_worthwhile(self, margin: float) -> bool:
-        """Whether the saved writes outweigh the pass and the compression. `margin`: a factor that eases each limit."""
+        """Whether the saved writes outweigh dividing and compressing. `margin`: a factor that eases each limit."""
         frames = [each for each in self._divided if each.is_frame]
         frame_bytes, buffer_bytes = sum(len(each.piece) for each in frames), len(self.buffers)
         count, outline_bytes = sum(len(each.lengths) // 2 - 1 for each in frames), frame_bytes - buffer_bytes
@@ -121,8 +134,9 @@ class DividedPickle:
             return False
         if buffer_bytes * margin >= max(outline_bytes, TINY_BYTES * count):
             return True
-        sample = b"".join(each.outline[-4096:] for each in frames[:: 1 + len(frames) // 8])
-        return outline_bytes * len(zlib.compress(sample, 1)) / len(sample) <= OUTLINE_SHARE_MAX * margin * frame_bytes
+        sample = b"".join(each.outline[-4096:] for each in frames[:: 1 + len(frames) // 8])  # of up to 8 frames
+        compressed_bytes = outline_bytes * len(zlib.compress(sample, 1)) / len(sample)
+        return compressed_bytes <= OUTLINE_SHARE_MAX * margin * frame_bytes
 
     def outline(self) -> Iterator[tuple[bytes, bool]]:
         """Yields the outline's pieces, each with whether it consists of opcodes. The others are large buffers."""
@@ -142,12 +156,14 @@ class DividedPickle:
         full = [pack[:PACK_BYTES] for pack in stored if len(pack) >= PACK_BYTES]
         prefixes, hashes = {bytes(pack[:_PREFIX_BYTES]) for pack in full}, set(map(xxh3_64_intdigest, full))
         data, view = self.buffers, memoryview(self.buffers)
-        bounds = [0, *accumulate(chain.from_iterable(each.lengths[1:-1:2] for each in self._divided))]
+        buffer_lengths = chain.from_iterable(each.lengths[1:-1:2] for each in self._divided)
+        bounds = [0, *accumulate(buffer_lengths)]  # where each buffer begins: only there may a pack begin
         starts, position = list[int](), 0
         while position < len(bounds) and (at := bounds[position]) < len(data):
             is_known = data[at : at + _PREFIX_BYTES] in prefixes and xxh3_64_intdigest(view[at:][:PACK_BYTES]) in hashes
             if is_known or not starts or at - starts[-1] >= PACK_BYTES:
                 starts.append(at)
+            # No pack may begin inside a stored pack, so skip its buffers.
             position = bisect_left(bounds, at + PACK_BYTES, position) if is_known else position + 1
         return starts
 

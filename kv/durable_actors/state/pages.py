@@ -1,8 +1,9 @@
 """The keys that hold the entries of one table (docs/internals/formats.md#durable-actors).
 
 An entry normally has a key of its own. But the store's work depends on the number of keys, and a change of more than
-10,000 keys has to be staged, which writes each key three times. So when one call fills a table with 100,000 small
-entries, each 32 of them share a key: a *page*. A later change of such an entry writes its page again.
+10,000 keys needs several commits (commit/staging.py), which write each key three times. So when one call fills a table
+with 100,000 small entries, each 32 of them share a key: a *page*. A later change of such an entry writes its page
+again.
 
 An entry is in one place only. It leaves its page for a key of its own when it grows too large, and never returns.
 """
@@ -23,6 +24,7 @@ PAGE: Final = "p"
 PAGE_ENTRIES: Final = 32
 """Part of the stored format: page 1 has the entries 32 to 63."""
 ENTRY_BYTES_MAX: Final = 256
+"""The largest entry that a page takes."""
 BULK_ENTRIES_MIN: Final = 2000
 """New entries go into pages if one snapshot adds this many."""
 
@@ -34,6 +36,7 @@ class EntryKeys:
         self._prefix = f"{TABLES}{table_number:x}/"
         self._chunks = chunks
         self._paged: dict[int, bytes] = {}
+        """The entries that are stored in pages, by number."""
         self._changed_pages: set[int] = set()
 
     def read(self, stored: Mapping[str, Pieces]) -> dict[int, Pieces]:

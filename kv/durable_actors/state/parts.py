@@ -54,7 +54,8 @@ def saved_parts(values: list[Any], *, skipped: Collection[Any], separate_tables:
 
 
 def _copied_by_getstate(value: Any) -> list[Any]:
-    """If `__getstate__` returns `{"tags": list(self.tags)}`, then `self.tags` is a part that no pickler sees."""
+    """Returns the containers in the value's attributes that its `__getstate__` may have copied. If that method returns
+    `{"tags": list(self.tags)}`, then `self.tags` is a part that no pickler sees."""
     if kind_of(value) is not TypeKind.MUTABLE or not isinstance(type(value).__getstate__, FunctionType):
         return []
     with contextlib.suppress(Exception):  # the state may be no dict, and the value may have no `__dict__`
@@ -76,6 +77,7 @@ def saved_among(
 
 
 def _search(values: list[Any], skipped: Collection[Any], separate_tables: Container[int]) -> pickle.Pickler:
+    """Returns a pickler whose memo holds the parts of the values."""
     pickler = pickles.pickler(_NoFile(), _reduce_to_parts, is_state=True)  # type: ignore[arg-type]
     cpython.skip_objects(pickler, skipped)
     token = _SEPARATE_TABLES.set(separate_tables)
@@ -92,7 +94,11 @@ class _NoFile:
 
 
 def _reduce_to_parts(value: Any) -> Any:
-    """This pickle is never loaded, so a reduction only lists the value's parts, as the state of a dummy object."""
+    """Tells the search's pickler what the value's parts are. The pickle is never loaded, so a dummy object will do:
+
+    - `object, ()`: the value has no parts.
+    - `object, (), parts`: the value has these parts.
+    - `NotImplemented`: the value's ordinary pickle shows its parts."""
     kind = kind_of(value)
     if value is object:
         return NotImplemented
@@ -123,7 +129,7 @@ def _reduce_to_parts(value: Any) -> Any:
 
 
 def _has_own_pickle(cls: type) -> bool:
-    """Such a record may have a field that is not saved, and cannot be pickled."""
+    """Whether a record's class has pickle methods. Those may leave out a field that cannot be pickled."""
     return any(isinstance(getattr(cls, name), FunctionType) for name in ("__getstate__", "__reduce__", "__reduce_ex__"))
 
 

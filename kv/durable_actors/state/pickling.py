@@ -3,6 +3,11 @@
 Most values follow Python's own rules. `StateCodec._reduce_first` has the exceptions: for example, a `kv.Table` is saved
 as its number, and an `ObjectRef` as its value. A pickle with a new class is also loaded once *on trial*, so that a
 value which no restart could load fails the call that made it.
+
+There are two ways in. `dump` and `load` handle several values with one pickler, such as all attributes. `encode` and
+`decode` handle one value on its own, such as a table's entry or a result. A pickler asks `_reduce` about each object
+that is not built-in data. `_reduce` finds the dump in progress in `_WRITING`, and passes new classes to
+`_reduce_first`. Both return a reduction, as `__reduce__` does, or `NotImplemented` for the ordinary rules.
 """
 
 from __future__ import annotations
@@ -64,18 +69,24 @@ class Pickled:
     classes: set[type] = field(default_factory=set)
     """The classes of the objects that were pickled by Python's own rules."""
     initial_memo: Sequence[Any] = ()
+    """The objects that the pickler has treated as already written (diffs/tracking.py)."""
 
 
 @dataclass(slots=True)
 class _Writing:
+    """The options and the state of the `dump` that is in progress."""
+
     codec: StateCodec
     pickled: Pickled
     number_of: Callable[[Table[Any, Any]], int] | None
-    """None: a table is pickled with its entries."""
+    """Returns the number by which a table is saved. Only a dump of the attributes has this function. None: a table is
+    pickled with its entries."""
     is_state: bool
     """False for a result, which is stored without references, threads and tasks."""
     has_placeholders: bool
+    """Whether a placeholder takes the place of each object with a `__del__` (finalizers.py)."""
     in_place: InPlaceReducer | None = None
+    """Is created at the first lock, event or queue in the attributes."""
     array_class: type | None = None
     """`numpy.ndarray`, once it is known to have no rule of the user's."""
 
@@ -99,16 +110,18 @@ class StateCodec:
             None if actor is None else type(actor).__name__, timeout_s, self.encode
         )
         self._tasks = ended.TaskReducer(self.encode)
-        self._shared: dict[int, Any] = {}
+        self._not_copied: dict[int, Any] = {}
+        """The objects of the open `sharing` block, by id."""
         self.primitives: Final = primitives or PrimitiveReducer()
-        self._tried: set[type] = set()
-        self._loadable: set[type] = set()
-        """The classes that have passed a trial."""
+        self._tried_classes: set[type] = set()
+        """The classes that have had a trial, passed or not."""
+        self._loadable_classes: set[type] = set()
+        """The classes that have passed a trial, and need no further trial."""
 
     @property
     def class_count(self) -> int:
         """How many classes have had a trial, up to about `CLASSES_MAX`."""
-        return len(self._tried)
+        return len(self._tried_classes)
 
     # -- writing ------------------------------------------------------------------------------------------------------
 
@@ -123,10 +136,12 @@ class StateCodec:
         earlier: Iterable[Pieces] = (),
         initial_memo: Sequence[Any] = (),
     ) -> Pickled:
-        """Pickles the objects with one pickler, so that they may share parts. `after`: a dump to continue.
-        `has_placeholders`: for the objects with a finalizer. `earlier`: the last pickles of the objects; what has not
-        changed in their large arrays is not copied again. `initial_memo`: containers that are stored apart, and get
-        only a reference (diffs/tracking.py). Raises `Unsaveable`."""
+        """Pickles the objects with one pickler, so that they may share parts. Raises `Unsaveable`.
+
+        `number_of`, `is_state`, `has_placeholders`: see `_Writing`.
+        `after`: a dump to continue, with its pickler.
+        `earlier`: the last pickles of the objects; what has not changed in their large arrays is not copied again.
+        `initial_memo`: containers that are stored apart, and get only a reference (diffs/tracking.py)."""
         file = PieceFile()
         file.earlier = earlier
         pickled = after or Pickled(pickles.pickler(file, _reduce, is_state=is_state), file)  # type: ignore[arg-type]
@@ -146,7 +161,8 @@ class StateCodec:
         return pickled
 
     def _reduce_first(self, obj: Any, writing: _Writing) -> Any:
-        """Sees each special object, and the first object of every other class."""
+        """Returns the reduction of an object that needs a rule of this codec, or else `NotImplemented`. An ordinary
+        class is noted in `pickled.classes`, so only its first object comes here."""
         cls, kind = type(obj), kind_of(obj)
         if kind is TypeKind.TABLE:
             if writing.number_of is not None:
@@ -183,6 +199,7 @@ class StateCodec:
         return self.primitives.reduce(obj) if kind_of(obj) is TypeKind.PRIMITIVE else NotImplemented
 
     def _reduce_process_object(self, obj: Any, *, is_state: bool) -> Any:
+        """Reduces an object that belongs to this process or cluster, such as a thread, or raises `Rejected`."""
         match kind_of(obj):
             case TypeKind.HANDLE:
                 return resources.reduce_handle(obj, is_state=is_state)
@@ -201,14 +218,15 @@ class StateCodec:
 
     @contextlib.contextmanager
     def sharing(self, objects: Iterable[Any]) -> Iterator[None]:
-        """A pickle that is written and loaded inside the block gives these very objects. It must not be stored."""
-        self._shared = {id(each): each for each in objects}
-        token = _SHARED.set(self._shared)
+        """Inside the block, pickling and loading a value copies everything except these objects, which the copy shares
+        with the value. Such a pickle holds their ids, and must not be stored."""
+        self._not_copied = {id(each): each for each in objects}
+        token = _SHARED.set(self._not_copied)
         try:
             yield
         finally:
             _SHARED.reset(token)
-            self._shared = {}
+            self._not_copied = {}
 
     def is_saved_by_name(self, value: object) -> bool:
         """Whether a load returns this very object, as it does for a logger."""
@@ -223,19 +241,21 @@ class StateCodec:
         call could succeed and every later start fail. Raises `Unsaveable`.
 
         `objects`: those that were pickled. `is_whole`: whether tables were pickled with their entries."""
-        untried = pickled.classes - self._loadable
+        untried = pickled.classes - self._loadable_classes
         if not untried:
             return
-        if len(self._tried) < CLASSES_MAX:
-            self._tried |= untried
+        if len(self._tried_classes) < CLASSES_MAX:
+            self._tried_classes |= untried
         if finalized := set(filter(has_finalizer, pickled.classes)):
-            untried &= finalized | self._try_with_placeholders(list(objects), is_whole=is_whole)
+            passed = self._try_with_placeholders(list(objects), is_whole=is_whole)
+            untried &= finalized | passed  # a class with a finalizer can never be tried, so it counts as passed
         else:
             self._try_load(pickled)
-        self._loadable |= {each for each in untried if not _depends_on_data(each)}
+        self._loadable_classes |= {each for each in untried if not _depends_on_data(each)}
 
     def _try_with_placeholders(self, objects: list[Any], *, is_whole: bool) -> set[type]:
-        """Returns the classes that have passed. Leaves out each object that cannot be loaded around a placeholder."""
+        """Runs the trial with a placeholder for each object with a `__del__`, and returns the classes that have passed.
+        If one of `objects` fails only because it needs the real object, the trial is repeated without that one."""
         while True:
             pickled = self.dump(objects, None if is_whole else lambda _: 0, has_placeholders=True)
             try:
@@ -267,7 +287,8 @@ class StateCodec:
         return b"".join(self.encode_pieces(value, is_state=is_state))
 
     def encode_pieces(self, value: Any, earlier: Pieces | None = None, *, is_state: bool = True) -> Pieces:
-        """Like `encode`. `earlier`: the last encoding of a table's entry, which needs no second trial."""
+        """Encodes a value on its own, and leaves the bytes in pieces. `earlier`: the last encoding of a table's entry.
+        If the bytes are unchanged, they need no second trial. Raises `Unsaveable`."""
         kind = type(value)
         if kind in SCALARS and (kind is not str or value.isascii()) and (kind is not int or _is_int64(value)):
             return [values.encode(value, value_bytes_max=sys.maxsize).data]
@@ -291,7 +312,9 @@ class StateCodec:
         in_place: InPlaceLoad | None = None,
         initial_memo: Callable[[], list[Any]] = list,
     ) -> pickles.Outdated:
-        """The reverse of `dump`; see `pickles.load_each`. Raises whatever the objects' own methods raise."""
+        """The reverse of `dump`: puts the values of `count` pickles into `loaded`, and returns why they should be
+        written again, if so. `table_of`: returns the table with a number. `pickles.load_each` explains `find`,
+        `is_trial` and `initial_memo`. Raises whatever the objects' own methods raise."""
         resolve = None if in_place is None else in_place.resolve
         token = LOAD_CONTEXT.set(LoadContext(self.actor, table_of, is_trial, self.references.load, resolve))
         try:
@@ -305,7 +328,7 @@ class StateCodec:
         return self.decode_entry(data)[0]
 
     def decode_entry(self, data: bytes) -> tuple[Any, bool]:
-        """Also returns whether the value should be written again, because its classes have changed."""
+        """Returns the decoded value, and whether it should be written again because its classes have changed."""
         if not data.startswith(_OPAQUE):
             return values.decode(Encoded(data)), False
         loaded: list[Any] = []
@@ -314,7 +337,8 @@ class StateCodec:
 
 
 def _depends_on_data(kind: type) -> bool:
-    """An exception is rebuilt from its arguments. An object in a cycle may be hashed before it has its attributes."""
+    """Whether one object of the class may fail to load although another has loaded. An exception is rebuilt from its
+    arguments. An object in a cycle may be hashed before it has its attributes."""
     is_settled = kind.__module__.partition(".")[0] in sys.stdlib_module_names or issubclass(kind, Enum)
     is_frozen = getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
     has_own_hash = isinstance(kind.__hash__, FunctionType) and not (is_settled or is_frozen)
@@ -327,7 +351,7 @@ def _is_int64(number: int) -> bool:
 
 def _reduce(obj: Any) -> Any:
     writing = _WRITING.get()
-    if writing.codec._shared and id(obj) in writing.codec._shared:
+    if writing.codec._not_copied and id(obj) in writing.codec._not_copied:
         return _shared_object, (id(obj),)
     if (cls := type(obj)) in writing.pickled.classes:
         return NotImplemented
@@ -335,7 +359,8 @@ def _reduce(obj: Any) -> Any:
 
 
 def _reduce_array(array: Any, writing: _Writing) -> Any:
-    """A replay buffer has thousands of arrays, and looking up the rules takes longer than pickling a small one."""
+    """Reduces a NumPy array without looking up its rules. A replay buffer has thousands of arrays, and the look-up
+    takes longer than pickling a small array."""
     if array.base is not None and writing.is_state:
         if (reduction := _reduce_view(array, writing)) is not NotImplemented:
             return reduction
@@ -345,7 +370,8 @@ def _reduce_array(array: Any, writing: _Writing) -> Any:
 
 
 def _reduce_view(view: Any, writing: _Writing) -> Any:
-    """An entry or a result is pickled alone, and would hold a whole array for one row of that array."""
+    """Keeps a view a view, but only in the attributes. An entry or a result is pickled alone, and would hold a whole
+    array for one row of that array."""
     return NotImplemented if writing.number_of is None else reduce_view(view)
 
 

@@ -35,7 +35,8 @@ class PieceFile(list[bytes]):
             self.append(bytes(data))
 
     def _write_bytearray(self, content: bytes) -> None:
-        """The previous piece ends with the length, but a thread may have resized the bytearray since that write."""
+        """Appends a large bytearray, and corrects its length. The previous piece ends with the opcode and the 8 bytes
+        of that length, but a thread may have resized the bytearray since the pickler wrote them."""
         if self[-1][-9:-8] != pickle.BYTEARRAY8:
             raise pickle.PicklingError("this Python writes a large bytearray in an unknown way; use bytes instead")
         self[-1:] = self[-1][:-8] + len(content).to_bytes(8, "little"), content
@@ -51,6 +52,7 @@ class _KnownPieces:
     def __init__(self, earlier: Iterable[Pieces]) -> None:
         self._pieces = [x for pieces in earlier for x in pieces if len(x) <= CHUNK_BYTES and frame_start(x) is None]
         self._next = 0
+        """The position of the piece that is expected next."""
 
     def piece_for(self, memory: memoryview) -> bytes:
         """Returns a piece with these bytes. Copies them unless they are the expected piece."""
@@ -66,7 +68,7 @@ class _KnownPieces:
 
     @cached_property
     def _positions(self) -> dict[bytes, list[int]]:
-        """Cheap after the first snapshot, because a `bytes` object keeps its hash."""
+        """The positions of each piece, by its bytes. Cheap to build, because a `bytes` object keeps its hash."""
         positions: dict[bytes, list[int]] = {}
         for position, piece in enumerate(self._pieces):
             positions.setdefault(piece, []).append(position)
@@ -75,8 +77,8 @@ class _KnownPieces:
 
 def frame_start(piece: bytes) -> int | None:
     """Returns where the opcodes begin, or None if the piece does not look like a frame. A mistake only costs time."""
-    if piece[:1] == pickle.FRAME:
-        return 0 if piece.startswith(bytes(5), 4) else None  # the high bytes of the frame's length
+    if piece[:1] == pickle.FRAME:  # 8 bytes of length follow, of which the 5 high bytes are zero in a real frame
+        return 0 if piece.startswith(bytes(5), 4) else None
     start = piece.find(_FIRST_FRAME, 0, 1 + len(_FIRST_FRAME))  # a table's entry begins with a byte for its kind
     return None if start < 0 else start
 
@@ -88,6 +90,7 @@ def same_bytes(first: Pieces, second: Pieces | None) -> bool:
     lengths, other_lengths = list(map(len, first)), list(map(len, second))
     if lengths == other_lengths or sum(lengths) != sum(other_lengths):
         return False
+    # Walk through `first`. `rest` is what has not been compared yet of the present piece of `second`.
     others, rest = (memoryview(each) for each in second), memoryview(b"")
     for piece in first:
         at = 0

@@ -4,6 +4,9 @@ After a crash the waiters are gone, and so is the code that would release what i
 free while a call or task that is still open holds it. A permit that its call has left acquired is state: the class
 hands out permits, and a later call releases this one. An asyncio lock counts as a semaphore with one permit.
 
+For example, a semaphore has 3 permits, and a call acquires one and awaits. Snapshots save 3 free permits while that
+call is open. If the call returns without a release, the next snapshot saves 2.
+
 The locks of `threading` are always saved as free. Its events, and `queue.Queue`, need no rule of their own, because
 they consist of locks, conditions and plain values. A permit that a thread holds is saved as acquired: Python does not
 show the `with` blocks of a running function.
@@ -47,9 +50,12 @@ class Author(Protocol):
 
 @dataclass(slots=True)
 class _Permits:
+    """What is known about the permits of one lock or semaphore."""
+
     free: int
-    """At the last snapshot, including those that `with` blocks held."""
+    """The free permits at the last snapshot, including those that `with` blocks held."""
     acquired: Counter[Author] = field(default_factory=Counter)
+    """How many permits each open author has taken with `acquire()`, and not released."""
 
 
 class PrimitiveReducer:
@@ -61,13 +67,14 @@ class PrimitiveReducer:
         author: Callable[[], Author | None] = lambda: None,
         has_threads: Callable[[], bool] = bool,
     ) -> None:
-        """`coroutines` returns those of the actor's calls and tasks, and `author` who has run since the last
-        snapshot."""
+        """`coroutines` returns the coroutines of the actor's calls and tasks. `author` returns who has run since the
+        last snapshot. `has_threads` returns whether the actor has threads of its own."""
         self._coroutines = coroutines
         self._author = author
         self._has_threads = has_threads
         self._permits = weakref.WeakKeyDictionary[Any, _Permits]()
         self._in_blocks: Counter[int] | None = None
+        """The open `with` blocks, by the id of their primitive. None until this snapshot needs them."""
         self.has_met_held_lock = False
         """Whether this snapshot has met a `threading` lock or permit that an open call may hold."""
 
@@ -80,6 +87,7 @@ class PrimitiveReducer:
         return primitive in self._permits
 
     def reduce(self, primitive: Any) -> tuple[Any, ...]:
+        """Returns a reduction that builds the primitive as a restart should find it."""
         kind = type(primitive)
         self.has_met_held_lock |= is_held(primitive)
         if kind in _THREAD_LOCKS:
@@ -100,7 +108,8 @@ class PrimitiveReducer:
                 permits.free = min(permits.free, free)  # a thread may have taken the permits, so they get no holder
             state[cpython.PERMITS_ATTRIBUTE] = self._free_after_a_crash(primitive, free, at_first=free)
             self.has_met_held_lock |= state[cpython.PERMITS_ATTRIBUTE] > vars(primitive)[cpython.PERMITS_ATTRIBUTE]
-        return new_primitive, (kind, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (kind, base), state
+        arguments = (kind, base, cpython.lock_of(primitive)) if base in _CONDITIONS else (kind, base)
+        return new_primitive, arguments, state
 
     def _held_in_blocks(self, primitive: object) -> int:
         if self._in_blocks is None:
@@ -108,8 +117,10 @@ class PrimitiveReducer:
         return self._in_blocks[id(primitive)]
 
     def _free_after_a_crash(self, primitive: object, free: int, *, at_first: int) -> int:
-        """Adds the permits that open calls have taken with `acquire()`. What has changed since the last snapshot is
-        the doing of its author."""
+        """Returns the number of permits to save as free: `free`, and those that open calls have taken with `acquire()`.
+
+        If `free` has changed since the last snapshot, this snapshot's author has taken or released the difference.
+        `at_first`: stands for the last snapshot's count if the primitive is new."""
         permits = self._permits.setdefault(primitive, _Permits(at_first))
         if (author := self._author()) is not None:
             permits.acquired[author] += permits.free - free

@@ -1,7 +1,8 @@
 """Follows the `ObjectRef`s in a state, so that no snapshot waits for a task.
 
 After `self.open.append(work.remote())`, the reference is *pending*, and is pickled as lost. Once `poll` has found the
-reference ready, it is pickled as its value or error.
+reference ready, it is pickled as its value or error. The *outcome* is what is saved: a pair of a kind, such as "lost",
+and a value, an error or a reason.
 
 The snapshot of the attributes, or of a table's entry, holds the `SavedReference`s that its pickle has met. Nothing else
 holds them for long, so Ray can free an object as soon as the state has dropped the reference.
@@ -54,12 +55,16 @@ class SavedReferences:
         self._class_name = class_name
         self._first_transfer_s = min(timeout_s, FIRST_TRANSFER_S)
         self._waited_s = 0.0
-        """For transfers that have timed out, since the end of the last snapshot."""
+        """The seconds spent on transfers that timed out, since the end of the last snapshot. Later waits are shorter by
+        this time."""
         self._try_to_save = try_to_save
         self._by_id = weakref.WeakValueDictionary[bytes, SavedReference]()
+        """All known references, by Ray's id."""
         self._loaded = weakref.WeakValueDictionary[tuple[bytes, str], SavedReference]()
+        """The references that `load` has made, by their token and the kind of their outcome."""
 
     def reduce(self, reference: Any) -> tuple[Any, ...]:
+        """Returns a reduction that loads the reference's outcome. A new reference that is ready is fetched first."""
         if (saved := self._by_id.get(ray_id := reference.binary())) is None:
             token = hashlib.sha256(f"{ray_objects.cluster_name()}".encode() + ray_id).digest()[:16]
             saved = self._by_id[ray_id] = SavedReference(reference, token)
@@ -67,7 +72,7 @@ class SavedReferences:
             self._fetch_ready([saved], self._first_transfer_s)
         self.met.append(saved)
         if reference is not saved.reference:  # an equal object, whose value need not be written twice
-            return operator.getitem, ([saved.reference], 0)
+            return operator.getitem, ([saved.reference], 0)  # loads as `saved.reference` itself
         return load_outcome, (saved.token, *(saved.outcome or ("lost", "its task had not finished")))
 
     def poll(self, *, everywhere: bool) -> bool:
@@ -82,6 +87,7 @@ class SavedReferences:
         self._waited_s = 0.0
 
     def _fetch_ready(self, pending: list[SavedReference], transfer_s: float) -> None:
+        """Fetches the outcomes of those references that are ready. Skips a reference whose transfer is still open."""
         if asked := {each.reference: each for each in pending if each.transfer is None or each.transfer.done()}:
             for reference in ray_objects.ready_among(list(asked)):
                 self._fetch(asked[reference], transfer_s)

@@ -50,6 +50,7 @@ def _members(value: Any) -> Collection[Any]:
 
 
 def _is_child(value: Any) -> bool:
+    """Whether the value is the handle of a *child*: an actor without a name, which ends with this actor's process."""
     return kind_of(value) is TypeKind.HANDLE and (actor := ray_objects.identify(value)).is_owned and not actor.name
 
 
@@ -59,7 +60,8 @@ class ResourceAttributes:
     def __init__(self, class_name: str, created: Mapping[str, Any]) -> None:
         self.names: Final = frozenset(name for name, x in created.items() if name != WHOLE and holds_only_resources(x))
         self._class_name = class_name
-        self._keys = {name: set(created[name]) for name in self.names if _is_dict_of_work(created[name])}
+        self._initial_keys = {name: set(created[name]) for name in self.names if _has_threads_or_tasks(created[name])}
+        """The keys that `__init__` has put into each dict of threads or tasks."""
         for name in sorted(self.names):
             if any(map(_is_child, _members(created[name]))):
                 warn_once(
@@ -70,11 +72,15 @@ class ResourceAttributes:
                 )
 
     def leave_out(self, attributes: dict[str, Any]) -> None:
-        """Removes those of these attributes that still hold only resources."""
+        """Removes from `attributes` each of `names` that still holds only resources."""
         for name in self.names:
             if holds_only_resources(value := attributes.get(name)):
                 del attributes[name]
-                if name in self._keys and type(value) is dict and not self._keys[name].issuperset(value):
+                if (
+                    name in self._initial_keys
+                    and type(value) is dict
+                    and not self._initial_keys[name].issuperset(value)
+                ):
                     warn_once(
                         "%s has got a new key, but after a crash the attribute returns to the threads or tasks that "
                         "__init__ makes: keep those that methods start in another dict, which __init__ leaves empty",
@@ -82,12 +88,13 @@ class ResourceAttributes:
                     )
 
 
-def _is_dict_of_work(value: Any) -> bool:
+def _has_threads_or_tasks(value: Any) -> bool:
     return type(value) is dict and any(kind_of(each) in (TypeKind.THREAD, TypeKind.TASK) for each in _members(value))
 
 
 def reduce_handle(handle: Any, *, is_state: bool) -> tuple[Any, ...]:
-    """`is_state`: False for a call's result, which may be a child."""
+    """Saves an actor's handle by the actor's name, or else by its id. Raises `Rejected` for a child in the state.
+    `is_state`: False for a call's result, which may be a child."""
     actor = ray_objects.identify(handle)
     if actor.name is not None:
         return load_handle, actor.name
@@ -117,8 +124,11 @@ def releases_something(value: Any) -> bool:
 
 
 def needs_a_new_process(actor: object, saved: Iterable[Any], unsaved: Iterable[Any]) -> bool:
-    """Whether these values hold something that would run beside a second object, or that the first object would take
-    away from the second. Tasks do not count, because they can be cancelled."""
+    """Whether a discarded object must not be replaced within its process, as happens after a failed commit.
+
+    That is so if the values of its attributes hold something that would keep running beside the new object, such as a
+    thread. It is also so if dropping a saved value would release something that the new object needs, such as a
+    temporary directory. Tasks do not count, because they can be cancelled."""
     try:
         return any(map(_keeps_running, reachable(unsaved, actor))) or any(
             _keeps_running(each) or releases_something(each) for each in reachable(saved, actor)

@@ -7,7 +7,11 @@ the attributes from the stored keys.
 All attributes go through one pickler, so that an object which two of them share is one object again after a load. The
 pickle of an attribute may therefore refer to the earlier ones, by counting their objects. The largest attributes come
 first, so that a change of a small one does not shift these numbers in a large one. Tables (entries.py) and large flat
-containers (diffs/) are stored apart, and the pickles only refer to them.
+containers (diffs/) are stored apart, and the pickles only refer to them. The key `index` lists the attributes.
+
+`take` first does all that can fail: it pickles the attributes, compares the entries of tables, and looks for entries
+that an attribute holds too (aliases.py). Only then does `take` replace the last snapshot. There is one shortcut. If all
+attributes are scalars or tables, and only numbers were replaced, `_take_numbers` pickles only those numbers.
 """
 
 from __future__ import annotations
@@ -63,12 +67,13 @@ class ObjectSnapshots:
     """The last snapshot of one object. Only the holder of the mutex uses it."""
 
     def __init__(self, class_name: str, codec: StateCodec, stored: Mapping[str, Any]) -> None:
-        """`stored`: the keys of the attributes' generation by path; empty for a new state. Raises `ValueUnreadable`."""
+        """`stored`: the stored keys of the attributes, by path; empty for a new state. Raises `ValueUnreadable`."""
         self._class_name = class_name
         self._codec = codec
         self._chunks = ChunkedValues()
         values = self._chunks.read(stored)
         self._index = b"".join(values.get(INDEX, ())) if values else None
+        """The stored index. None until the first snapshot of a new state."""
         self.names, order, holders = read_index(self._index) if self._index is not None else ([], [], {})
         """The attributes, in the object's order."""
         if not all(ATTRIBUTES + name in values for name in order):
@@ -79,17 +84,19 @@ class ObjectSnapshots:
         self._is_restart = bool(values)
         """Whether the last snapshot is one that was read from the store."""
         self._tables: dict[int, TableEntries] = {}
-        """By the id of the table."""
+        """The tables in the attributes, by the id of the `Table`."""
         self._stored_tables: dict[int, TableEntries] = {}
         """The loaded tables, by number, until the first snapshot."""
         self._next_table = 0
-        self._constants: list[Any] | None = None
-        """The attributes at the last snapshot, if each was immutable or a table."""
+        """The number for the next new table."""
+        self._simple_values: list[Any] | None = None
+        """The attributes' values at the last snapshot, if each was a scalar or a table. None: no shortcut applies."""
         self._references: list[SavedReference] = []
-        """Keeps the outcomes of the attributes' `ObjectRef`s."""
+        """The `ObjectRef`s in the attributes. This list only keeps their outcomes alive (references.py)."""
         self.pickled_bytes = 0
         """How much the last snapshot had to pickle or compare outside tables."""
         self._slow_count = 0
+        """How many snapshots in a row were slow."""
         self._loss_check = LossCheck()
         self.has_new_fields = False
         """Whether the load has given an object the default of a new field."""
@@ -157,7 +164,7 @@ class ObjectSnapshots:
         return list(self._tables.values())
 
     def bytes_by_attribute(self, changes: Changes) -> dict[str, int]:
-        """Divides the bytes of the last snapshot's changes, or of the stored keys that were just loaded."""
+        """Returns how many bytes belong to each attribute. `changes`: of the last snapshot, or the keys just loaded."""
         tables = {each.number: each.attribute.removeprefix(f"{self._class_name}.") for each in self._tables.values()}
         written = defaultdict[str, int](int)
         for path, size_bytes in sizes_by_path(changes).items():
@@ -174,22 +181,24 @@ class ObjectSnapshots:
     ) -> Changes:
         """Returns the changes since the last snapshot, by path. `authors`: the calls that have run since then. Raises
         `TypeMismatch`, and then the last snapshot stays as it was. `is_trial`: the changes will not be committed."""
-        if (numbers := self._new_numbers(attributes)) is not None:
+        if (numbers := self._replaced_numbers(attributes)) is not None:
             compared = _compare_entries(self._tables)
             if not self._codec.has_nested_tables:  # or else an attribute's table may be an entry too
                 return self._take_numbers(attributes, numbers, compared, authors)
-        met_before = len(met := self._codec.references.met)
+        met = self._codec.references.met  # grows by each `ObjectRef` that is pickled
+        met_before = len(met)
         pickled, pickles, tables = self._pickle_attributes(attributes, may_search=not (is_trial or self._is_restart))
         references = met[met_before:]
         compared = _compare_entries(tables)
         if aliases := find_aliases(attributes, pickled, tables, self._codec, is_restart=self._is_restart):
             rows = [(each.entries.number, each.entries.key_text(each.key), each.value) for each in aliases]
-            pickles[ALIASES] = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled).values[
-                -1
-            ]
+            # The same pickler continues, so the rows refer to the very objects in the attributes' pickles.
+            with_aliases = self._codec.dump([rows], lambda table: tables[id(table)].number, after=pickled)
+            pickles[ALIASES] = with_aliases.values[-1]
 
+        # From here on, this snapshot replaces the last one.
         changes: Changes = {}
-        self._note_attributes(pickles, list(attributes), changes)
+        self._save_attributes(pickles, list(attributes), changes)
         may_lose = bool(pickled.classes) and not self._is_restart  # a loaded value has nothing left to lose
         if may_lose and self._loss_check.is_due(self._codec.class_count, has_changed=bool(changes)):
             names = [name for name in reversed(pickles) if name in attributes]
@@ -198,9 +207,10 @@ class ObjectSnapshots:
             self._tables[key].remove(changes)
         self._tables, self._is_restart, self._references = tables, False, references
         self._stored_tables.clear()
-        # The shortcut for numbers updates no alias and no container, which data that looks like a reference can keep.
+        # The shortcut for numbers updates neither aliases nor tracked containers. Even a state of scalars can have such
+        # a container, if a scalar's bytes look like a reference to the container (diffs/tracking.py).
         is_simple = not (aliases or self._containers.holders) and _CONSTANT.issuperset(map(type, attributes.values()))
-        self._constants = list(attributes.values()) if is_simple else None
+        self._simple_values = list(attributes.values()) if is_simple else None
         _save_entries(compared, authors, changes)
         for entries, _ in compared:
             entries.aliased.clear()
@@ -212,8 +222,9 @@ class ObjectSnapshots:
         self, attributes: Mapping[str, Any], *, may_search: bool
     ) -> tuple[Pickled, dict[str, list[bytes]], dict[int, TableEntries]]:
         """Returns the pickler's outcome, each attribute's pickle with the largest first, and the tables by id.
-        `may_search`: for further containers to save as diffs."""
-        clock = time.thread_time if self._slow_count else time.perf_counter  # only the first needs a system call
+        `may_search`: whether to look for further containers to save as diffs."""
+        # CPU time needs a system call, so it is measured only after a snapshot that was slow by the wall clock.
+        clock = time.thread_time if self._slow_count else time.perf_counter
         began_s = clock()
         order = [name for name in self._pickles if name in attributes]
         order += [name for name in attributes if name not in self._pickles]
@@ -223,18 +234,21 @@ class ObjectSnapshots:
             pickled, tables = self._dump(attributes, order, tables)
             earlier = [self._pickles.get(name, []) for name in order]
             has_changed = pickled.values != earlier
-            # The same objects compare at no cost later.
+            # If nothing has changed, keep the earlier `bytes` objects: identical objects compare at no cost later.
             pickles = dict(zip(order, pickled.values if has_changed else earlier, strict=True))
             size_bytes = sum(len(piece) for pieces in pickled.values for piece in pieces)
             if has_changed and may_search:
                 may_search = False
                 if containers.search(pickled, size_bytes, self._pickles):
                     continue
-            if has_changed and may_sort and order != (order := sorted(order, key=lambda x: -_size_class(pickles[x]))):
+            pickled_order = order
+            if has_changed and may_sort:
+                order = sorted(order, key=lambda x: -_size_class(pickles[x]))
+            if order != pickled_order:  # pickle again, with the largest first
                 may_sort = False
             elif containers.compare(attributes, pickles, pickled, tables.values()):
                 break
-            else:
+            else:  # a container has returned into its attribute's pickle, which changes the sizes
                 may_sort = True
         self._warn_if_slow(clock() - began_s)
         self.pickled_bytes = size_bytes + containers.size_bytes()
@@ -242,12 +256,12 @@ class ObjectSnapshots:
             self._require_loadable(pickled, attributes, order)
         return pickled, pickles, tables
 
-    def _new_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
+    def _replaced_numbers(self, attributes: Mapping[str, Any]) -> list[str] | None:
         """Returns the attributes in which one number has replaced another. None: something else may have changed."""
-        if self._constants is None or self._codec.has_nested_tables or list(attributes) != self.names:
+        if self._simple_values is None or self._codec.has_nested_tables or list(attributes) != self.names:
             return None
         names = []
-        for (name, new), old in zip(attributes.items(), self._constants, strict=True):
+        for (name, new), old in zip(attributes.items(), self._simple_values, strict=True):
             if new is not old:
                 if type(new) not in NUMBERS or type(old) not in NUMBERS:
                     return None
@@ -264,16 +278,16 @@ class ObjectSnapshots:
             if (pieces := [pickle.dumps(attributes[name], pickle.HIGHEST_PROTOCOL)]) != self._pickles[name]:
                 self._pickles[name] = pieces
                 self._chunks.put(ATTRIBUTES + name, pieces, changes)
-        self._constants = list(attributes.values())
+        self._simple_values = list(attributes.values())
         _save_entries(compared, authors, changes)
         return changes
 
     def _dump(
         self, attributes: Mapping[str, Any], order: list[str], known: Mapping[int, TableEntries] | None = None
     ) -> tuple[Pickled, dict[int, TableEntries]]:
-        """Returns the pickles, and the tables that they refer to."""
+        """Returns the pickles, and the tables that they refer to. `known`: the tables of this snapshot's last round."""
         found: dict[int, TableEntries] = {}
-        current = ""
+        current = ""  # the attribute that is being pickled
 
         def each_value() -> Any:
             nonlocal current
@@ -306,23 +320,24 @@ class ObjectSnapshots:
         if failed == WHOLE:  # `transient=` has no effect on such a state
             failure.advice = failure.advice or "leave that object out in __getstate__"
             return cannot_be_saved({f"the state of {self._class_name}": failure})
-        failures, dispensable = {}, {}
+        failures, dispensable = {}, {}  # dispensable: holds no data of a call, so `transient=` can be advised
         for name, value in attributes.items():
-            if (found := failure if name == failed else self._try_alone(value)) is not None:
+            if (found := failure if name == failed else self._failure_of(value)) is not None:
                 failures[what := f"the attribute {self._class_name}.{name}"] = found
                 is_from_init = self._index is None
                 if is_from_init or kind_of(value) is TypeKind.OS_OBJECT or holds_only_resources(value):
                     dispensable[what] = name
         return cannot_be_saved(failures, dispensable)
 
-    def _try_alone(self, value: Any) -> Unsaveable | None:
+    def _failure_of(self, value: Any) -> Unsaveable | None:
         try:
             self._codec.require_loadable(self._codec.dump([value], lambda _: 0), [value], is_whole=False)
         except Unsaveable as failure:
             return failure
         return None
 
-    def _note_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
+    def _save_attributes(self, pickles: dict[str, list[bytes]], names: list[str], changes: Changes) -> None:
+        """Makes these pickles the last snapshot. Adds the changes of the pickles, the containers and the index."""
         for name, pieces in pickles.items():
             if pieces == (old := self._pickles.get(name)):
                 pickles[name] = old  # the chunks keep these pieces in memory anyway
@@ -366,4 +381,5 @@ def _save_entries(compared: _Compared, authors: Collection[Author], changes: Cha
 
 
 def _size_class(pieces: list[bytes]) -> int:
+    """Returns the rank by which pickles are sorted. It grows only when a size doubles, so the order rarely changes."""
     return (sum(map(len, pieces)) // SMALL_BYTES).bit_length()

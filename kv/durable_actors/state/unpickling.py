@@ -23,6 +23,7 @@ from raft_actors.kv.protocol.encoded import Encoded, ValueKind
 
 def readable_attributes(snapshots: ObjectSnapshots, *, allow_pickle: bool) -> dict[str, Any]:
     """Returns all attributes, with a `kv.types.Encoded` for each that cannot be read here. Raises `ValueUnreadable`."""
+    # If the load fails with the classes that are installed here, a second load replaces every class.
     for find in (_import_if_present, _import_nothing) if allow_pickle else (_import_nothing,):
         attributes: dict[str, Any] = {}
         try:
@@ -61,6 +62,7 @@ def _import_if_present(module: str, name: str, find: Callable[[str, str], Any]) 
         found = find(module, name)
     except (ImportError, AttributeError):
         return _absent_class()
+    # These functions of ours create or fill an object, and would fail on an `_Absent`.
     if module == stored_names.__name__ and name.startswith(("new_", "fill_", "set_", "member_", "untyped_")):
         return partial(_unless_absent, found)
     return found

@@ -43,6 +43,7 @@ def cannot_be_saved(failures: Mapping[str, Unsaveable], dispensable: Mapping[str
     names = dispensable or {}
     problems = "; ".join(f"{what} cannot be saved ({failure.reason})" for what, failure in failures.items())
     leave_out = _leave_out([names[what] for what, each in failures.items() if what in names and not each.advice])
+    # For each failure its own advice, or else one of the two general ones. The dict drops repeats, and keeps the order.
     cures = dict.fromkeys(each.advice or (leave_out if what in names else _SEPARATE) for what, each in failures.items())
     advice = "; ".join(cures)
     return TypeMismatch(f"{problems}: {advice}{_TRANSIENT_LOSES if 'transient=' in advice else ''}")

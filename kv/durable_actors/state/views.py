@@ -23,6 +23,7 @@ def same_memory(value: Any) -> tuple[Any, ...]:
 
 
 def _stays_a_view(array: Any) -> bool:
+    """Whether the array is saved as a view: it is a writable view of a contiguous array (`forc`) of plain data."""
     base = array.base
     if not (type(base) is type(array) and array.size and array.flags.writeable and base.flags.forc):
         return False

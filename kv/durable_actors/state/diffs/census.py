@@ -45,11 +45,12 @@ class Census:
     object_count: int = 0
     """The number of objects that are not scalars."""
     identities: Counter[int] = field(default_factory=Counter)
-    """The ids of the tuples, frozensets and records. A program may compare those with `is`."""
+    """Counts the tuples, frozensets and records (frozen dataclasses and named tuples) by id. A program may compare
+    those with `is`, so a load must not make two objects of one."""
     names: Counter[str] = field(default_factory=Counter)
     """The classes, with their fields, and the enum members that a load would have to find."""
     dataclasses: list[list[Any]] = field(default_factory=list)
-    """Each list has objects of one class."""
+    """The frozen dataclasses, for `FrozenFields`. Each list has objects of one class."""
 
     def size_bytes(self) -> int:
         """Estimates the size of the items' pickle."""
@@ -57,11 +58,12 @@ class Census:
 
 
 def take_census(columns: list[list[Any]]) -> Census:
-    """Raises `NotDiffable` if an item is not constant."""
+    """Counts the items in these lists, and all their parts. Raises `NotDiffable` if an item is not constant."""
     census, parts_max = Census(), PARTS_PER_ITEM_MAX * (sum(map(len, columns)) + 1000)
-    for _ in range(DEPTH_MAX):
+    for _ in range(DEPTH_MAX):  # each round counts one level, and replaces `columns` by the parts on the next level
         groups = [group for column in columns if column for group in _by_class(column)]
-        if not (columns := [column for group in groups for column in _count(group, census, parts_max)]):
+        columns = [column for group in groups for column in _count(group, census, parts_max)]
+        if not columns:
             return census
         if (parts_max := parts_max - sum(map(len, columns))) < 0:
             break
@@ -69,7 +71,7 @@ def take_census(columns: list[list[Any]]) -> Census:
 
 
 def _by_class(items: list[Any]) -> list[list[Any]]:
-    """Scalars of several classes may stay together."""
+    """Splits the items into one list for each class. If all items are scalars, they stay in one list."""
     if len(classes := set(map(type, items))) == 1 or classes <= SCALARS:
         return [items]
     groups = defaultdict[type, list[Any]](list)
@@ -98,7 +100,7 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
     if kind is TypeKind.CONSTANT:  # a time zone may be of the user's class
         return [[each.tzinfo for each in items]] if issubclass(cls, datetime | time) else []
     census.identities.update(map(id, items))
-    del census.identities[id(())]
+    del census.identities[id(())]  # Python has only one empty tuple, also after a load
     if not issubclass(cls, tuple | frozenset):
         census.dataclasses.append(items)
         return _fields_of(items)
@@ -109,8 +111,10 @@ def _count(items: list[Any], census: Census, parts_max: int) -> list[list[Any]]:
 
 
 def _runs_user_code(cls: type, kind: TypeKind) -> bool:
-    """A pickle method may make a loaded item differ from the stored one, which no comparison would see. A finalizer
-    would be late, because a removed item stays alive until the next compaction."""
+    """Whether the class has a finalizer, a `kv.TypeRule` or pickle methods that the user has written.
+
+    A pickle method may make a loaded item differ from the stored one, which no comparison would see. A finalizer would
+    run late, because a removed item stays alive until the container is next written whole."""
     if has_finalizer(cls) or ((reducers := reducers_of(cls)) is not None and reducers.is_users):
         return True
     methods = [getattr(cls, name, None) for name in _PICKLE_METHODS] if kind is TypeKind.RECORD else []
@@ -133,7 +137,7 @@ class FrozenFields:
 
     def __init__(self) -> None:
         self._by_class: dict[type, list[list[Any]]] = {}
-        """The objects, and then their fields."""
+        """For each class: the list of its watched objects, followed by the lists that `_fields_of` gave for them."""
 
     def watch(self, census: Census) -> None:
         for records in census.dataclasses:
@@ -143,4 +147,5 @@ class FrozenFields:
                 column.extend(added)
 
     def have_changed(self) -> bool:
+        """Whether any field of a watched object now holds another object than it did in `watch`."""
         return not all(all(map(are_identical, old, _fields_of(records))) for records, *old in self._by_class.values())

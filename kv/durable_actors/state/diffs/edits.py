@@ -1,7 +1,11 @@
 """The difference between two lists, by the identity of their items.
 
-From `[a, b, c]` to `[b, c, d]` the edits are `(0, 1, [])` and `(2, 0, [d])`. The search for matching ranges is a
-heuristic, so the edits may be larger than necessary. They are never wrong: each item that they keep has been compared.
+An edit is (position, number of items to remove, items to insert). From `[a, b, c]` to `[b, c, d]`, the smallest edits
+are `(0, 1, [])` and `(2, 0, [d])`.
+
+`find_edits` walks both lists. At each difference it looks for the next *match*: a range whose items are identical in
+both lists. What comes before the match is one edit. The search is a heuristic, so the edits may be larger than
+necessary. They are never wrong: each item that they keep has been compared.
 """
 
 from __future__ import annotations
@@ -59,23 +63,25 @@ def _match_length(old: list[Any], new: list[Any], old_at: int, new_at: int) -> i
     """Counts the identical items from these positions on. A snapshot spends its time here, so the loop runs in C."""
     old_items: Any = iter(old)
     new_items: Any = iter(new)
-    old_items.__setstate__(old_at)
+    old_items.__setstate__(old_at)  # moves a list's iterator to a position, without a copy
     new_items.__setstate__(new_at)
     if any(map(is_not, old_items, new_items)):
-        return len(old) - length_hint(old_items) - 1 - old_at
+        differs_at = len(old) - length_hint(old_items) - 1  # the iterator has stopped just after that item
+        return differs_at - old_at
     return min(len(old) - old_at, len(new) - new_at)
 
 
 def _likely_match(old: list[Any], new: list[Any], old_at: int, new_at: int) -> tuple[int, int, int] | None:
-    """Tries the common edits: the one that explains the lengths, and those of one item. Returns where the longest match
-    begins in each list, and its length."""
+    """Tries four common edits: removing or inserting the difference of the lengths, and replacing, removing or
+    inserting one item. Returns where the best match begins in each list, and its length. None: all are too short."""
     surplus = (len(old) - old_at) - (len(new) - new_at)
-    best = (0, 0, 0)
+    best = (0, 0, 0)  # start in `old`, start in `new`, length
     for removed, inserted in dict.fromkeys([(max(surplus, 0), max(-surplus, 0)), (1, 1), (1, 0), (0, 1)]):
         old_end, new_end = old_at + removed, new_at + inserted
         length = _match_length(old, new, old_end, new_end)
         old_rest, new_rest = len(old) - old_end - length, len(new) - new_end - length
-        if old_rest == new_rest == 0 or (length >= MATCH_MIN and not (old_rest and new_rest)):
+        ends_both, ends_one = old_rest == new_rest == 0, not (old_rest and new_rest)
+        if ends_both or (length >= MATCH_MIN and ends_one):
             return old_end, new_end, length
         if length > best[2]:
             best = old_end, new_end, length
@@ -83,13 +89,17 @@ def _likely_match(old: list[Any], new: list[Any], old_at: int, new_at: int) -> t
 
 
 def _next_match(old: list[Any], new: list[Any], old_at: int, new_at: int, distance_max: int) -> tuple[int, int, int]:
-    """Looks for ranges of the new list in the old one, ever further ahead. The ends of the lists always match."""
+    """Returns where the next match begins in each list, and its length.
+
+    Takes `MATCH_MIN` items of the new list, 2, 4, 8, ... items ahead, and looks for their ids in the old list. If
+    that fails, the empty range at the end of both lists is the match. Either match is then extended backwards."""
     old_end, new_end, distance = len(old), len(new), 2
     while distance <= 2 * distance_max and new_at + distance + MATCH_MIN <= len(new):
         wanted = array("Q", map(id, new[new_at + distance : new_at + distance + MATCH_MIN]))
         window = array("Q", map(id, old[old_at : old_at + 2 * distance + MATCH_MIN]))
         is_in_place = window[distance : distance + MATCH_MIN] == wanted
-        if (found := distance if is_in_place else window.tobytes().find(wanted) // wanted.itemsize) >= 0:
+        found = distance if is_in_place else window.tobytes().find(wanted) // wanted.itemsize  # -1: not found
+        if found >= 0:
             old_end, new_end = old_at + found, new_at + distance
             break
         distance *= 2

@@ -5,7 +5,9 @@ here. When the journal is full, container.py writes a new base and empties the j
 
 The journal is a sequence of bytes, split into pages that are one key each. The diffs come first, and zeros fill the
 rest. A new diff overwrites zeros, so a call that removes an item does not grow the store, and succeeds even if the
-store is full.
+store is full. With each diff, the journal's length changes by as much as the container's pickle would have:
+
+    | header, diff | header, diff | 0 0 0 0 0 0 0 0 |
 """
 
 from __future__ import annotations
@@ -35,7 +37,8 @@ class DiffJournal:
         self.base_bytes = base_bytes
         self._data = bytearray().join(pages)
         self._page_count = len(pages)
-        """A key takes space too, so a page that has become empty keeps its key for the next compaction."""
+        """The number of stored pages. A page that has become empty keeps its key, because a key takes space too, and
+        the next compaction may need that space."""
         self._used_bytes = sum(_HEADER.size + len(diff) for diff, _ in self.diffs())
 
     def diffs(self) -> Iterator[tuple[bytes, bool]]:
@@ -50,14 +53,17 @@ class DiffJournal:
             yield bytes(self._data[start:end]), has_new_pickler
 
     def has_space(self, diff: bytes, growth_bytes: int) -> bool:
-        """`growth_bytes`: by how much the diff makes the container's pickle larger; negative for smaller."""
+        """Whether the diff can be appended. `growth_bytes`: by how much the diff makes the container's pickle larger;
+        negative for smaller."""
         needed_bytes = self._used_bytes + _HEADER.size + len(diff)
-        return needed_bytes <= len(self._data) + growth_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
+        new_bytes = len(self._data) + growth_bytes
+        return needed_bytes <= new_bytes <= min(self.base_bytes + SPARE_BYTES_MIN, 2**31)
 
     def append(self, diff: bytes, growth_bytes: int, changes: Changes, *, has_new_pickler: bool) -> None:
+        """Writes the diff after the others, and changes the journal's length by `growth_bytes`."""
         old_bytes, start = len(self._data), self._used_bytes
         new_bytes = old_bytes + growth_bytes
-        self._data[new_bytes:] = bytes(max(growth_bytes, 0))
+        self._data[new_bytes:] = bytes(max(growth_bytes, 0))  # appends zeros, or cuts zeros off
         self._used_bytes += _HEADER.size + len(diff)
         self._data[start : self._used_bytes] = _HEADER.pack(len(diff), has_new_pickler) + diff
         self._write(start, self._used_bytes, changes)
@@ -65,7 +71,7 @@ class DiffJournal:
 
     def reset(self, base_bytes: int, changes: Changes, *, may_grow: bool) -> None:
         """Empties the journal for a new base. Unless `may_grow`, the journal gives up as much as half of its space, so
-        that the two together take no more than before."""
+        that base and journal together take no more than before."""
         spare_bytes = base_bytes // SPARE_SHARE + SPARE_BYTES_MIN
         if not may_grow:
             left_bytes = self.base_bytes + len(self._data) - base_bytes
@@ -89,7 +95,7 @@ class DiffJournal:
 
 
 def _page_bytes(base_bytes: int) -> int:
-    """This is part of the stored format."""
+    """Returns the size of a page for a base of this size. The formula is part of the stored format."""
     return min(max(PAGE_BYTES_MIN, base_bytes // 4096), CHUNK_BYTES)
 
 

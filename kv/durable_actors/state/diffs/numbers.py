@@ -12,7 +12,7 @@ from typing import Any, Final
 from raft_actors.kv.durable_actors.state.pieces import PieceFile, Pieces
 
 NUMBERS: Final = frozenset({type(None), bool, int, float})
-"""A pickler does not count these among its objects. So they are quick to pickle, and change no other pickle."""
+"""The scalars that a pickler does not put into its memo. They are quick to pickle, and change no other pickle."""
 
 
 class _BuiltInPickler(pickle.Pickler):
@@ -21,7 +21,7 @@ class _BuiltInPickler(pickle.Pickler):
 
 
 def pickle_built_in(container: Any) -> Pieces | None:
-    """Returns None if the container has anything but built-in data. Runs no code of the user."""
+    """Returns the container's pickle, or None if it has anything but built-in data. Runs no code of the user."""
     try:
         _BuiltInPickler(file := PieceFile()).dump(container)
     except (pickle.PicklingError, RecursionError):

@@ -7,7 +7,10 @@ So tracking is only a matter of cost.
 
 A pickler calls no hook for an exact dict, list or set. But it writes only a reference for an object in its *memo*, the
 table of what it has written. So the attributes' pickler starts with each tracked container in its memo, at a place that
-the container's number gives, and so does the unpickler.
+the container's number gives, and so does the unpickler. For example, the container at the path `d/2` has place 258.
+
+A tracked container's *holder* is one attribute whose pickle refers to the container. A container without a holder is no
+longer part of the state.
 """
 
 from __future__ import annotations
@@ -36,26 +39,28 @@ ITEMS_MIN: Final = 10_000
 """A container is tracked from this length on, and until it has shrunk to half of it."""
 SEARCH_PAUSE_MIN: Final = 32
 SEARCH_PAUSE_MAX: Final = 8192
-"""The snapshots with a change between two searches for containers."""
+"""Limits of the *pause* between two searches for containers, counted in snapshots that have found a change."""
 WORTHWHILE_SNAPSHOTS: Final = 256
-"""The start and the end of tracking each write the whole container. An earlier end makes the pause longer."""
+"""Tracking that ends before so many snapshots was not worthwhile, because its start and its end each write the whole
+container. The pause between searches then becomes longer."""
 CONTAINERS_MAX: Final = 256
 _FIRST_PLACE: Final = 256
-"""A reference to an earlier place of the memo has only two bytes, which would often occur in other data."""
+"""The place of container 0 in the memo. `_find_holders` searches pickles for references, and a reference to an earlier
+place has only two bytes, which would often occur in other data."""
 _REFERENCE: Final = re.compile(rb"j(.)\x01\x00\x00", re.DOTALL)
 """The opcode LONG_BINGET with a place from 256 to 511."""
 _FILLERS: Final[list[Any]] = [[] for _ in range(_FIRST_PLACE + CONTAINERS_MAX)]
-"""Distinct objects for the other places."""
+"""Distinct objects for the places of the memo that have no container."""
 _CLASSES: Final = frozenset({dict, list, set, deque})
 _PLACES: Final = {f"{CONTAINERS}{number:x}": _FIRST_PLACE + number for number in range(CONTAINERS_MAX)}
-"""By the path of a container."""
+"""The place in the memo for each path that a container can have."""
 
 
 class TrackedContainers:
     """The tracked containers of one object, by path.
 
-    A snapshot calls `begin`, pickles the attributes with `initial_memo` until `compare` agrees, and calls `save`. It
-    may fail at any point before `save`."""
+    A snapshot calls `begin`, pickles the attributes with `initial_memo` until `compare` returns True, and calls
+    `save`. After the first pickling, `search` may add containers. The snapshot may fail at any point before `save`."""
 
     def __init__(
         self, codec: StateCodec, chunks: ChunkedValues, values: Mapping[str, Pieces], holders: dict[str, str]
@@ -67,17 +72,21 @@ class TrackedContainers:
         self.holders = holders
         """For each container, one attribute that holds the container."""
         self._saved = {path: TrackedContainer(path, codec, chunks) for path in holders}
+        """The containers of the last completed snapshot."""
         own = {path: value for path, value in values.items() if path.startswith(CONTAINERS)} if holders else {}
         for each in self._saved.values():
             each.read(own)
         self.has_new_fields = False
+        """Whether the load has given an item the default of a new field."""
         self._tracked = self._saved.copy()
-        """This, `_next_holders` and `_updates` belong to the snapshot in progress."""
+        """The containers of the snapshot in progress."""
         self._next_holders: dict[str, str] = {}
         self._updates: dict[str, ContainerUpdate] = {}
+        """This and `_next_holders` are what `compare` has found, for `save`."""
         self._references: dict[bytes, set[str]] = {}
         """A cache: the containers to which a piece of a pickle refers."""
-        self._pause = self._until_search = SEARCH_PAUSE_MIN
+        self._search_pause = self._until_search = SEARCH_PAUSE_MIN
+        """The present pause between two searches, and how much of the pause is left."""
         self._searched_bytes: int | None = None
         """The size of the attributes at the last search."""
         self._candidates: dict[int, Any] = {}
@@ -107,6 +116,7 @@ class TrackedContainers:
     # -- the steps of a snapshot --------------------------------------------------------------------------------------
 
     def begin(self) -> None:
+        """Starts a snapshot with the saved containers that are still large, and that something else still refers to."""
         self._tracked, self._next_holders, self._updates = {}, {}, {}
         for path, each in self._saved.items():
             if len(each.live) >= ITEMS_MIN // 2 and cpython.outside_references(vars(each), "live"):
@@ -123,17 +133,19 @@ class TrackedContainers:
         size_bytes = new_bytes + self.size_bytes()
         has_doubled = size_bytes > 2 * self._searched_bytes
         self._until_search -= 1
-        # A journal takes space, and a call that shrinks the state must succeed in a full store.
+        # No search in a call that shrinks the state: a journal takes space, and the store may be full.
         if new_bytes < old_bytes or not (has_doubled or self._until_search <= 0):
             return False
-        self._until_search, self._searched_bytes = self._pause, size_bytes
+        self._until_search, self._searched_bytes = self._search_pause, size_bytes
         saved = {id(each.live) for each in self._saved.values()}
         large = [x for x in cpython.written_by(pickled.pickler) if type(x) in _CLASSES and len(x) >= ITEMS_MIN]
-        found = {id(each): each for each in large if id(each) not in saved and _may_be_flat(each)}
-        # A container that calls keep replacing is never found twice. A state that has doubled is written anyway.
+        found = {id(each): each for each in large if id(each) not in saved and _may_be_diffable(each)}
+        # Choose a container when a second search finds it, which rules out those that calls keep replacing. If the
+        # state has doubled, choose at once, because the state has to be written anyway.
         chosen = [found.pop(key) for key in list(found) if has_doubled or key in self._candidates]
         self._candidates = found
-        added = list(zip((path for path in _PLACES if path not in self._saved), chosen, strict=False))
+        free_paths = (path for path in _PLACES if path not in self._saved)
+        added = list(zip(free_paths, chosen, strict=False))
         self._tracked |= {path: TrackedContainer(path, self._codec, self._chunks, each) for path, each in added}
         return bool(added)
 
@@ -145,7 +157,7 @@ class TrackedContainers:
         tables: Iterable[TableEntries],
     ) -> bool:
         """Finds the changes of the containers. This follows the pickling, in which a `__getstate__` may change one.
-        Returns False if one is no longer tracked, so that the attributes have to be pickled again."""
+        Returns False if a container can no longer be tracked, so that the attributes have to be pickled again."""
         if not self._tracked:
             return True
         holders, updates = self._find_holders(attributes, pickles), {}
@@ -153,8 +165,9 @@ class TrackedContainers:
             # The attribute's pickler meets any error again, and names the attribute.
             with contextlib.suppress(NotDiffable, Unsaveable, RuntimeError):
                 updates[path] = self._tracked[path].compare()
-        unfit = (self._tracked.keys() - updates.keys()) | _sharing_items(updates, pickled, tables)
-        if unfit - self._saved.keys():
+        without_update = self._tracked.keys() - updates.keys()  # it has no holder, or its comparison has failed
+        unfit = without_update | _sharing_items(updates, pickled, tables)
+        if unfit - self._saved.keys():  # a container that `search` has only just chosen
             self._back_off()
         for path in unfit:
             del self._tracked[path]
@@ -172,18 +185,21 @@ class TrackedContainers:
         if any(each.snapshot_count < WORTHWHILE_SNAPSHOTS for each in ended):
             self._back_off()
         elif ended:
-            self._pause = self._until_search = SEARCH_PAUSE_MIN
+            self._search_pause = self._until_search = SEARCH_PAUSE_MIN
         for path, each in self._tracked.items():
             each.save(self._updates.pop(path), changes)
         earlier, self.holders, self._saved = self.holders, self._next_holders, self._tracked
         return self.holders != earlier
 
     def _back_off(self) -> None:
-        self._pause = self._until_search = min(4 * self._pause, SEARCH_PAUSE_MAX)
+        self._search_pause = self._until_search = min(4 * self._search_pause, SEARCH_PAUSE_MAX)
 
     def _find_holders(self, attributes: Mapping[str, Any], pickles: Mapping[str, Pieces]) -> dict[str, str]:
-        """Leaves out the containers to which no pickle refers. Data may look like a reference, which keeps a container
-        stored only as long as something else in the process holds it."""
+        """Returns a holder for the path of each tracked container to which a pickle refers.
+
+        An attribute that is the container itself comes first. For the other containers, the pickles are searched for
+        `_REFERENCE`. Other data may look like a reference. A container then stays stored needlessly, but only as long
+        as something else in the process holds the container (`begin`)."""
         names = {id(value): name for name, value in reversed([*attributes.items()])}
         holders = {path: names[id(each.live)] for path, each in self._tracked.items() if id(each.live) in names}
         earlier, self._references = self._references, {}
@@ -204,20 +220,21 @@ def _sharing_items(updates: dict[str, ContainerUpdate], pickled: Pickled, tables
     entries = [value for table in tables if table.collect_uses() for _, value in table.compared_values()]
     records = [each for each in entries if kind_of(each) is TypeKind.RECORD]  # see aliases.py
     outside = [*map(id, cpython.written_by(pickled.pickler)), *map(id, records)]
-    others_count = len(outside) - len(_FILLERS)  # beside many other objects, this check costs more than diffs save
+    others_count = len(outside) - len(_FILLERS)
+    # Beside many other objects, the check costs more than diffs save. So such a container counts as sharing.
     sharing = {path for path, x in suspects.items() if others_count > 2 * len(x.columns[0]) or x.holds_any(outside)}
-    for path, update in suspects.items():
+    for path, update in suspects.items():  # two containers may also share an item with each other
         if added := update.added.identities:
-            sharing.update(
-                x for other in suspects if other != path and suspects[other].holds_any(added) for x in (path, other)
-            )
+            for other_path, other in suspects.items():
+                if other_path != path and other.holds_any(added):
+                    sharing.update((path, other_path))
     return sharing
 
 
-def _may_be_flat(container: Any) -> bool:
-    """Tries the first items, which rules out most other containers at no cost."""
+def _may_be_diffable(container: Any) -> bool:
+    """Whether the first items are constant, and the class has no rule of the user's. Rules out most containers fast."""
     try:
         take_census([list(islice(container.items() if type(container) is dict else container, 16))])
-    except (NotDiffable, RuntimeError):  # the second: a thread has changed the container
+    except (NotDiffable, RuntimeError):  # `RuntimeError`: a thread has changed the container
         return False
     return (reducers := reducers_of(type(container))) is None or not reducers.is_users
