@@ -1,5 +1,11 @@
 """What the store's client and server share: values, commands and results as bytes, and the requests that make them.
 
 The client encodes a command, the state machine (kv/server) decodes it and encodes a result, and the client decodes
-that.
+that result.
+
+- requests.py: one function for each call of a client. history_rows.py: how a recorded run describes those calls.
+- commands.py and results.py: requests on keys, and their results. conditions.py: the conditions of a commit.
+- leases.py, queues.py, rate_limits.py, names.py, transactions.py, watch.py: the requests of the other features.
+- values.py: from Python values to bytes. encoded.py: the formats of those bytes, and of all other fields.
+- pickles.py: the values that need a pickle. It uses the remaining files, and its head names them.
 """

@@ -10,6 +10,20 @@ program, and `State` has arrived by cloudpickle, with three consequences:
 - The class is a global of the functions that arrived with it, or of nothing.
 - Unless the class is an enum, `Outer.Inner` is now called `Inner`.
 - Each further arrival leaves an empty class of that name behind, until the garbage collector runs.
+
+So a name can be *partial* (`Inner`), and several classes can have one name. A newer class of a name is usually a new
+*version* of the older class, as when a notebook's cell runs again, and a load should take the new version. If the
+program uses both classes side by side, the name is *ambiguous*, and only cloudpickle's id identifies the class. The
+*original* is the very class that the writer had, if this process has it under that id. `find` takes the first of:
+
+1. the original, if the name is ambiguous;
+2. the class for which a `kv.TypeRule` lists the name in `old_names`;
+3. the class that the name gives in the globals of the calling code, or in its imported module;
+4. the newest class of that name in the process;
+5. the original.
+
+Steps 2 to 4 skip a class that could not load the stored fields. The original also replaces the result of step 3 or 4 if
+the program uses both classes side by side, and a stand-in that step 4 has found.
 """
 
 from __future__ import annotations
@@ -61,7 +75,8 @@ class ClassName(NamedTuple):
 
 
 def library() -> Any:
-    """Ray's own copy of cloudpickle if Ray is loaded. Each copy has its own ids, and would rebuild a class apart."""
+    """Returns the cloudpickle module to use: Ray's own copy if Ray is loaded. Each copy keeps its own ids of classes,
+    so the other copy would build a second class for one that Ray has brought here."""
     return sys.modules.get("ray.cloudpickle", cloudpickle).cloudpickle
 
 
@@ -94,7 +109,7 @@ def is_pickled_by_position(cls: type) -> bool:
 def is_global(cls: type) -> bool:
     """Whether a global variable leads to the class, so that the program's next run has the class from its start."""
     variables = getattr(sys.modules.get(cls.__module__), "__dict__", {})
-    return _below(variables, cls.__qualname__) is cls or any(value is cls for value in list(variables.values()))
+    return _class_at(variables, cls.__qualname__) is cls or any(value is cls for value in list(variables.values()))
 
 
 def is_ambiguous(cls: type, name: ClassName) -> bool:
@@ -102,8 +117,9 @@ def is_ambiguous(cls: type, name: ClassName) -> bool:
 
     A function that is called twice makes two classes of one name, and a program may use both.
     """
-    if (named := _named(name, cls)) is cls:
+    if (named := _class_named(name, cls)) is cls:
         return False
+    # Only a class outside functions can have versions: in the script, or under an importable name.
     has_versions = _LOCAL not in name.qualname and (name.module == "__main__" or _imported(name.module, name.qualname))
     return not has_versions or _is_used_beside(cls, named)
 
@@ -138,7 +154,7 @@ def _qualname_of(cls: type) -> tuple[str, bool]:
         return full, False
     if _in_callers_globals(cls.__module__, qualname) is cls:
         return qualname, False
-    for outer in _tracked():
+    for outer in _sent_by_value():
         if outer is not cls and outer.__module__ == cls.__module__ and vars(outer).get(qualname) is cls:
             return f"{_qualname_in(vars(outer), outer.__name__) or outer.__qualname__}.{qualname}", False
     return qualname, True
@@ -178,19 +194,20 @@ def _ancestor(ancestors: tuple[type, ...]) -> str:
 
 def find(name: ClassName) -> type | None:
     """Returns the class that the name means to the calling code; else the newest class of that name; else None."""
-    original = _with_id(name.tracker_id)
+    original = _with_tracker_id(name.tracker_id)
     if name.is_ambiguous:
         return original
     moved: type | None = type_rules.moved(name.module, name.qualname)
     if moved is not None and _takes_fields(moved, name):
         return moved
-    named = _named(name, original)
-    is_other = original is not None and named is not original and original not in _STAND_INS
-    return original if original is not None and is_other and _is_used_beside(original, named) else named
+    named = _class_named(name, original)
+    if original is None or named is original or original in _STAND_INS:
+        return named
+    return original if _is_used_beside(original, named) else named
 
 
-def _named(name: ClassName, original: type | None) -> type | None:
-    """`original`: the writer's own class, if this process has it."""
+def _class_named(name: ClassName, original: type | None) -> type | None:
+    """Does steps 3 to 5 in the list at the top of this file. `original`: the writer's class, if this process has it."""
     if name.is_partial and original is not None:
         qualname, is_partial = _qualname_of(original)
         name = name._replace(qualname=qualname, is_partial=is_partial)
@@ -198,7 +215,7 @@ def _named(name: ClassName, original: type | None) -> type | None:
         named = _in_callers_globals(name.module, name.qualname) or _imported(name.module, name.qualname)
         if named is not None and _takes_fields(named, name):
             return named
-        if original is not None and "." in name.qualname and _qualname_of(original)[1]:
+        if original is not None and "." in name.qualname and _qualname_of(original)[1]:  # its name here is partial
             return original  # here `A.Error` and `B.Error` may both be called `Error`
     with _LOCK:
         newest = _search(name)
@@ -206,32 +223,36 @@ def _named(name: ClassName, original: type | None) -> type | None:
 
 
 def _search(name: ClassName) -> type | None:
+    """Returns the newest class of the process that fits the name. None: there is no such class, or the name is partial
+    and fits nested classes with different qualified names."""
     module, _, qualname = name.ancestor.partition(":")
-    ancestor = _below(getattr(sys.modules.get(module), "__dict__", {}), qualname)
+    ancestor = _class_at(getattr(sys.modules.get(module), "__dict__", {}), qualname)
     for root in dict.fromkeys((ancestor or object, object)):  # a new version may have other bases
-        meant = (cls for cls in _newest_first(root, name.qualname.rpartition(".")[2]) if _is_meant(cls, name))
+        meant = (cls for cls in _newest_first(root, name.qualname.rpartition(".")[2]) if _fits_name(cls, name))
         if (newest := next(meant, None)) is not None:
             is_guess = name.is_partial and name.fields is not None and "." in (full := _qualname_of(newest)[0])
-            return None if is_guess and any(_qualname_of(other)[0] != full for other in meant) else newest
+            has_rival = is_guess and any(_qualname_of(other)[0] != full for other in meant)
+            return None if has_rival else newest
     return None
 
 
 def _in_callers_globals(module: str, qualname: str) -> type | None:
-    """Looks where the running code of that module would. In a worker, each function has globals of its own."""
+    """Looks the name up in the globals of that module's functions on this thread's stack. In a Ray worker, each
+    function has globals of its own."""
     for variables in cpython.globals_of_callers():
-        if variables.get("__name__") == module and (cls := _below(variables, qualname)) is not None:
+        if variables.get("__name__") == module and (cls := _class_at(variables, qualname)) is not None:
             return cls
     return None
 
 
 def _imported(module: str, qualname: str) -> type | None:
     try:
-        return _below(vars(sys.modules.get(module) or importlib.import_module(module)), qualname)
+        return _class_at(vars(sys.modules.get(module) or importlib.import_module(module)), qualname)
     except Exception:  # an import runs the module, which may raise anything
         return None
 
 
-def _below(namespace: Mapping[str, Any], qualname: str) -> type | None:
+def _class_at(namespace: Mapping[str, Any], qualname: str) -> type | None:
     first, *rest = qualname.split(".")
     found = namespace.get(first)
     for part in rest:
@@ -253,13 +274,15 @@ def _newest_first(root: type, class_name: str) -> Iterator[type]:
                 yield cls
 
 
-def _is_meant(cls: type, name: ClassName) -> bool:
+def _fits_name(cls: type, name: ClassName) -> bool:
+    """Whether a class with the right `__name__` also has the right module, qualified name and fields."""
     if getattr(cls, "__module__", None) != name.module or not _is_complete(cls):
         return False
     qualname, is_partial = _qualname_of(cls)
     if qualname != name.qualname and not is_partial and not name.is_partial:
         return False
-    # A stand-in is no new version, and neither is what a library makes on request, such as pandas' class of a row.
+    # Only a new version may have other fields. A stand-in is no new version, and neither is a class that a library
+    # generates on request, such as pandas' class of a row.
     is_generated = name.module != "__main__" and name.module in sys.modules and _LOCAL not in name.qualname
     if cls in _STAND_INS or is_generated:
         return name.fields in (None, _fields_in(_attributes(cls.__mro__)))
@@ -267,7 +290,10 @@ def _is_meant(cls: type, name: ClassName) -> bool:
 
 
 def _takes_fields(cls: type, name: ClassName) -> bool:
-    """False if the class restores its fields by position, and would put a stored value into another field."""
+    """Whether the class can load objects that were stored with the fields in `name`.
+
+    Most classes can. But a named tuple, or a frozen dataclass with slots, restores its fields by position. Such a class
+    must still have each stored field, in its old place unless the names were stored, and a default for each new one."""
     stored, restore = name.fields, getattr(getattr(cls, "__setstate__", None), "__name__", "")
     if stored is None or not (issubclass(cls, tuple) or restore == "_dataclass_setstate") or issubclass(cls, Enum):
         return True
@@ -280,7 +306,8 @@ def _takes_fields(cls: type, name: ClassName) -> bool:
 
 
 def _is_complete(cls: type) -> bool:
-    """False for a stand-in that is hidden, and for the twins that cloudpickle and dataclasses leave behind."""
+    """Whether a search by name may return the class. False for a stand-in that is unfinished or ambiguous, and for the
+    unused classes of the same name (*twins*) that cloudpickle and dataclasses leave behind."""
     attributes = vars(cls)
     if _is_replaced_by_slots(cls):
         return False
@@ -293,12 +320,13 @@ def _is_complete(cls: type) -> bool:
         is_from_source = "." in cls.__qualname__ or "_fields" in attributes
     if is_from_source or _qualname_in(attributes, cls.__name__) is not None:
         return True
-    twins = [each for each in _tracked() if each.__name__ == cls.__name__ and each.__module__ == cls.__module__]
+    twins = [each for each in _sent_by_value() if each.__name__ == cls.__name__ and each.__module__ == cls.__module__]
     return not twins or cls in twins
 
 
 def _is_replaced_by_slots(cls: type) -> bool:
-    """`dataclass(frozen=True, slots=True)` makes the class twice, and the methods keep the first one alive."""
+    """Whether this is the unused first of the two classes that `dataclass(frozen=True, slots=True)` makes. The methods
+    of the second class keep the first class alive."""
     attributes = vars(cls)
     if "__dataclass_fields__" not in attributes or "__setattr__" not in attributes or "__slots__" in attributes:
         return False
@@ -308,12 +336,12 @@ def _is_replaced_by_slots(cls: type) -> bool:
     return any("__slots__" in twin and twin.get("__dataclass_fields__") is fields for twin in twins)
 
 
-def _with_id(tracker_id: str) -> type | None:
+def _with_tracker_id(tracker_id: str) -> type | None:
     cls: type | None = library()._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
     return cls
 
 
-def _tracked() -> list[type]:
+def _sent_by_value() -> list[type]:
     """The classes that either copy of cloudpickle has sent or received by value."""
     copies = {library(), cloudpickle.cloudpickle}
     living = (each() for copy in copies for each in copy._DYNAMIC_CLASS_TRACKER_BY_ID.valuerefs())
@@ -335,6 +363,6 @@ def complete_stand_in(cls: type, name: ClassName) -> None:
     """Lets `find` return the class. If Ray later brings the writer's class here, Ray takes the stand-in for it."""
     with _LOCK:
         cls.__qualname__ = name.qualname
-        if _with_id(name.tracker_id) is None:  # else another thread was first
+        if _with_tracker_id(name.tracker_id) is None:  # else another thread was first
             library()._lookup_class_or_track(name.tracker_id, cls)
             _STAND_INS[cls] = not name.is_ambiguous

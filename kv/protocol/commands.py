@@ -4,7 +4,8 @@ A request's first byte is its `Opcode`. The client calls the encoders, which rej
 The state machine (kv/server/machine.py) calls the decoders, which validate everything.
 
 The store numbers all writes with one counter, and a key's version is that *write number*. A *skip* command moves the
-counter forward when a store is created or restored (a new *generation*), so that no version is ever reused.
+counter forward when a store is created or restored (a new *generation*), so that no version is ever reused. *Log
+time* is the store's own clock, which the log's entries advance, so that it is the same on every member.
 
 Every member decodes every command, so single-key commands have a fixed header, and decoders return plain tuples.
 """
@@ -25,7 +26,7 @@ from raft_actors.kv.protocol.encoded import KIND_BYTES, Encoded, Field, is_encod
 CALL_KEYS_MAX: Final = 10_000
 """Keys or items in one call, for reads and writes alike. The client checks it, and so does the store."""
 FIELDS_MAX: Final = 16 * CALL_KEYS_MAX
-"""More fields than any call with that many keys has. Decoding stops here: a command of 8 MiB could hold millions."""
+"""Decoding stops at so many fields, which no valid call has. A command of 8 MiB could hold millions."""
 SCAN_LIMIT_DEFAULT: Final = 1000
 """Keys in one page of a reader that goes through all pages."""
 SCAN_LIMIT_MAX: Final = 10_000
@@ -39,11 +40,14 @@ KEY_TTL_MS_MAX: Final = 3660 * 86_400_000
 """The longest time to live of a key: ten years."""
 
 CLOCK_US_MAX: Final = 2**52
-"""A time in the year 2112. A later clock reading is wrong, and must not push write numbers close to their limit."""
+"""The highest clock reading that a skip uses: the year 2112. A later reading is wrong, and must not push write numbers
+close to their limit."""
 LEAP: Final = 2**40
-"""More than the number of writes in any one generation of a store: 12.7 days in microseconds."""
+"""The least distance by which write numbers jump if a restored state's numbers are ahead of the clock. It is more than
+the number of writes in any one generation of a store: 12.7 days in microseconds."""
 GAP: Final = 2**32
-"""More than the writes that an archive can lack: half a day at 100,000 a second. A million restores stay below 2^53."""
+"""The distance by which write numbers jump for each generation of a store with an archive. It is more than the writes
+that an archive can lack: half a day at 100,000 a second. A million restores stay below 2^53."""
 PAUSE_MS: Final = 15_000
 """Log time for which a restored or recovered store grants no permit and no claim: three renewals of any holder."""
 
@@ -63,7 +67,7 @@ class Opcode(IntEnum):
     ENTER = 10
     """The command joins a wait queue. The query returns that queue's state."""
     FENCED = 11
-    """A command or a query."""
+    """Wraps a command or a query, which then runs only while a lease holds its lock or its items."""
     ADD = 12
     TAKE = 13
     ENQUEUE = 14
@@ -72,7 +76,8 @@ class Opcode(IntEnum):
     SCAN = 17
     GET_MANY = 18
     STANDING = 19
-    """A query or a command. The command also confirms that a process waiting at a barrier is present."""
+    """Asks for a lease's position in its wait queue. As a command, it also confirms that a process waiting at a barrier
+    is present."""
     CONTENDERS = 20
     ACKNOWLEDGE = 21
     PURGE = 22
@@ -193,7 +198,7 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
     """
     if len(value.data) > limits.value_bytes_max:  # saves a call for each put
         limits.check_value(value.size_bytes)
-    encoded = _key(key, limits)
+    encoded = _encode_key(key, limits)
     version = -1 if if_version is None else check_version(if_version)
     return _PUT.pack(_PUT_OPCODE, version, lease_id, len(encoded)) + encoded + value.data
 
@@ -201,13 +206,15 @@ def encode_put(key: str, value: Encoded, *, if_version: int | None = None, lease
 def encode_append(key: str, value: Encoded, *, lease_id: int = 0, limits: Limits) -> bytes:
     """Raises `InvalidArgument`, `SizeLimitExceeded`. Only the store can check that the kinds match."""
     limits.check_value(value.size_bytes)
-    encoded = _key(key, limits)
+    encoded = _encode_key(key, limits)
     return _APPEND.pack(Opcode.APPEND_V2, lease_id, len(encoded)) + encoded + value.data
 
 
 def encode_delete(key: str, *, if_version: int | None = None, limits: Limits) -> bytes:
     """Raises `InvalidArgument`."""
-    return _DELETE.pack(Opcode.DELETE, -1 if if_version is None else check_version(if_version)) + _key(key, limits)
+    return _DELETE.pack(Opcode.DELETE, -1 if if_version is None else check_version(if_version)) + _encode_key(
+        key, limits
+    )
 
 
 def encode_put_many(values: Mapping[str, Encoded], *, lease_id: int = 0, limits: Limits) -> bytes:
@@ -218,7 +225,7 @@ def encode_put_many(values: Mapping[str, Encoded], *, lease_id: int = 0, limits:
     fields: list[bytes] = []
     for key, value in values.items():
         limits.check_value(value.size_bytes)
-        fields += (_key(key, limits), value.data)
+        fields += (_encode_key(key, limits), value.data)
     # Checked before packing as well: a mapping far too large must not be copied first.
     limits.check_batch(sum(map(len, fields)))
     command = _PUT_MANY + pack_many((lease_id, *fields))
@@ -246,16 +253,19 @@ def encode_commit(
     for kind, key, operand in conditions:
         compared: bytes | int
         if type(operand) is Scanned:
-            encoded, compared = _text("prefix", key, limits), pack(*operand)
+            encoded, compared = _encode_key_bound("prefix", key, limits), pack(*operand)
         else:
-            encoded, compared = _key(key, limits), operand.data if type(operand) is Encoded else check_version(operand)
+            encoded, compared = (
+                _encode_key(key, limits),
+                operand.data if type(operand) is Encoded else check_version(operand),
+            )
         fields += (kind, encoded, compared)
         size_bytes += len(encoded) + (len(compared) if type(compared) is bytes else 0)
     for key, value in (*then.items(), *otherwise.items()):
         data = b"" if value is None else value.data
         if len(data) > limits.value_bytes_max:  # saves a call for each key
             limits.check_value(len(data) - 1)
-        encoded = _key(key, limits)
+        encoded = _encode_key(key, limits)
         fields += (encoded, data or None, leases.get(key, 0), ttls_ms.get(key, 0))
         size_bytes += len(encoded) + len(data)
     limits.check_batch(size_bytes)  # before packing as well, as for put_many
@@ -276,7 +286,7 @@ def encode_delete_prefix(
 
     Raises `InvalidArgument`, also for an empty prefix.
     """
-    encoded = _text("prefix", prefix, limits)
+    encoded = _encode_key_bound("prefix", prefix, limits)
     if not encoded:
         raise InvalidArgument("an empty prefix would delete every key, and nothing was sent: give a longer one")
     return bytes((Opcode.DELETE_PREFIX,)) + pack_many((encoded, after, newest))
@@ -284,7 +294,7 @@ def encode_delete_prefix(
 
 def encode_count(prefix: str, *, limits: Limits) -> bytes:
     """Raises `InvalidArgument`."""
-    return bytes((Opcode.COUNT,)) + _text("prefix", prefix, limits)
+    return bytes((Opcode.COUNT,)) + _encode_key_bound("prefix", prefix, limits)
 
 
 def encode_quota(state_bytes_max: int) -> bytes:
@@ -314,7 +324,7 @@ def encode_add(key: str, amount: int, *, limits: Limits) -> bytes:
     """The int under this key grows by `amount`; a missing key counts as 0. Raises `InvalidArgument`."""
     if type(amount) is not int or not -(2**63) <= amount < 2**63:
         raise InvalidArgument(f"{amount!r:.80} cannot be added to a counter: give an int of 64 bits")
-    return _ADD.pack(Opcode.ADD_V2, amount) + _key(key, limits)
+    return _ADD.pack(Opcode.ADD_V2, amount) + _encode_key(key, limits)
 
 
 def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) -> bytes:
@@ -325,24 +335,26 @@ def encode_skip(now_us: int, *, from_a_state: bool, pause_ms: int = PAUSE_MS) ->
     The state's leases end, and nothing is granted for `pause_ms`; 0 is safe only if no earlier holder can still be
     running.
     """
-    generation = (LEAP + now_us % LEAP, pause_ms) if from_a_state else (0, 0)
-    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), *generation)
+    leap_and_pause = (LEAP + now_us % LEAP, pause_ms) if from_a_state else (0, 0)
+    return _SKIP.pack(Opcode.SKIP, min(now_us, CLOCK_US_MAX), *leap_and_pause)
 
 
 def encode_skips_beyond(floor_us: int, generations: int, *, pause_ms: int) -> list[bytes]:
-    """The first commands of a generation that has an archive: write numbers continue `GAP` above the floor, and above
-    the state's newest number by a `GAP` for each of the `generations` since. Leases end as with `encode_skip`."""
+    """The first commands of a generation that has an archive. The arguments come from a `Succession`.
+
+    The first skip jumps `GAP` write numbers for each of the `generations` since the restored state was written, and
+    ends the state's leases as `encode_skip` does. The second skip continues at least `GAP` above `floor_us`."""
     return [_SKIP.pack(Opcode.SKIP, 0, generations * GAP, pause_ms), _SKIP.pack(Opcode.SKIP, floor_us + GAP, 0, 0)]
 
 
 def encode_get(key: str, *, limits: Limits) -> bytes:
     """Raises `InvalidArgument`."""
-    return _GET + _key(key, limits)
+    return _GET + _encode_key(key, limits)
 
 
 def encode_get_many(keys: Iterable[str], *, limits: Limits) -> bytes:
     """Raises `InvalidArgument`, and `SizeLimitExceeded` when the request is too long."""
-    query = _GET_MANY + pack_many(_key(key, limits) for key in keys)
+    query = _GET_MANY + pack_many(_encode_key(key, limits) for key in keys)
     limits.check_batch(len(query))
     return query
 
@@ -356,8 +368,8 @@ def encode_scan(
     """
     if type(limit) is not int or not 1 <= limit <= SCAN_LIMIT_MAX:
         raise InvalidArgument(f"limit={limit!r} must be a whole number from 1 to {SCAN_LIMIT_MAX}: scan page by page")
-    after = None if start_after is None else _text("start_after", start_after, limits)
-    return _SCAN + pack(_text("prefix", prefix, limits), after, limit)
+    after = None if start_after is None else _encode_key_bound("start_after", start_after, limits)
+    return _SCAN + pack(_encode_key_bound("prefix", prefix, limits), after, limit)
 
 
 def encode_measure(prefix: str, start_after: str | None, *, limits: Limits) -> bytes:
@@ -366,7 +378,7 @@ def encode_measure(prefix: str, start_after: str | None, *, limits: Limits) -> b
     return bytes((Opcode.MEASURE,)) + scan[1:]
 
 
-def _key(key: str, limits: Limits) -> bytes:
+def _encode_key(key: str, limits: Limits) -> bytes:
     if type(key) is not str:
         raise KEY_INVALID.of()
     try:
@@ -378,7 +390,8 @@ def _key(key: str, limits: Limits) -> bytes:
     return encoded
 
 
-def _text(name: str, text: str, limits: Limits) -> bytes:
+def _encode_key_bound(name: str, text: str, limits: Limits) -> bytes:
+    """Encodes a prefix or a `start_after`, which unlike a key may be empty. `name`: of the argument, for the error."""
     try:
         encoded = text.encode("utf-8") if type(text) is str else None
     except UnicodeEncodeError:
@@ -452,18 +465,20 @@ def decode_commit(command: bytes) -> tuple[list[EncodedCondition], list[Change],
     condition_count, then_count, *fields = fields_of(command, least=2)
     if not (is_count(condition_count) and is_count(then_count)):
         raise COMMAND_MALFORMED.of()
+    # A condition has 3 fields: kind, key, operand. A change has 4: key, value, lease, time to live.
     then_at = 3 * condition_count
     otherwise_at = then_at + 4 * then_count
     if otherwise_at > len(fields) or (len(fields) - otherwise_at) % 4:
         raise COMMAND_MALFORMED.of()
-    if len(fields) > CALL_KEYS_MAX:
+    if len(fields) > CALL_KEYS_MAX:  # a shorter command cannot have too many keys
         range_count = fields[:then_at:3].count(ConditionKind.RANGE_IS)
-        require_count(max(condition_count - range_count, len(set(fields[then_at::4]))))
+        changed_keys = set(fields[then_at::4])
+        require_count(max(condition_count - range_count, len(changed_keys)))
     then, otherwise = fields[then_at:otherwise_at], fields[otherwise_at:]
-    return _conditions(fields[:then_at]), _changes(then), otherwise and _changes(otherwise)
+    return _decode_conditions(fields[:then_at]), _decode_changes(then), otherwise and _decode_changes(otherwise)
 
 
-def _conditions(fields: list[Any]) -> list[EncodedCondition]:
+def _decode_conditions(fields: list[Any]) -> list[EncodedCondition]:
     conditions: list[EncodedCondition] = []
     scanned_count = 0
     for at in range(0, len(fields), 3):
@@ -475,7 +490,7 @@ def _conditions(fields: list[Any]) -> list[EncodedCondition]:
         elif kind in _VALUE_KINDS and is_encoded(operand):
             conditions.append((_VALUE_KINDS[kind], key, operand))
         elif kind == ConditionKind.RANGE_IS and type(operand) is bytes:
-            conditions.append((ConditionKind.RANGE_IS, key, scanned := _scanned(operand)))
+            conditions.append((ConditionKind.RANGE_IS, key, scanned := _decode_scanned(operand)))
             scanned_count += scanned.key_count
         else:
             raise COMMAND_MALFORMED.of()
@@ -484,7 +499,7 @@ def _conditions(fields: list[Any]) -> list[EncodedCondition]:
     return conditions
 
 
-def _scanned(row: bytes) -> Scanned:
+def _decode_scanned(row: bytes) -> Scanned:
     try:
         match unpack(row):
             case [None | bytes() as after, None | bytes() as until, count, newest] if is_count(count) and is_count(
@@ -498,7 +513,7 @@ def _scanned(row: bytes) -> Scanned:
     raise COMMAND_MALFORMED.of()
 
 
-def _changes(fields: list[Any]) -> list[Change]:
+def _decode_changes(fields: list[Any]) -> list[Change]:
     changes: dict[bytes, Change] = {}
     for at in range(0, len(fields), 4):
         key, value, lease_id, ttl_ms = fields[at : at + 4]

@@ -52,7 +52,7 @@ INTERNAL: Final = b"\xf8"
 """The keys from this one upwards are the store's own. They are invalid UTF-8, so no client can name, scan or watch
 them; snapshots hold them like any other key."""
 OVERFLOW: Final = b"\xfb"
-"""Begins the key of a named thing's state for which its table has no capacity (kv/server/rate_limits.py)."""
+"""First byte of the keys that hold the rate limiters which do not fit into their table (kv/server/rate_limits.py)."""
 SETTINGS: Final = b"\xfe"
 """First byte of the keys that hold the settings of a name (kv/server/names.py)."""
 ITEM: Final = b"\xff"
@@ -160,9 +160,9 @@ class Rope:
     def append(self, body: bytes, version: int, lease_id: int = 0) -> Rope:
         """Returns a new value with `body` appended, and the same expiry.
 
-        Only parts that are shorter than twice the new end are joined with it. A byte is therefore copied again only
-        when the part that contains it has grown by half: the cost per appended byte is logarithmic in what was
-        *appended* and free of what stood there before.
+        The new last part swallows each part before it that is shorter than twice its own length. For example, parts of
+        100, 10 and 4 bytes become parts of 100 and 17 bytes when 3 bytes are appended. A byte is therefore copied again
+        only when its part grows by half, so each byte is copied a logarithmic number of times.
         """
         if not body:
             return Rope(version, self.size_bytes, self.parts, lease_id, self.expires_ms)
@@ -236,5 +236,5 @@ def unpack_many(row: bytes, count_max: int = sys.maxsize) -> list[Any]:
 
 
 def _reject_container(_: object) -> NoReturn:
-    """An empty container passes the limits on lengths, and a decoder could not hash it."""
+    """Rejects an empty list or map, which passes the limits on lengths. A decoder could not hash such a field."""
     raise ValueError("a container")

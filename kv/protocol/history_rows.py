@@ -3,7 +3,8 @@
 The linearizability checker (analysis) reads these rows. A value appears as its *fingerprint*, a hash. An operation on
 several keys lists them in the column `parts`. raft_actors/recording/schema.py defines the table, `ops`.
 
-requests.py attaches these functions to each request. They run only if the store is being recorded.
+requests.py attaches these functions to each request. They run only if the store is being recorded. A row
+gets some columns when the request is sent. The functions that take a `result` add the other columns.
 """
 
 from __future__ import annotations
@@ -31,7 +32,12 @@ _KIND_NAMES: Final = {int(kind): kind.name.lower() for kind in ValueKind}
 
 def written(key: str, value: Encoded, if_version: int | None, lease_id: int, expires: bool = False) -> Row:
     """Columns of a put or an append."""
-    return {"key": key, "if_version": if_version, **_recorded(key, value), **_lifetime(bool(lease_id), expires)}
+    return {
+        "key": key,
+        "if_version": if_version,
+        **_size_and_fingerprint(key, value),
+        **_lifetime_columns(bool(lease_id), expires),
+    }
 
 
 def read(key: str, consistency: Consistency) -> Row:
@@ -62,13 +68,19 @@ def removal_columns(result: bytes) -> Row:
 def sum_columns(result: bytes) -> Row:
     """Columns of an add, which a checker treats as a put of the sum, conditional on the key's previous version."""
     added = results.decode_added(result)
-    return {"version": added.version, "if_version": added.before, **_recorded("", Encoded(int_value(added.value)))}
+    return {
+        "version": added.version,
+        "if_version": added.before,
+        **_size_and_fingerprint("", Encoded(int_value(added.value))),
+    }
 
 
 def value_columns(key: str, result: bytes) -> Row:
     found = results.decode_found(result)
     return (
-        {"found": False} if found is None else {"found": True, "version": found.version, **_recorded(key, found.value)}
+        {"found": False}
+        if found is None
+        else {"found": True, "version": found.version, **_size_and_fingerprint(key, found.value)}
     )
 
 
@@ -95,7 +107,7 @@ def prefix_columns(prefix: str, after: bytes | None, result: bytes | None = None
 
 def _parts(found: Mapping[str, Versioned[Encoded] | None]) -> Row | None:
     """Maps each key to its version and fingerprint (0 and None if missing). Returns None if too large for a row."""
-    if not _is_recorded(found):
+    if not _fits_in_a_row(found):
         return None
     return {
         key: [0, None] if each is None else [each.version, _fingerprint(key, each.value)] for key, each in found.items()
@@ -110,26 +122,30 @@ class BatchRecord:
     has_lease: bool
     decode: Callable[[bytes], dict[str, int]]
     expires: bool = False
-    _prints: dict[str, str] | None = None
+    _fingerprints: dict[str, str] | None = None
     """Fingerprints by key; None: too large for a row."""
 
     def asked(self) -> Row:
-        if _is_recorded(self.values):
-            self._prints = {key: _fingerprint(key, value) for key, value in self.values.items()}
+        if _fits_in_a_row(self.values):
+            self._fingerprints = {key: _fingerprint(key, value) for key, value in self.values.items()}
         size = sum(value.size_bytes for value in self.values.values())
-        return {"value_size": size, "parts": self._parts({}), **_lifetime(self.has_lease, self.expires)}
+        return {"value_size": size, "parts": self._parts({}), **_lifetime_columns(self.has_lease, self.expires)}
 
     def answered(self, result: bytes) -> Row:
         return {"parts": self._parts(self.decode(result))}
 
     def _parts(self, versions: Mapping[str, int]) -> Row | None:
-        return None if self._prints is None else {key: [versions.get(key), each] for key, each in self._prints.items()}
+        return (
+            None
+            if self._fingerprints is None
+            else {key: [versions.get(key), each] for key, each in self._fingerprints.items()}
+        )
 
 
 @dataclass(slots=True)
 class CommitRecord:
-    """Columns of a commit. A part without a fingerprint is a deletion. The parts are known before the result only if
-    `otherwise` is empty."""
+    """Columns of a commit. `parts` maps each changed key to its new version and its fingerprint, which is None for a
+    deletion. The changed keys are known before the result only if `otherwise` is empty."""
 
     versions: Mapping[str, int]
     """The versions that the conditions require."""
@@ -141,7 +157,7 @@ class CommitRecord:
 
     def asked(self) -> Row:
         parts = None if self.otherwise else self._parts(self.then, {})
-        return {"conditions": self._conditions(), "parts": parts, **_lifetime(self.has_lease, self.expires)}
+        return {"conditions": self._conditions(), "parts": parts, **_lifetime_columns(self.has_lease, self.expires)}
 
     def answered(self, result: bytes) -> Row:
         """Columns of the result. Omits the required versions if a condition failed: they prove nothing then."""
@@ -151,10 +167,10 @@ class CommitRecord:
         return {"found": committed.held, "conditions": conditions, "parts": self._parts(changes, committed.versions)}
 
     def _conditions(self) -> Row | None:
-        return dict(self.versions) if _is_recorded(self.versions) else None
+        return dict(self.versions) if _fits_in_a_row(self.versions) else None
 
     def _parts(self, changes: Mapping[str, Encoded | None], versions: Mapping[str, int]) -> Row | None:
-        if not _is_recorded(changes):
+        if not _fits_in_a_row(changes):
             return None
         return {
             key: [versions.get(key), None if value is None else _fingerprint(key, value)]
@@ -187,18 +203,21 @@ class TransactRecord:
 def _extended(row: Row, **columns: Row) -> Row:
     """Adds entries to columns that map keys. A column that is or becomes too large for a row is None."""
     joined = {name: None if row[name] is None else {**row[name], **more} for name, more in columns.items()}
-    return {**row, **{name: each if each is not None and _is_recorded(each) else None for name, each in joined.items()}}
+    return {
+        **row,
+        **{name: each if each is not None and _fits_in_a_row(each) else None for name, each in joined.items()},
+    }
 
 
-def _lifetime(has_lease: bool, expires: bool) -> Row:
+def _lifetime_columns(has_lease: bool, expires: bool) -> Row:
     return ({"leased": True} if has_lease else {}) | ({"expires": True} if expires else {})
 
 
-def _recorded(key: str, value: Encoded) -> Row:
+def _size_and_fingerprint(key: str, value: Encoded) -> Row:
     return {"value_size": value.size_bytes, "value": _fingerprint(key, value)}
 
 
-def _is_recorded(parts: Mapping[str, object]) -> bool:
+def _fits_in_a_row(parts: Mapping[str, object]) -> bool:
     return len(parts) <= PARTS_MAX and sum(map(len, parts)) <= PARTS_KEY_CHARS_MAX
 
 

@@ -33,7 +33,7 @@ ADMISSION: Final = b"\xf9"
 PARTY_SILENCE_MS_MAX: Final = 2_000
 """A barrier opens only with parties from which the store has had a confirmation or a renewal within this log time."""
 CONTENDERS_SHOWN: Final = 3
-"""How many contenders a `WaitQueueState` has at most."""
+"""How many contenders a `WaitQueueState` lists at most."""
 CONTENDERS_MAX: Final = 1_000
 """The most contenders that a caller gets. An answer has one more if there are more."""
 _GRANT: Final = Struct("<BQ")
@@ -50,6 +50,7 @@ class ContenderRole(IntEnum):
     LOCK = 0
     """All permits of the semaphore of its name."""
     PERMIT = 1
+    """One permit of a semaphore."""
     PARTY = 2
     """To pass a barrier."""
 
@@ -60,10 +61,12 @@ class Enter(NamedTuple):
     role: ContenderRole
     name: bytes
     declared: Declared
+    """The settings that the caller gave, such as the number of permits (names.py)."""
     ttl_ms: int
     waits: bool
-    """If False, it joins only if a permit is free and there is no waiter, or as the last party of a barrier."""
+    """If False, the caller joins only if a permit is free and there is no waiter, or as the last party of a barrier."""
     holder: bytes
+    """Describes the caller's process, for display."""
 
 
 def admission_name(lease_id: int) -> bytes:
@@ -95,8 +98,7 @@ def encode_for_lease(op: Opcode, lease_id: int) -> bytes:
 
 def encode_contenders_query(wait_queue: str) -> bytes:
     """Query for the contenders of the names with this prefix. An empty prefix includes the leases that are in no wait
-    queue.
-    Raises `InvalidArgument`."""
+    queue. Raises `InvalidArgument`."""
     return bytes((Opcode.CONTENDERS,)) + (b"" if wait_queue == "" else encode_name(wait_queue))
 
 

@@ -3,6 +3,10 @@
 For example, PyTorch pickles a parameter without its gradient, and `reduce_tensor` adds the gradient. Each function
 returns what `__reduce__` would, or `NotImplemented` if the library's own pickle is complete. type_rules.py says which
 class has which function. This file imports none of the libraries.
+
+A function that ends in `_rule` is asked once for each class, and returns such a function, or None for a class that
+needs none. A result `make, arguments, state, None, None, fill` means: the load calls `make(*arguments)`, and then
+`fill(obj, state)`. stored_names.py has those functions.
 """
 
 from __future__ import annotations
@@ -45,14 +49,16 @@ class Rejected(Exception):
 
 
 def reduce_array_class(cls: Any) -> Any:
-    """A class such as `c_int * 4` is in no module, and cloudpickle's definition of such a class cannot be loaded."""
+    """Stores a ctypes class such as `c_int * 4` as that multiplication. The class is in no module, and cloudpickle's
+    definition of it cannot be loaded."""
     if hasattr(cls, "_length_") and cls is cls._type_ * cls._length_:
         return operator.mul, (cls._type_, cls._length_)
     return NotImplemented
 
 
 def reject_mapped_array(array: Any) -> Any:
-    """A loaded array would be a copy, whose changes no longer reach the file or the other process."""
+    """Raises `Rejected` for a writable array in a mapped file or in shared memory. A loaded array would be a copy,
+    whose changes no longer reach the file or the other process."""
     owner = array if array.flags.writeable else None
     while owner is not None:
         if type(owner).__name__ == "memmap" and owner.mode == "c":  # copy on write: no change reaches the file anyway
@@ -105,7 +111,7 @@ def reduce_storage(storage: Any) -> Any:
 
 
 def reduce_module(module: Any) -> Any:
-    """A module's pickle has the hooks, and only their ids need care."""
+    """Keeps the ids of a module's hooks from being given out again after a load. The hooks are in the pickle anyway."""
     if (last_hook_id := _last_hook_id(vars(module))) < 0:
         return NotImplemented
     make, arguments, *rest = module.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
@@ -128,6 +134,7 @@ def _reduce_optimizer(optimizer: Any) -> Any:
 
 
 def _last_hook_id(attributes: Mapping[str, Any]) -> int:
+    """Returns the highest id among the hooks in these attributes; -1 if there are none."""
     hooks = [value for name, value in attributes.items() if type(value) is OrderedDict and name.endswith("_hooks")]
     return max((key for by_id in hooks for key in by_id if type(key) is int), default=-1)
 
@@ -138,7 +145,8 @@ def _last_hook_id(attributes: Mapping[str, Any]) -> int:
 def environment_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
     """`EzPickle` saves only the constructor's arguments, and the rule saves the attributes.
 
-    MuJoCo's simulation can be pickled. One that cannot is then an error and not a new episode."""
+    MuJoCo's simulation can be pickled. A simulation that cannot raises an error, instead of silently starting a new
+    episode after a restart."""
     return None if overridden(cls, base) & PICKLE_METHODS else _reduce_to_attributes
 
 

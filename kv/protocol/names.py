@@ -45,9 +45,8 @@ class Declared(NamedTuple):
 
     settings: Settings
     is_first_use: bool
-    """Whether the store rejects the command if its stored settings differ. After the first use, the stored settings
-    apply.
-    """
+    """Whether the handle is used for the first time. Only then does the store reject the command if the stored settings
+    differ. Later, the stored settings apply."""
 
 
 class Named(NamedTuple):
@@ -64,6 +63,8 @@ class Named(NamedTuple):
 
 
 class _Range(NamedTuple):
+    """The valid values of one setting: a test, and the words for the error message."""
+
     holds: Callable[[Any], bool]
     text: str
 
@@ -121,7 +122,7 @@ def decode_settings(kind: NameKind, data: object) -> dict[str, Any]:
 
 
 def encode_declared(declared: Declared) -> bytes:
-    """One field of a command. It is empty for a handle that names nothing."""
+    """Returns one field of a command: a byte for `is_first_use`, then the settings. Empty if there are no settings."""
     return bytes((declared.is_first_use,)) + encode_settings(declared.settings) if declared.settings else b""
 
 
@@ -133,7 +134,7 @@ def decode_declared(kind: NameKind, data: object) -> Declared:
 
 
 def decode_name(data: object) -> bytes:
-    """Returns a valid name, or raises `InvalidArgument`. It is UTF-8, so it cannot collide with an internal mark."""
+    """Returns a valid name, or raises `InvalidArgument`. A name is UTF-8, unlike the store's internal prefixes."""
     if type(data) is bytes and 1 <= len(data) <= NAME_BYTES_MAX and data.decode("utf-8", "ignore").encode() == data:
         return data
     raise COMMAND_MALFORMED.of()

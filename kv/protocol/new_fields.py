@@ -17,7 +17,7 @@ Defaults: TypeAlias = dict[str, Callable[[Any], Any]]
 
 
 def defaults_of(cls: type) -> Defaults:
-    """Returns the defaults that an object of the class does not find among the attributes of the class."""
+    """Returns the defaults that a load has to set. A default that is an attribute of the class is found anyway."""
     defaults: Defaults = {}
     if (
         not dataclasses.is_dataclass(cls) and type(fields := vars(cls).get("__pydantic_fields__")) is dict
@@ -37,13 +37,14 @@ def defaults_of(cls: type) -> Defaults:
 
 
 def _may_supply_dropped_fields(cls: type) -> bool:
-    """`__getstate__` may drop a cache that `__getattr__` builds again. A default would hide that method."""
+    """Whether the class defines both `__getstate__` and `__getattr__`. The former may drop a cached field that the
+    latter builds again, and with a default in that field, `__getattr__` would not be called."""
     names = {name for base in cls.__mro__[:-1] for name in vars(base)}
     return {"__getstate__", "__getattr__"} <= names
 
 
 def add_defaults(objects: Iterable[Any], defaults: dict[int, Defaults]) -> bool:
-    """Returns whether any object lacked a field. `defaults`: by the id of the class."""
+    """Sets the objects' missing fields, and returns whether there were any. `defaults`: by the id of the class."""
     has_added = False
     for obj in objects:
         for name in defaults.get(id(type(obj)), ()):
@@ -56,7 +57,7 @@ def add_defaults(objects: Iterable[Any], defaults: dict[int, Defaults]) -> bool:
 
 
 def has_default(field: dataclasses.Field[Any]) -> bool:
-    """In a class that cloudpickle has sent, `MISSING` is a copy."""
+    """Whether the field has a default. Avoids `is MISSING`: in a class that cloudpickle has sent, that is a copy."""
     return callable(field.default_factory) or type(field.default) is not type(dataclasses.MISSING)
 
 

@@ -1,12 +1,17 @@
 """Pickles stored values so that a later job loads them as instances of its own classes.
 
-values.py and durable actors call `dumps` and `loads`. classes.py finds the reader's class for a stored name. If there
-is none, a *stand-in* class is built from the stored definition. Enums, exceptions and methods get special reductions,
-and so do the classes in type_rules.py. A load gives new fields their defaults (new_fields.py).
-
 cloudpickle writes a class of the user's script into the pickle, and every load builds that class or overwrites it.
-Here the pickle calls `_load_class` with the class's name, and with a definition that only a reader without such a class
-opens. Stored pickles name `_load_class`, `_call`, `_new_exception` and `_set_attributes`: never rename or move them.
+Here the pickle calls `_load_class` with the class's name, and with its *definition*: cloudpickle's pickle of the class.
+classes.py finds the reader's class for the name. Only a reader without such a class opens the definition, and builds a
+*stand-in* class from it (class_builder.py). values.py and durable actors call `dumps` and `loads`.
+
+- Writing. Enums, exceptions and methods get *reductions* of ours, which is what `__reduce__` returns. So do the classes
+  in type_rules.py, by the functions in subclasses.py and library_types.py. Their pickles call stored_names.py.
+- Reading. A load translates old names (renamed.py), and gives new fields their defaults (new_fields.py). A *trial* is a
+  load by the writer, to check that a later job could load the pickle.
+- Forwarding. If other picklers, such as Ray's, meet an instance of a stand-in, they too write the class by name.
+
+Stored pickles name `_load_class`, `_call`, `_new_exception` and `_set_attributes`: never rename or move them.
 """
 
 from __future__ import annotations
@@ -44,7 +49,7 @@ Finder: TypeAlias = Callable[[str, str, Callable[[str, str], Any]], Any]
 """Returns what a pickle's module and name shall mean. Its last argument is the function that imports them."""
 
 FORWARDED_MAX: Final = 1000
-"""Stand-ins whose instances other picklers, such as Ray's, write by name. These stand-ins stay in memory."""
+"""The most stand-ins that are forwarded at a time. A forwarded stand-in stays in memory."""
 
 IN_DEFINITION: Final = ContextVar("in the definition of a class", default=False)
 """Tells a `Reducer` that an object belongs to the program, such as a global variable that a method uses."""
@@ -52,8 +57,9 @@ IN_DEFINITION: Final = ContextVar("in the definition of a class", default=False)
 _MEMOIZE_NEXT: Final = pickle.NONE + pickle.BINPERSID + pickle.MEMOIZE + pickle.POP
 """Opcodes that put the result of `persistent_load` into the memo. Assigning a dict to `memo` has no effect."""
 _FORWARDED: Final[deque[type]] = deque()
+"""The forwarded stand-ins, oldest first."""
 _DEFINITIONS: Final[weakref.WeakKeyDictionary[type, dict[Any, tuple[ClassName, bytes]]]] = weakref.WeakKeyDictionary()
-"""The name and definition of each class, as of its first pickle, by copy of cloudpickle and reducer."""
+"""A cache of each class's name and compressed definition, by the cloudpickle module and the reducer that wrote it."""
 _UNTRIED: Final[weakref.WeakKeyDictionary[type, ClassName]] = weakref.WeakKeyDictionary()
 """The classes that a new process may have to build from a definition which no trial has opened yet."""
 
@@ -83,6 +89,9 @@ def pickler(file: IO[bytes], reducer: Reducer = _no_reduction, *, is_state: bool
 
 @cache
 def _pickler_class(library: Any, reducer: Reducer, is_state: bool) -> Any:
+    """Returns a subclass of cloudpickle's pickler. For each object, it asks the reducer, then type_rules.py, and then
+    the reductions of this file."""
+
     class Pickler(library.Pickler):  # type: ignore[misc]
         ordinary_classes: set[type]
         """The classes that need no rule and no reduction of ours. A state may hold thousands of objects of each."""
@@ -94,8 +103,8 @@ def _pickler_class(library: Any, reducer: Reducer, is_state: bool) -> Any:
                 return reduction
             if kind is FunctionType:
                 return super().reducer_override(obj)
-            if not issubclass(kind, type):
-                reduce = None if kind in copyreg.dispatch_table else _replacement_for(kind)
+            if not issubclass(kind, type):  # the object is no class
+                reduce = None if kind in copyreg.dispatch_table else _own_reducer_for(kind)
                 if reduce is None and not reducers_of(kind):
                     self.ordinary_classes.add(kind)
                 return NotImplemented if reduce is None else reduce(obj)
@@ -120,6 +129,7 @@ def reduce_by_rule(obj: Any, *, is_state: bool) -> Any:
 
 
 def _reduce_class(cls: type, reducer: Reducer) -> tuple[Any, ...]:
+    """Stores a class that cannot be imported as a call of `_load_class`, with its definition and its name."""
     known, key = _DEFINITIONS.setdefault(cls, {}), (classes.library(), reducer)
     if key not in known:
         with io.BytesIO() as file:
@@ -128,7 +138,7 @@ def _reduce_class(cls: type, reducer: Reducer) -> tuple[Any, ...]:
             context.run(writer.dump, cls)
             known[key] = classes.name_of(cls), zlib.compress(file.getvalue())
         if not writer.has_finalizer and not classes.is_global(cls):  # a trial's copy would run the finalizer
-            _UNTRIED[cls] = known[key][0]._replace(is_ambiguous=True)
+            _UNTRIED[cls] = known[key][0]._replace(is_ambiguous=True)  # so that the trial finds this very class
     name, definition = known[key]
     if classes.is_ambiguous(cls, name):
         name = name._replace(is_ambiguous=True)
@@ -144,7 +154,7 @@ def _definition_pickler_class(library: Any, reducer: Reducer) -> Any:
 
         def reducer_override(self, obj: Any) -> Any:
             if type(obj) is _Forwarder:  # by name, it would need the definition that is being written
-                return operator.getitem, ([obj.cls], 0)
+                return operator.getitem, ([obj.cls], 0)  # loads as `obj.cls` itself
             self.has_finalizer |= hasattr(type(obj), "__del__")
             if (reduction := reducer(obj)) is NotImplemented:
                 is_member = isinstance(obj, Enum) and classes.is_importable(type(obj))
@@ -154,7 +164,7 @@ def _definition_pickler_class(library: Any, reducer: Reducer) -> Any:
     return Pickler
 
 
-def _replacement_for(kind: type) -> Reducer | None:
+def _own_reducer_for(kind: type) -> Reducer | None:
     """Returns our reducer for the class's objects, if Python's own reduction fails or misleads in another process."""
     for base, reduce in ((BaseException, _reduce_exception), (Enum, _reduce_member), (MethodType, _reduce_method)):
         if issubclass(kind, base):
@@ -184,7 +194,8 @@ def _reduce_member(member: Any) -> Any:
     kind = type(member)
     is_named = kind.__members__.get(member._name_) is member
     if isinstance(member, Flag) and member._name_ not in kind._member_names_:
-        # Single bits come first: an alias such as ALL may stand for more bits in the next release.
+        # A combination of flags is stored as `first bit | the rest`, even if it has a name: an alias such as ALL may
+        # stand for more bits in the next release.
         bits: list[Any] = [bit for bit in kind if bit.value & member.value and bit.value.bit_count() == 1]
         # With READ = 1 and WRITE = 3, the second bit is no member. Only an IntFlag can hold such a bit alone.
         is_union = sum(bit.value for bit in bits) == member.value
@@ -198,7 +209,8 @@ def _reduce_member(member: Any) -> Any:
 
 
 def _reduce_slots(obj: Any) -> Any:
-    """cloudpickle turns slots into a `__dict__`. The original class has none, and could not load it."""
+    """Stores each slot only as a slot. A class that cloudpickle has sent may keep its slots' values in a `__dict__`.
+    The original class has no `__dict__`, and could not load those."""
     reduction = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
     match reduction:
         case (make, args, (dict() as attributes, dict() as slots), *rest) if not hasattr(obj, "__setstate__"):
@@ -222,7 +234,7 @@ def _reduce_exception(error: BaseException) -> Any:
     ):
         return NotImplemented
     attributes = {"args": error.args, **vars(error)}
-    for base in kind.__mro__[:-2]:
+    for base in kind.__mro__[:-2]:  # without `BaseException` and `object`
         for name, member in vars(base).items():  # slots, and fields such as OSError.errno
             if (
                 type(member) is MemberDescriptorType
@@ -236,6 +248,7 @@ def _reduce_exception(error: BaseException) -> Any:
 
 
 def _new_exception(kind: Any) -> Any:
+    """Creates an empty exception with the nearest built-in `__new__`, so that no code of the user runs."""
     base = kind
     while isinstance(base.__new__, FunctionType) or base.__new__.__self__ is not base:
         base = base.__base__
@@ -283,11 +296,11 @@ def load_each(
     before the dump that failed. Runs the writer's code, unless `find` replaces every class and function.
 
     `is_trial`: the writer checks that a new process could load the data.
-    `defined`: the class whose definition the data is.
+    `defined`: the name of the class, if the data is a class's definition.
     `initial_memo`: makes the objects for those that the pickler has skipped (`cpython.skip_objects`)."""
     names = {} if defined is None else {defined.tracker_id: defined}
-    needs_defaults_early = False
-    while True:  # each round but the last adds a class of the pickle to `names`, or sets the flag
+    needs_defaults_early = False  # True: set each object's new fields at once, which needs the slow unpickler
+    while True:  # the load starts again after a class of the pickle was added to `names`, or the flag was set
         values.clear()
         memo = initial_memo()  # anew, because a `__setstate__` of the last round may have changed the objects
         load, file = _Load(ClassBuilder(names), find, is_trial), io.BytesIO(_MEMOIZE_NEXT * len(memo) + data)
@@ -308,6 +321,7 @@ def load_each(
 
 
 def _load_class(definition: bytes, *fields: Any) -> type:
+    """Returns the reader's class, or else a stand-in. `fields`: of a `ClassName`; a later release may store more."""
     name = ClassName(*fields[: len(ClassName._fields)])
     if (cls := classes.find(name)) is not None:
         return cls
@@ -322,8 +336,8 @@ def _load_definition(definition: bytes, name: ClassName) -> type:
 
 
 def _try_definition(cls: type, definition: bytes) -> None:
-    """Raises what a process without the class would. The class itself is not created again, because its metaclass or
-    base could register the copy in place of the original."""
+    """Opens the definition once, and raises what a process without the class would. The class itself is not created
+    again, because its metaclass or base could register the copy in place of the original."""
     if (name := _UNTRIED.get(cls)) is not None:
         hook = super(cls, cls).__init_subclass__  # type: ignore[arg-type]
         if type(hook) is MethodType and type(cls) in (type, ABCMeta):
@@ -346,14 +360,18 @@ class _Load:
         self._find = find
         self._is_trial = is_trial
         self._classes: list[type] = []
+        """The classes that the pickle has named."""
         self._defaults: dict[int, Defaults] = {}
+        """A cache for `on_state`, by the id of the class."""
         self._has_added_defaults = self._has_moved_class = self._has_member_names = False
+        """What the load has met, for `Outdated`. The last: a function that looks an enum's member up by name."""
 
     def find_class(self, module: str, name: str) -> Any:
         module, name = renamed.current_name(module, name)
         return self._import(module, name) if self._find is None else self._find(module, name, self._import)
 
     def _import(self, module: str, name: str) -> Any:
+        """Returns the class or function of this name. Some functions are wrapped, so that this load sees their work."""
         if (found := type_rules.moved(module, name)) is None:
             found = _IMPORTER.find_class(module, name)
         else:
@@ -386,7 +404,8 @@ class _Load:
         return obj
 
     def complete(self, unpickler: pickle.Unpickler) -> Outdated:
-        self._builder.complete(_forward)
+        """Ends a successful load: publishes the stand-ins, and gives new fields their defaults."""
+        self._builder.complete(_pickle_instances_by_name)
         defaults = {id(cls): defaults_of(cls) for cls in (*self._classes, *self._builder.chosen.values())}
         if any(defaults.values()):
             self._has_added_defaults |= add_defaults(cpython.loaded_by(unpickler), defaults)
@@ -398,10 +417,10 @@ _IMPORTER: Final = pickle.Unpickler(io.BytesIO(pickle.dumps(None)))
 _IMPORTER.load()  # tells the unpickler the protocol, without which its `find_class` rejects a nested name
 
 
-# -- passing on the instances of a stand-in ---------------------------------------------------------------------------
+# -- forwarding the instances of a stand-in ---------------------------------------------------------------------------
 
 
-def _forward(cls: type) -> None:
+def _pickle_instances_by_name(cls: type) -> None:
     """Makes every pickler write the stand-in's instances by name.
 
     A task that has no `State` reads one, and returns it. Ray would send the stand-in along, and the driver would get a
@@ -426,9 +445,10 @@ class _Forwarder:
         return self
 
     def reduce_instance(self, obj: Any) -> Any:
+        """Returns the instance's usual reduction, with this forwarder in place of the stand-in."""
         if classes.is_pickled_by_position(self.cls):  # `copy` accepts no function that sets the state
             return _call, (new_record, self, attributes_of(obj))
-        reduction = (_replacement_for(type(obj)) or _no_reduction)(obj)
+        reduction = (_own_reducer_for(type(obj)) or _no_reduction)(obj)
         if reduction is NotImplemented:
             reduction = obj.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
         if isinstance(reduction, str):

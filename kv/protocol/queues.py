@@ -41,7 +41,7 @@ until its client acknowledges it, and large results would fill the session's win
 PURGED_MAX: Final = 2_000
 """The most items that one purge command handles."""
 RESERVATIONS_MAX: Final = 1_000
-"""The most reservations that are out in one wait queue, so that no command gives more."""
+"""The most reservations that the waiters of one wait queue hold at a time. This bounds the work of one command."""
 ITEMS_SHOWN_MAX: Final = 1_000
 """The most items that one answer lists."""
 _CLAIM: Final = Struct(f"<BQHHQQ{PROCESS_BYTES}sBHH")
@@ -65,7 +65,7 @@ class NewItem(NamedTuple):
 
 
 class ItemDetails(NamedTuple):
-    """What a dump has of an item besides its value, under these names."""
+    """The fields of an item, besides its value, in the file that `raft-kv dump` writes."""
 
     item_key: str | None = None
     delay_s: float = 0
@@ -99,6 +99,7 @@ class Wait(NamedTuple):
     waiter: int = 0
     """The lease with which the caller has waited so far; it ends. 0: none."""
     process: bytes = bytes(PROCESS_BYTES)
+    """The id of the caller's process. If a reservation goes unused, the store removes that process's other waiters."""
     goes_on: bool = False
     """Whether the caller waits if it cannot be served now."""
 
@@ -129,6 +130,7 @@ class Release(NamedTuple):
     """How the items of a claim return to their queue."""
 
     is_try: bool
+    """Whether the claim counts as one of the items' tries."""
     delay_ms: int | None = 0
     """None: the queue's back-off."""
     error: bytes = b""
@@ -371,11 +373,13 @@ def decode_queue(result: bytes) -> QueueState:
 
 
 def _queue_item(row: list[Any]) -> QueueItem:
+    """The last three fields describe the item's claim: its lease (0: none), the ms until it expires, and its holder."""
     match row:
         case [int(number), str(state), int(tries), value, bytes(key), bytes(error), int(delay_ms), int(), int(), _] if (
             value is None or is_encoded(value)
         ):
-            claim = Contender._make((b"", 0, 0, *row[-3:], False)) if row[-3] else None
+            lease_id, remaining_ms, holder = row[-3:]
+            claim = Contender(b"", 0, 0, lease_id, remaining_ms, holder, False) if lease_id else None
             texts = text_of(key) or None, text_of(error) if state == "dead" else None
             return QueueItem(number, state, tries, value and Encoded(value), *texts, delay_ms / 1000, claim)
         case _:
@@ -425,7 +429,7 @@ def decode_claim(command: bytes) -> ClaimItems:
     _, ttl_ms, least, most, ack, waiter, process, goes_on, name_bytes, declared_bytes = head_of(_CLAIM, command)
     declared_at = _CLAIM.size + name_bytes
     holder_at = declared_at + declared_bytes
-    can_wait = least == 1  # a reservation stands for one item
+    can_wait = least == 1  # a reservation stands for one item; `goes_on` is a byte, and may be 1 only then
     if not 1 <= least <= most <= CALL_KEYS_MAX or goes_on > can_wait or holder_at > len(command):
         raise COMMAND_MALFORMED.of()
     name, declared = decode_name(command[_CLAIM.size : declared_at]), _declared(command[declared_at:holder_at])

@@ -17,12 +17,13 @@ _STORED_NAMES: Final = {
     (_DURABLE + "pickling", "_handle"): "load_handle",
     (_DURABLE + "primitives", "_blank"): "new_primitive",
 }
+"""The functions that are now in durable_actors/stored_names.py: the new name for the old module and name."""
 _MOVED: Final = {
     (_DURABLE + "wrappers", "target_of"): _DURABLE + "calls.methods",
     ("raft_actors.cluster.caller.group", "MemberStatus"): "raft_actors.cluster.caller.status",
     **{(_KV + "admin", name): _KV + "lifecycle" for name in ("Status", "membership", "shutdown", "start", "status")},
 }
-"""The names that are no longer in the same module as the rest of their old one."""
+"""The new module of each name that has left its old module on its own."""
 _RENAMED: Final = {("raft_actors.errors", "UnknownGroup"): "UnknownStore"}
 """The names that have changed within their module."""
 _MODULES: Final = {

@@ -2,7 +2,17 @@
 
 For example, `Requests.put` checks and encodes the key and value, and returns a `StoreRequest` whose decoder yields the
 new version. The client and kv/recipes pass requests to raft_actors/client, which sends them. A request also knows how
-to describe itself if the store records its operations. NumPy scalars are accepted as keys and numbers.
+to describe itself if the store records its operations. NumPy scalars are accepted as keys and numbers,
+and `plain` converts them.
+
+Most requests are built with positional arguments, in this order:
+
+    StoreRequest(op, data, decode, read, row, known, measure, keys)
+
+`op` names the operation, and `data` is the encoded command or query. `read` is the consistency of a read, and None for
+a write. `row(*known)` and `measure(result)` give the columns of a recorded run (history_rows.py). `keys` are the keys
+that a write affects. Of the keyword arguments, `is_urgent` lets a write go ahead of others, `is_exempt` lets it pass a
+full log or disk, and `count` is the most keys or items that the request touches.
 """
 
 from __future__ import annotations
@@ -103,7 +113,8 @@ class StoreRequest(Request[T]):
         return self.row(*self.known)
 
     def within(self, generation: SameGeneration) -> StoreRequest[T]:
-        """Returns this request as one of several, which raise `GenerationChanged` after a restore between them."""
+        """Returns a copy for a call that needs several requests, such as a paged scan. The requests that share
+        `generation` raise `GenerationChanged` if the store is restored between them."""
         return replace(self, generation=generation)
 
 
@@ -161,7 +172,7 @@ class Requests:
     def __post_init__(self) -> None:
         checked_consistency(self.consistency)
 
-    def _chosen(self, consistency: Consistency | None) -> Consistency:
+    def _consistency_or_default(self, consistency: Consistency | None) -> Consistency:
         return self.consistency if consistency is None else checked_consistency(consistency)
 
     def key(self, key: Any) -> str:
@@ -183,14 +194,14 @@ class Requests:
             value = results.decode_value(result)
             return default if value is None else decode(value, self.allow_pickle)
 
-        return self._read(key, opened, self._chosen(consistency))
+        return self._read(key, opened, self._consistency_or_default(consistency))
 
     def get_versioned(self, key: str, consistency: Consistency | None) -> StoreRequest[Versioned[Any] | None]:
         def opened(result: bytes) -> Versioned[Any] | None:
             found = results.decode_found(result)
             return None if found is None else Versioned(self.decode(found.value), found.version)
 
-        return self._read(key, opened, self._chosen(consistency))
+        return self._read(key, opened, self._consistency_or_default(consistency))
 
     def _read(
         self, key: str, decode: Callable[[bytes], T], consistency: Consistency = "linearizable"
@@ -242,18 +253,18 @@ class Requests:
         )
 
     def count_keys(self, prefix: str, consistency: Consistency | None) -> StoreRequest[int]:
-        consistency = self._chosen(consistency)
+        consistency = self._consistency_or_default(consistency)
         query = commands.encode_count(plain(prefix), limits=self.limits)
         return StoreRequest("count", query, results.decode_number, consistency, partial(dict, consistency=consistency))
 
     def measure_page(self, prefix: str, start_after: str | None) -> StoreRequest[results.PageSize]:
         query = commands.encode_measure(prefix, start_after, limits=self.limits)
-        return StoreRequest("measure", query, results.decode_page_size, self._chosen(None))
+        return StoreRequest("measure", query, results.decode_page_size, self._consistency_or_default(None))
 
     def contains(self, key: str, consistency: Consistency | None) -> StoreRequest[bool]:
         """Request to compare the key's version with 0, so that its value does not travel."""
         ask = self.commit_encoded([(ConditionKind.VERSION_IS, plain(key), 0)], {}, {}, {}, {})
-        read = self._chosen(consistency)
+        read = self._consistency_or_default(consistency)
         return StoreRequest(
             ask.op,
             ask.data,
@@ -321,8 +332,11 @@ class Requests:
         *,
         ttls_ms: Mapping[str, int] = NOTHING,
     ) -> StoreRequest[Committed]:
-        """Like `commit`, for encoded values. `found`: the versions that the conditions imply, for the record. `leases`
-        maps a written key to its lease, and `ttls_ms` to its time to live."""
+        """Request for a commit whose conditions and values are encoded already; a value of None deletes its key.
+        Without any change, the request is a read that only compares.
+
+        `found`: further versions that the conditions imply, for a recorded run. `leases` maps a written key to its
+        lease, and `ttls_ms` to its time to live."""
         data = commands.encode_commit(conditions, then, otherwise, leases=leases, ttls_ms=ttls_ms, limits=self.limits)
         versions, count = dict(found), len(conditions) + len(then) + len(otherwise)
         for kind, key, operand in conditions:
@@ -342,8 +356,9 @@ class Requests:
     def read_at(
         self, point: int | None, read: StoreRequest[T], conditions: Sequence[tuple[ConditionKind, str, Any]]
     ) -> StoreRequest[PointRead[T]]:
-        """Wraps a get_many or a scan, so that it reads at a point; None: at present. The record calls a read at an
-        earlier point stale, for a checker must not expect it to see later writes."""
+        """Wraps a get_many or a scan, so that it sees the store as it was after the write number `point`; None: at
+        present. The request also evaluates the conditions, at present. A recorded run calls a read at an earlier point
+        stale, because a checker must not expect that read to see later writes."""
         compare = self.commit_encoded(conditions, {}, {}, {}, {})
 
         def decode(result: bytes) -> PointRead[T]:
@@ -380,7 +395,7 @@ class Requests:
             lambda result: decode(result)[0],
             row=record.asked,
             measure=record.answered,
-            is_exempt=(commit.is_exempt or not commit.keys) and not adds and not enqueues,
+            is_exempt=(commit.is_exempt or not commit.keys) and not adds and not enqueues,  # it only removes
             count=commit.count + len(dequeues) + sum(each.count for kind in further for each in kind),
             keys=(*commit.keys, *adds),
         )
@@ -407,8 +422,8 @@ class Requests:
         return StoreRequest("take", encode_take(name, plain(count), declared), results.decode_number, is_exempt=True)
 
     def configure(self, kind: NameKind, name: str, changes: Settings) -> StoreRequest[int]:
-        """Request to change the settings of a name. Like `forget`, it is weighted by the number of waiters that it may
-        admit."""
+        """Request to change the settings of a name. Its `count`, like that of `forget`, is the number of waiters that
+        the change may admit."""
         data = names.encode_configure(kind, name, changes)
         return StoreRequest("configure", data, results.decode_number, count=RESERVATIONS_MAX)
 
@@ -443,6 +458,7 @@ class Requests:
         return StoreRequest("withdraw", data, results.decode_position, is_urgent=True)
 
     def wait_queue(self, entry: Enter) -> StoreRequest[WaitQueueState]:
+        """Request for the state of the wait queue as this entry would find it. The entry does not join."""
         query = lease_commands.encode_enter(entry, limits=self.limits)
         return StoreRequest("wait_queue", query, results.decode_wait_queue, "linearizable")
 
@@ -451,7 +467,7 @@ class Requests:
         return StoreRequest("standing", query, results.decode_position, "linearizable")
 
     def confirm(self, lease_id: int) -> StoreRequest[WaitPosition]:
-        """Like `position`, but also confirms that a party at a barrier is present."""
+        """Request for a lease's position, as a write that also confirms that a party at a barrier is present."""
         data = lease_commands.encode_for_lease(Opcode.STANDING_V2, lease_id)
         return StoreRequest("confirm", data, results.decode_position, is_urgent=True)
 
@@ -512,7 +528,7 @@ class Requests:
         delay_s = plain(delay_s)
         if type(delay_s) not in (int, float) or not 0 <= delay_s <= DELAY_MS_MAX / 1000:
             raise InvalidArgument(f"delay_s={delay_s!r:.80} must be seconds, from 0 to a year")
-        return math.ceil(round(delay_s * 1000, 6))
+        return math.ceil(round(delay_s * 1000, 6))  # the rounding keeps a float's error from adding a millisecond
 
     def enqueue(self, enqueue: Enqueue) -> StoreRequest[int]:
         """Request to append items. Its result is the number that were added."""
@@ -535,7 +551,7 @@ class Requests:
         return StoreRequest("ack", data, results.decode_number, is_exempt=True, count=count)
 
     def release(self, lease_id: int, release: Release, count: int) -> StoreRequest[bool]:
-        """Like `end_lease`, for a claim on `count` items or a waiter of a queue."""
+        """Request to end a claim on `count` items, or a queue's waiter. Its result: whether the lease was active."""
         data = queue_commands.encode_release(lease_id, release)
         return StoreRequest(
             "end_lease", data, results.decode_removed, is_urgent=True, measure=rows.removal_columns, count=count
@@ -595,14 +611,14 @@ class Requests:
         )
 
     def get_many(self, keys: Iterable[str], consistency: Consistency | None) -> StoreRequest[dict[str, Any]]:
-        read = self.get_encoded(each_once(keys), self._chosen(consistency))
-        return self._opened(read, read.decode)
+        read = self.get_encoded(each_once(keys), self._consistency_or_default(consistency))
+        return self._with_decoded_values(read, read.decode)
 
     def page(
         self, prefix: str, start_after: str | None, limit: int, consistency: Consistency | None = "linearizable"
     ) -> StoreRequest[Page]:
         """One page of a scan as it came, its values not decoded."""
-        prefix, start_after, consistency = plain(prefix), plain(start_after), self._chosen(consistency)
+        prefix, start_after, consistency = plain(prefix), plain(start_after), self._consistency_or_default(consistency)
         limit = plain(limit)
         data = commands.encode_scan(prefix, start_after=start_after, limit=limit, limits=self.limits)
         measure = partial(rows.page_columns, prefix, start_after)
@@ -631,9 +647,9 @@ class Requests:
             return page.items
 
         page = self.page(prefix, start_after, SCAN_LIMIT_MAX if limit is None else limit, consistency)
-        return self._opened(page, complete)
+        return self._with_decoded_values(page, complete)
 
-    def _opened(
+    def _with_decoded_values(
         self, ask: StoreRequest[Any], decode: Callable[[bytes], Mapping[str, Versioned[Encoded] | None]]
     ) -> StoreRequest[dict[str, Any]]:
         """Wraps a read so that its result has decoded values and omits missing keys."""

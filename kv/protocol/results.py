@@ -81,10 +81,11 @@ class Committed:
 
 
 class WaitPosition(NamedTuple):
-    """A lease's position in its wait queue, or in the cohort with which it passed a barrier."""
+    """A lease's position in its wait queue, or in its *cohort*: the leases with which it has passed a barrier."""
 
     lease_id: int
     before_count: int
+    """How many leases come before this one."""
     permits: int
     """The permits or parties in force."""
     holds: bool
@@ -94,7 +95,7 @@ class WaitPosition(NamedTuple):
     cohort: int = 0
     """A number shared by all leases that passed a barrier together; 0: this lease has passed none."""
     pause_ms: int = 0
-    """What is left of the pause after a restore."""
+    """For how much longer the store grants nothing, because it has just been restored."""
 
 
 class Contender(NamedTuple):
@@ -124,10 +125,12 @@ class WaitQueueState(NamedTuple):
     """The state of a lock's or semaphore's wait queue, as a new contender would find it."""
 
     is_free: bool
-    """Whether it would not have to wait."""
+    """Whether a new contender would not have to wait."""
     pause_ms: int
+    """For how much longer the store grants nothing, because it has just been restored."""
     contender_count: int
     first: list[Contender]
+    """The first few contenders."""
 
 
 class Holder(NamedTuple):
@@ -193,10 +196,10 @@ def encode_number(number: int) -> bytes:
     return _VERSION.pack(OK, number)
 
 
-def encode_committed(failed: int | None, first: int, idle: Iterable[int]) -> bytes:
-    """Result of commit: the condition that failed, the number of the first change, and the positions of changes that
-    removed nothing. The numbers of all others follow one another."""
-    return _OK + pack_many((failed, first, *idle))
+def encode_committed(failed: int | None, first: int, missed_deletes: Iterable[int]) -> bytes:
+    """Result of commit: the index of the condition that failed, the write number of the first change, and the positions
+    of the deletes that found no key. All other changes have consecutive write numbers."""
+    return _OK + pack_many((failed, first, *missed_deletes))
 
 
 def encode_added(version: int, before: int, value: int) -> bytes:
@@ -204,7 +207,7 @@ def encode_added(version: int, before: int, value: int) -> bytes:
 
 
 def encode_position(position: WaitPosition | None) -> bytes:
-    """Result of enter, standing and withdraw. None: an entry that may not wait was not granted."""
+    """Result of `ENTER`, `STANDING` and `WITHDRAW`. None: the caller would have had to wait, and did not want to."""
     return _OK if position is None else _POSITION.pack(OK, *position)
 
 
@@ -219,7 +222,7 @@ def encode_found(version: int, value: bytes) -> bytes:
 
 
 def encode_found_many(values: Iterable[Rope | None]) -> bytes:
-    """Result of get_many: for each key asked for its version and value, in the order asked. Values must be joined."""
+    """Result of get_many: each key's version and value, in the order asked. The values must come from `Rope.join`."""
     fields: list[Field] = []
     for stored in values:
         fields += (0, None) if stored is None else (stored.version, stored.parts[0])
@@ -227,7 +230,7 @@ def encode_found_many(values: Iterable[Rope | None]) -> bytes:
 
 
 def encode_page(items: Iterable[tuple[bytes, Rope]], more: bool) -> bytes:
-    """Result of scan: keys with version and value. Values must be joined."""
+    """Result of scan: keys with version and value. The values must come from `Rope.join`."""
     fields: list[Field] = [more]
     for key, stored in items:
         fields += (key, stored.version, stored.parts[0])
@@ -254,9 +257,9 @@ def decode_committed(result: bytes, then: Collection[str], otherwise: Collection
     if len(fields) < 2 or not (fields[0] is None or type(fields[0]) is int) or set(map(type, fields[1:])) != {int}:
         raise malformed()
     failed, number, *positions = fields
-    idle, versions = set(positions), {}
+    missed_deletes, versions = set(positions), {}
     for position, key in enumerate(then if failed is None else otherwise):
-        if position in idle:
+        if position in missed_deletes:
             versions[key] = 0
         else:
             versions[key] = number

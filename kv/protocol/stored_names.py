@@ -107,7 +107,8 @@ def memory_of(storage: Any) -> memoryview:
 
 
 def new_hook_holder(last_hook_id: int, make: Any, *arguments: Any) -> Any:
-    """Returns `make(*arguments)`. Each process numbers its hooks from 0, so a new hook would replace a loaded one."""
+    """Returns `make(*arguments)`, and moves PyTorch's counter of hook ids beyond `last_hook_id`. Each process numbers
+    its hooks from 0, so a new hook would otherwise replace a loaded one."""
     handle = sys.modules["torch"].utils.hooks.RemovableHandle
     handle.next_id = max(handle.next_id, last_hook_id + 1)
     return make(*arguments)

@@ -3,6 +3,10 @@
 Python loads a subclass of `Counter` by calling the subclass with the counts. So the attributes are gone, and an
 `__init__(self, name)` takes the counts for the name. A subclass of `dict` gets its items through its own `__setitem__`,
 which converts or counts them a second time. type_rules.py lists the base classes.
+
+`container_rule` and `value_rule` are asked once for each subclass. Each returns a function that does the work of
+`__reduce__`, or None if the subclass has pickle methods of its own. The load then creates the object with `new_object`,
+and fills it with `fill_container` or `fill_object` (stored_names.py).
 """
 
 from __future__ import annotations
@@ -45,7 +49,8 @@ def container_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
     """The rule for a subclass of a mutable container."""
     own = overridden(cls, base)
     ignores_state = issubclass(cls, Counter | defaultdict)  # their pickles do not even call `__getstate__`
-    if cls is base or own & (PICKLE_METHODS - _STATE_METHODS if ignores_state else PICKLE_METHODS):
+    effective_methods = PICKLE_METHODS - _STATE_METHODS if ignores_state else PICKLE_METHODS
+    if cls is base or own & effective_methods:
         return None
     runs_own_code = bool(
         own & {"__new__", "__init__", "__iter__", "__setitem__", "append", "extend", "items", "update"}
@@ -54,6 +59,7 @@ def container_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
 
 
 def _reduce_container(base: Any, runs_own_code: bool, container: Any) -> Any:
+    """`runs_own_code`: whether Python's own pickle could call a method of the subclass."""
     cls: Any = type(container)
     state = cls.__getstate__(container)
     if state is None and not runs_own_code:
@@ -82,6 +88,7 @@ def value_rule(cls: type, base: type) -> Callable[[Any], Any] | None:
 
 
 def _reduce_value(base: Any, has_constructor: bool, obj: Any) -> Any:
+    """Keeps the base's own reduction, but avoids the subclass's constructor, and adds the subclass's attributes."""
     slots = {name for each in base.__mro__ for name in vars(each).get("__slots__", ())}
     attributes = {name: value for name, value in attributes_of(obj).items() if name not in slots}
     if not attributes and not has_constructor:

@@ -48,7 +48,7 @@ class Transact(NamedTuple):
 
     commit: bytes
     adds: Sequence[bytes] = ()
-    """Each names another key, and none a key that the commit changes."""
+    """Additions to counters. No two have the same key, and none has a key that the commit changes."""
     acks: Sequence[bytes] = ()
     enqueues: Sequence[bytes] = ()
     dequeues: Sequence[bytes] = ()
@@ -117,7 +117,7 @@ def decode_transact(command: bytes) -> Transact:
 
 
 def decode_enqueues(transact: Transact) -> list[Enqueue]:
-    """Raises `InvalidArgument` as soon as they have too many items together."""
+    """Decodes a transaction's enqueues. Raises `InvalidArgument` as soon as they have too many items together."""
     enqueues, count = [], 0
     for enqueue in map(decode_enqueue, transact.enqueues):
         if enqueue.waiter or enqueue.is_forced:

@@ -25,6 +25,8 @@ Reduce: TypeAlias = Callable[[Any], Any]
 
 
 class Row(NamedTuple):
+    """A built-in rule for some classes and their subclasses."""
+
     module: str
     names: str
     """Classes of the module, separated by spaces."""
@@ -211,6 +213,7 @@ class Reducers(NamedTuple):
     for_values: tuple[Reduce, ...]
     for_state: tuple[Reduce, ...]
     is_users: bool
+    """Whether the functions come from a `kv.TypeRule`."""
 
 
 _REDUCERS: Final[dict[int, tuple[Reducers | None, weakref.ref[type]]]] = {}
@@ -221,6 +224,7 @@ def reducers_of(cls: type) -> Reducers | None:
     """None: the class has no rule."""
     if (known := _REDUCERS.get(id(cls))) is None:
         with _LOCK:
+            # The weak reference removes the entry when the class dies, before another class can get its id.
             known = _REDUCERS[id(cls)] = _look_up(cls), weakref.ref(cls, partial(_REDUCERS.pop, id(cls)))
     return known[0]
 

@@ -60,14 +60,14 @@ def encode(value: Any, *, allow_pickle: bool = True, allow_handles: bool = True,
         encoded = _encode_native(value)
     elif kind is Encoded:
         encoded = value
-    elif (foreign := _foreign(value, value_bytes_max)) is None:
+    elif (non_native := _non_native_part(value, value_bytes_max)) is None:
         encoded = _encode_native(plain(value))
     elif allow_pickle:
-        encoded = Encoded(_OPAQUE + _pickled(value, foreign, allow_handles, value_bytes_max))
+        encoded = Encoded(_OPAQUE + _pickled(value, non_native, allow_handles, value_bytes_max))
     else:
         raise TypeMismatch(
-            f"the value holds {foreign}, and only None, bool, int64, float, str, bytes, list, tuple and dict with str "
-            "keys are stored without a pickle: convert it, or connect with allow_pickle=True"
+            f"the value holds {non_native}, and only None, bool, int64, float, str, bytes, list, tuple and dict with "
+            "str keys are stored without a pickle: convert it, or connect with allow_pickle=True"
         )
     if len(encoded.data) > 1 + value_bytes_max:
         raise VALUE_TOO_LARGE.of(size_bytes=encoded.size_bytes, size_bytes_max=value_bytes_max)
@@ -135,34 +135,34 @@ def _log_unreadable(reason: str) -> None:
 
 
 def _summary(failure: Exception) -> str:
-    """Leaves out the failure's message, which may quote the value."""
+    """Names the failure's class, and any missing module. Leaves out the message, which may quote the value."""
     module = failure.name if isinstance(failure, ImportError) else None
     return f"{type(failure).__name__}: {module}" if module else type(failure).__name__
 
 
-class _Reference(Exception):
+class _HoldsReference(Exception):
     """A ray.ObjectRef within the value."""
 
 
-class _Handle(Exception):
+class _HoldsHandle(Exception):
     """A handle of a Ray actor within the value."""
 
 
 def _reject_references(obj: Any) -> Any:
     kind = type(obj)
     if kind.__name__ == "ObjectRef" and kind.__module__.startswith("ray"):  # by name: this loads without Ray
-        raise _Reference
+        raise _HoldsReference
     return NotImplemented
 
 
 def _reject_references_and_handles(obj: Any) -> Any:
     kind = type(obj)
     if kind.__name__ == "ActorHandle" and kind.__module__.startswith("ray"):
-        raise _Handle
+        raise _HoldsHandle
     return _reject_references(obj)
 
 
-class _Finalizer(Exception):
+class _HoldsFinalizer(Exception):
     """The value holds an object with a `__del__`."""
 
 
@@ -171,7 +171,7 @@ def _stopping_at_finalizers(reducer: Reducer) -> Reducer:
     def reduce(obj: Any) -> Any:
         reduction = reducer(obj)
         if hasattr(type(obj), "__del__"):
-            raise _Finalizer
+            raise _HoldsFinalizer
         return reduction
 
     return reduce
@@ -183,51 +183,52 @@ def _dumped(value: Any, reducer: Reducer) -> tuple[bytes, bool]:
 
     try:
         return pickles.dumps(value, _stopping_at_finalizers(reducer)), False
-    except _Finalizer:
+    except _HoldsFinalizer:
         return pickles.dumps(value, reducer), True
 
 
-def _pickled(value: Any, foreign: str, allow_handles: bool, value_bytes_max: int) -> bytes:
-    """Pickles the value, and opens the pickle once: whether that works depends on the data as well as the class."""
+def _pickled(value: Any, non_native: str, allow_handles: bool, value_bytes_max: int) -> bytes:
+    """Pickles the value, and loads the pickle once as a trial: whether that works depends on the data as well as the
+    class. `non_native`: describes the part that needs the pickle, for messages."""
     from raft_actors.kv.protocol import library_types, pickles  # noqa: PLC0415 - as in `_dumped`
 
     try:
         pickled, has_finalizer = _dumped(value, _reject_references if allow_handles else _reject_references_and_handles)
-    except _Reference:
+    except _HoldsReference:
         raise TypeMismatch(
             "the value holds an ObjectRef, and a reference into Ray's object store is of no use after the process "
             "that created it exits: store the value itself"
         ) from None
     except library_types.Rejected as rejected:
         raise TypeMismatch(f"the value cannot be stored ({rejected}): {rejected.advice}") from None
-    except _Handle:
+    except _HoldsHandle:
         raise TypeMismatch(
             "the value holds an actor's handle, which is of no use in a later Ray cluster: store the actor's name"
         ) from None
     except Exception as failure:  # a value's own __reduce__ may raise anything
         raise TypeMismatch(
-            f"the value holds {foreign}, which cannot be pickled either ({_summary(failure)}): convert it"
+            f"the value holds {non_native}, which cannot be pickled either ({_summary(failure)}): convert it"
         ) from failure
     if len(pickled) > value_bytes_max:
         raise VALUE_TOO_LARGE.of(size_bytes=len(pickled), size_bytes_max=value_bytes_max)
     try:
         if not has_finalizer:  # the trial's copy would delete the original's files, or close its descriptors
             pickles.loads(pickled, is_trial=True)
-    except Exception as failure:  # and so may its __setstate__
+    except Exception as failure:  # a value's own __setstate__ may raise anything
         raise TypeMismatch(
-            f"the value holds {foreign}, and could be pickled but never read again ({_summary(failure)}): convert it"
+            f"the value holds {non_native}, and could be pickled but never read again ({_summary(failure)}): convert it"
         ) from failure
-    _log_pickled(foreign)
+    _log_pickled(non_native)
     return pickled
 
 
 @lru_cache(LOGGED_MAX)
-def _log_pickled(foreign: str) -> None:
+def _log_pickled(non_native: str) -> None:
     """Logs once per class. Avoids `warnings`: where warnings are errors, a valid put would fail."""
     LOG.warning(
         "a value that holds %s is stored as a pickle: only Python opens it, and runs its writer's code then. Convert "
         "it, or use allow_pickle=False to have such values rejected",
-        foreign,
+        non_native,
     )
 
 
@@ -249,10 +250,10 @@ def _encode_native(value: Any) -> Encoded:
         raise InvalidArgument(f"the value holds a text with {HALF_CHARACTER}") from None
 
 
-def _foreign(value: Any, value_bytes_max: int) -> str | None:
-    """Names the class of the first part of the value that is not native; None: all of it is.
+def _non_native_part(value: Any, value_bytes_max: int) -> str | None:
+    """Describes the first part of the value that is not native, as in "a set"; None: the whole value is native.
 
-    Level by level, so that neither depth nor a value that contains itself can exhaust the stack or the memory."""
+    The walk goes level by level, so that no deep or cyclic value can exhaust the stack or the memory."""
     level, count = [value], 0
     for _ in range(DEPTH_MAX):
         below: list[Any] = []
@@ -270,8 +271,8 @@ def _foreign(value: Any, value_bytes_max: int) -> str | None:
                         return f"a dict with a key of type {_name_of(type(key))}"
                 below.extend(element.values())
             else:
-                known = plain(element)
-                if known is element or (type(known) is int and known > INT64_MAX):
+                converted = plain(element)  # the element itself, unless it is a NumPy scalar
+                if converted is element or (type(converted) is int and converted > INT64_MAX):
                     return f"a {_name_of(kind)}"
             # Each element takes at least a byte, so a value with too many can be rejected before it is encoded.
             if count + len(below) > value_bytes_max:

@@ -3,6 +3,9 @@
 kv/recipes/watch_hub.py sends it, and kv/server/change_log.py answers. A *topic* is a watched key or prefix. A
 *position* is the number of the last write that a reader has seen, like a revision in etcd. `News` are the changes after
 it. Callers that wait for a lock or a queue are woken in the same way, through topics that no key can match.
+
+For example, a process watches "a/" from position 7. Its call 1 adds the topic, and gets `News(until=9, ...)`. Its
+call 2 has `base=1` and the position 9, and adds no topic, because the server still has the topics of call 1.
 """
 
 from __future__ import annotations
@@ -82,6 +85,7 @@ class Topics:
                     yield topic
 
     def concern(self, key: bytes) -> bool:
+        """Whether any topic matches the key."""
         return any(self.matching(key))
 
 
@@ -98,12 +102,13 @@ class WatchCall(NamedTuple):
     base: int
     """The number of the call whose topics this one changes; 0: it starts without topics."""
     is_fresh: bool
-    """The answer has to hold everything that was acknowledged before the call."""
+    """Whether the answer has to include every write that was acknowledged before the call."""
     positions: tuple[int, ...]
     """For each reader, the number up to which it has every change. The answer starts after the lowest. Without any, the
     process is starting, and asks for the current number."""
     added: tuple[bytes, ...]
     removed: tuple[bytes, ...]
+    """This and `added`: how the topics differ from those of the call `base`."""
 
 
 Row: TypeAlias = tuple[int, bytes, int, Kind, bytes | None]
