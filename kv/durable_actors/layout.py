@@ -1,8 +1,28 @@
-"""The keys of a durable actor, and their values (docs/internals/formats.md#durable-actors).
+"""The keys under which a durable actor is stored, and the encoding of their values.
 
-- The *head* is the key that names the one process which may write the state.
-- The *manifest* is the key that names the state's class, version and generations.
-- A *generation* is a key prefix. One holds the attributes, and one the *records*: how recent calls have ended.
+For example, the actor "jobs/counter" has these keys. docs/internals/formats.md#durable-actors has the exact formats.
+
+    .durable/
+      actors/jobs/counter       the *manifest*: the state's class and version, and the names of its two generations
+      heads/jobs/counter        the *head*: names the one process (*instance*) that may write the state
+      data/jobs%2Fcounter/
+        notes                   the actor's warnings, for the command line
+        5f0c1d2e3a4b/           the attributes' generation
+          index                   the names and the order of the attributes
+          a/count                 the pickle of `self.count`
+          t/...                   the entries of each `kv.Table`
+          d/...                   the large containers that are saved as diffs
+          c/...                   the chunks of values above 64 KiB
+          staged/...              a change that is too large for one commit (commit/staging.py)
+        9b8a7c6d5e4f/           the records' generation
+          000000000000002a        a *record*: the ids of some recent calls, and how each call has ended
+          r/2a-0-0                a piece of a result that is too large to be part of its record
+          r/large/...             the hashes of the ids of calls that Ray may repeat much later
+          reserve                 the hashes of the ids of calls for which a full store took no record
+
+A *generation* is a key prefix with a random name, and is unrelated to the archive's generations. A state that is
+created after a deletion gets new generations, so leftover keys of the old state are never read as part of the new
+state. A *path* is the part of a key after its generation, such as "a/count".
 
 These formats only grow: a reader ignores what it does not know, and rejects a manifest with a higher format number.
 """
@@ -21,31 +41,36 @@ from raft_actors.kv.errors import ValueUnreadable
 from raft_actors.kv.protocol.encoded import Versioned
 
 FORMAT: Final = 3
+"""The format number that this release writes into a manifest."""
 MANIFESTS: Final = ".durable/actors/"
 UNNAMED: Final = ".unnamed/"
 """The key of an actor without a name or key is this prefix, and the actor's id."""
 UNNAMED_OBJECTS: Final = UNNAMED + "object-"
 """The prefix of the key of an object of Ray's subclass that a test has created directly."""
 KEYS_AT_ONCE: Final = 2000
-"""Keys of one page, and of one step of a staged change or a clean-up."""
+"""The most keys in one page of a scan, and in one commit of a staged change or of a clean-up."""
 REPLACED_MAX: Final = 32
 """The number of replaced actors that a manifest lists."""
 NO_ACTOR: Final = "-" * 32
+"""Pads the manifest's list of replaced actors. It is as long as an actor's id."""
 SERIALS: Final = 2**32
+"""The number of values that fit into 8 hex digits. The head's serial number and its time wrap around here."""
 
-# A *path* is a key within a generation. These are the paths of the attributes' generation:
+# The paths of the attributes' generation:
 INDEX: Final = "index"
 ATTRIBUTES: Final = "a/"
 ALIASES: Final = "__table_aliases__"
-"""Stored like an attribute, as the last pickle: the entries of tables that the attributes hold."""
+"""The name of a pseudo-attribute, which is pickled last. It lists the entries of tables that attributes refer to, as
+after `self.current = self.tasks[key]`."""
 TABLES: Final = "t/"
 CONTAINERS: Final = "d/"
-"""The large containers that are saved as diffs. The index names an attribute for each."""
+"""The prefix of the large containers that are saved as diffs. The index names an attribute for each container."""
 CHUNKS: Final = "c/"
-# And these, beside the records, are the paths of the records' generation:
+# The paths of the records' generation, apart from the records themselves:
 RESULTS: Final = "r/"
 LARGE_CALLS: Final = RESULTS + "large/"
-"""Among the results, where release 1.0.0 does not take an unknown path for damage."""
+"""The prefix of the pages of hashes that commit/large_calls.py writes. The prefix is under `RESULTS` because release
+1.0.0 would report an unknown path anywhere else as damage."""
 RESERVE: Final = "reserve"
 
 Changes: TypeAlias = dict[str, Any]
@@ -67,7 +92,9 @@ class ActorKeys:
 
 
 def attribute_of(path: str, holders: Mapping[str, str]) -> str:
-    """Returns the attribute for a path under `ATTRIBUTES` or `CONTAINERS`. `holders`: from the index."""
+    """Returns the name of the attribute to which a path under `ATTRIBUTES` or `CONTAINERS` belongs.
+
+    `holders` comes from the index, and gives the attribute for each container, as in {"d/0": "items"}."""
     return holders["/".join(path.split("/")[:2])] if path.startswith(CONTAINERS) else path.removeprefix(ATTRIBUTES)
 
 
@@ -76,13 +103,16 @@ def new_generation() -> str:
 
 
 class ActorHead(NamedTuple):
-    """The value of the head key. Its size is constant, so that a full store rejects neither a restart nor a barrier
-    write."""
+    """The value of the head key (commit/owner.py). Its size is constant, so that even a full store accepts a write of
+    the head alone."""
 
     instance: str
+    """The random id of the process that may write the state."""
     actor: str
+    """The id of that process's Ray actor."""
     began: int
-    """The version of the instance's first write of the head; 0 in that write."""
+    """The version that the head key got when this instance first wrote it. A higher version means a later instance.
+    That first write cannot know its own version, so it stores 0, and `decode` fills in the key's version."""
     serial: int
     """Counts the instance's writes of the head, modulo `SERIALS`."""
     committed_s: int = 0
@@ -109,12 +139,14 @@ class ActorManifest:
     class_name: str
     version: int
     fields_generation: str
+    """The attributes' generation."""
     records_generation: str
-    """A migration keeps it, and a deletion does not."""
+    """The records' generation."""
     initial: dict[str, str] = field(default_factory=dict)
     """The attributes that `__init__` has created, each with the fingerprint of its first value."""
     replaced: tuple[str, ...] = (NO_ACTOR,) * REPLACED_MAX
-    """The Ray actors that have lost the state, latest first. The size is constant, as the head's is."""
+    """The ids of the Ray actors from which a later actor has taken the state, latest first. The tuple is padded with
+    `NO_ACTOR`, so that a full store accepts a further id."""
     cluster: str | None = None
     """The Ray cluster whose actor has created the state; None: it is not known."""
     format: int = FORMAT
@@ -169,10 +201,10 @@ class ActorManifest:
 
 @dataclass(slots=True, eq=False)
 class RecordedEnding:
-    """What an actor remembers of one call."""
+    """How one call has ended, as the actor remembers it in order to answer a repeat of the call."""
 
     kind: Literal["returned", "raised", "partial"]
-    """"partial": the call was still open at the snapshot."""
+    """"partial": the call had not ended yet, but some of its changes were saved."""
     data: bytes | None = None
     """The encoded result or exception. None: it could not be encoded, or is no longer kept."""
     arguments: str | None = None
@@ -187,6 +219,12 @@ class RecordedEnding:
     """Whether this is the partial ending of a resumable call. This is not stored."""
 
     def encode(self) -> Any:
+        """Returns one of three shapes:
+
+        - a generator's call: [kind, None, None, item count]
+        - the usual call, with a small result and without `kv.once`: only the result's bytes
+        - any other call: [kind, the paths of the pieces or else the data, the fingerprint of the arguments]
+        """
         if self.item_count is not None:
             return [self.kind, None, None, self.item_count]
         if self.kind == "returned" and self.data is not None and self.arguments is None and not self.paths:
@@ -195,6 +233,7 @@ class RecordedEnding:
 
     @staticmethod
     def decode(value: Any, pieces: Mapping[str, Any]) -> RecordedEnding:
+        """Reverses `encode`. `pieces`: the records' generation, by path. If a piece is gone, `data` is None."""
         match value:
             case bytes():
                 return RecordedEnding("returned", value)
@@ -214,9 +253,9 @@ class CallsRecord(NamedTuple):
     number: int
     """Counts the actor's records. It is the last part of the key."""
     age_ms: int
-    """The actor's age at the commit (commit/remembered_calls.py)."""
+    """The actor's *age* at the commit: for how long its processes had run in all (commit/remembered_calls.py)."""
     start_ms: int
-    """Its age at the start of the instance that made the commit."""
+    """The actor's age when the instance that made the commit loaded the state."""
     endings: dict[str, RecordedEnding]
 
     @property

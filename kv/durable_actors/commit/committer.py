@@ -9,6 +9,12 @@ A commit carries a prefix of the queue, so the store always holds a state that t
 does not wait for a commit, so each checkpoint builds on those before it. If a checkpoint with changes leaves the queue
 without a commit, all later ones do too, and the committer is closed. The actor then loads its state from the store
 again.
+
+One commit is in flight at a time. A lone caller makes the commit in its own thread (`wait`). Otherwise a background
+thread commits until the queue is empty, and before each commit waits briefly for further calls (`_gather`).
+
+Each commit checks the *head*, the key that names the one process which may write the state (owner.py). If no checkpoint
+of a commit writes anything, that check is the whole commit. A call's *ending* is its result or exception.
 """
 
 from __future__ import annotations
@@ -39,7 +45,7 @@ GATHER_GAP_S_MAX: Final = 0.01
 """With concurrent callers, a commit waits for the next call for as long as the last commit took, and at most this many
 seconds."""
 GATHER_GAPS: Final = 6
-"""The whole wait lasts at most so many of those gaps."""
+"""The whole wait before a commit lasts at most this many times as long as the wait for one call."""
 
 
 @dataclass(slots=True, eq=False)
@@ -47,18 +53,21 @@ class StateCheckpoint:
     """All that has changed since the last checkpoint. It may hold parts of calls that are still open."""
 
     changes: Changes = field(default_factory=dict)
-    """By path."""
+    """The changed keys of the attributes, by path (layout.py)."""
     items: list[OutgoingItem] = field(default_factory=list)
+    """The items from `kv.enqueue`."""
     endings: dict[str, RecordedEnding] = field(default_factory=dict)
-    """By the call's id."""
+    """The endings to record, by the call's id."""
     authors: set[ActorCall] = field(default_factory=set)
+    """The calls whose changes, items or endings this checkpoint holds."""
     call: ActorCall | None = None
     """The call that waits for this checkpoint. Set when the checkpoint joins the queue."""
     shared: SharedSnapshot | None = None
+    """Set if calls have ended without a snapshot of their own, and share one that is taken later (shared.py)."""
     sharers: list[ActorCall] = field(default_factory=list)
-    """The calls that have left their snapshot to `shared`. They wait for this checkpoint too."""
+    """The calls that share that snapshot. They wait for this checkpoint too."""
     is_committed: bool | None = None
-    """None: it is in the queue."""
+    """True: committed. False: dropped without a known commit. None: not decided yet."""
     decided: Latch = field(default_factory=Latch)
     """Opens when the checkpoint has left the queue."""
     answered_s: float | None = None
@@ -66,6 +75,7 @@ class StateCheckpoint:
     number: int = 0
     """Counts the checkpoints of this process, so that a recorded call finds its commit."""
     cost: SnapshotCost | None = None
+    """In a recorded run: the time and the bytes of this checkpoint's snapshots."""
 
     @property
     def writes(self) -> bool:
@@ -83,7 +93,8 @@ class StateCheckpoint:
         calls = [author for author in self.authors if not author.is_background]
         if len(calls) < len(self.authors):
             log_error("the changes of a durable actor's background work were undone: %s", failure)
-        for call in calls or filter(None, [self.call]):
+        waiting = [] if self.call is None else [self.call]
+        for call in calls or waiting:
             if not call.sharing.has_happened:
                 call.failure = failure
 
@@ -93,7 +104,7 @@ ANSWER_NOW: Final = StateCheckpoint()
 
 
 def _wake(checkpoints: Collection[StateCheckpoint]) -> None:
-    """For checkpoints that have left the queue. The lock is not held: a woken thread would only wait for it."""
+    """Wakes the calls that wait for these checkpoints. Call it without the committer's lock, which those calls need."""
     open_all(checkpoint.decided for checkpoint in checkpoints)
 
 
@@ -111,14 +122,17 @@ class Committer:
         """`on_close`: called once, in any thread, when the object's memory no longer matches the store."""
         self.current: Final = current
         self.is_closed = False
+        """Whether the object's memory no longer matches the store, so that no further checkpoint is accepted."""
         self.has_head_changed = False
-        """Whether that is why it is closed."""
+        """Whether the committer was closed because the head had changed."""
         self.on_loss: Callable[[Exception | None], None] = lambda _: None
         """Called with the cause, before `on_close`, if calls that were answered cannot be committed."""
         self.answered_s: float | None = None
-        """When the oldest call was answered that is in no checkpoint of the queue."""
+        """With write-behind: when the oldest call was answered whose checkpoint is not queued yet. None: no such
+        call."""
         self._is_store_full = False
-        """Whether the last records went into the reserve, which has room for few calls."""
+        """Whether the store had no space for the last records, so that only the calls' ids were kept
+        (remembered_calls.py)."""
         self._fields_prefix = current.keys.prefix(manifest.fields_generation)
         self._records_prefix = current.keys.prefix(manifest.records_generation)
         self._area = StagingArea(current.keys, manifest.fields_generation)
@@ -128,15 +142,19 @@ class Committer:
         self._remembered = remembered
         self._queue: deque[StateCheckpoint] = deque()
         """The checkpoints of the commit in flight, and those after them."""
-        self._queued: dict[str, RecordedEnding] = {}
+        self._queued_endings: dict[str, RecordedEnding] = {}
         """The latest ending in the queue, by id."""
         self._is_committing = False
+        """Whether a thread has the duty to commit the queue. The thread that sets this must call `_hand_over`."""
         self._gathered = threading.Condition(self._lock)
-        self._callers = 1
-        """How many checkpoints were in the queue when the last commit ended. So a single caller never waits."""
+        """Notified when the queue reaches the length `_expected_callers`."""
+        self._expected_callers = 1
+        """The number of checkpoints for which the next commit waits: as many as were in the queue when the last commit
+        ended, that commit's own included. So a single caller never waits."""
         self._gap_s = 0.0
-        self._added_s = 0.0
-        """When the last checkpoint was added."""
+        """The seconds for which `_gather` waits for one further checkpoint."""
+        self._last_added_s = 0.0
+        """When the last checkpoint was added, or when `_gather` began if that is later."""
 
     @property
     def is_busy(self) -> bool:
@@ -158,18 +176,19 @@ class Committer:
                 return checkpoint.answered_s
         return self.answered_s
 
-    # -- for the holder of the mutex ----------------------------------------------------------------------------------
+    # -- for the holder of the actor's mutex (scheduling/mutex.py) ----------------------------------------------------
 
     def find(self, call_id: str) -> tuple[RecordedEnding | None, bool]:
         """Returns the latest ending with this id, or None, and whether it is committed."""
         with self._lock:
-            if (queued := self._queued.get(call_id)) is not None:
+            if (queued := self._queued_endings.get(call_id)) is not None:
                 return queued, False
             found = self._remembered.find(call_id)
             return found, found is not None
 
     def admit_answer(self, age_s_max: float) -> bool:
-        """Returns whether a call may answer before its commit, and if so counts it as part of the next checkpoint."""
+        """For write-behind: returns whether a call may answer before its commit, and if so counts the call as part of
+        the next checkpoint. A call may not if an earlier answer has waited for its commit for more than `age_s_max`."""
         now_s = time.monotonic()
         with self._lock:
             if self.is_closed or now_s - (self._oldest_answer_s() or now_s) > age_s_max:
@@ -179,8 +198,10 @@ class Committer:
             return True
 
     def add(self, checkpoint: StateCheckpoint, *, is_stale: bool = False) -> None:
-        """Puts the checkpoint into the queue, unless its outcome is known already. `is_stale`: it needs no comparison
-        of the head."""
+        """Puts the checkpoint into the queue, unless its outcome is known already.
+
+        `is_stale`: the call needs no check of the head, as with `kv.stale`. If neither this checkpoint nor a queued one
+        has anything to save, the checkpoint then counts as committed at once."""
         with self._lock:
             checkpoint.answered_s, self.answered_s = self.answered_s, None
             if self.is_closed:
@@ -189,18 +210,21 @@ class Committer:
                 checkpoint.is_committed = True
             else:
                 self._queue.append(checkpoint)
-                self._queued.update(checkpoint.endings)
-                self._added_s = time.monotonic()
-                if len(self._queue) == self._callers:
+                self._queued_endings.update(checkpoint.endings)
+                self._last_added_s = time.monotonic()
+                if len(self._queue) == self._expected_callers:
                     self._gathered.notify()
 
     def close(self, cause: Exception | None = None, *, with_queue: bool = False) -> None:
-        """Accepts no further checkpoint. Those in the queue are still committed, unless `with_queue` says that the
-        caller undoes them. `cause`: None for a crash."""
+        """Accepts no further checkpoint, and reports the loss of any calls that write-behind has answered.
+
+        The queued checkpoints are still committed, unless `with_queue` says that the caller is about to drop them.
+        `cause`: None if a method or a commit was abandoned half-way, as at Ctrl-C."""
         with self._lock:
             was_closed, self.is_closed = self.is_closed, True
-            lost_s, self.answered_s = self._oldest_answer_s() if with_queue else self.answered_s, None
-        if lost_s is not None:
+            oldest_lost_answer_s = self._oldest_answer_s() if with_queue else self.answered_s
+            self.answered_s = None
+        if oldest_lost_answer_s is not None:
             self.on_loss(cause)
         if not was_closed:
             self._on_close()
@@ -222,14 +246,14 @@ class Committer:
     async def wait(self, waiter: CallWaiter, checkpoint: StateCheckpoint) -> bool:
         """Returns whether the checkpoint is committed. A lone caller's thread makes the commit itself."""
         with self._lock:
-            is_first = bool(self._queue) and not self._is_committing
-            self._is_committing |= is_first
-        if is_first and waiter.may_call_store and self._callers == 1:
+            must_start_commit = bool(self._queue) and not self._is_committing
+            self._is_committing |= must_start_commit
+        if must_start_commit and waiter.may_call_store and self._expected_callers == 1:
             try:
                 self._commit_next()
             finally:
                 self._hand_over()
-        elif is_first:
+        elif must_start_commit:
             self._hand_over()
         with self._lock:
             if checkpoint.is_committed is not None:
@@ -247,8 +271,8 @@ class Committer:
             self._hand_over()
 
     def _hand_over(self) -> None:
-        """Leaves the checkpoints in the queue, if any, to the background thread."""
-        while self._has_more():
+        """Passes the duty to commit to the background thread, or gives the duty up if the queue is empty."""
+        while self._continue_committing():
             try:
                 self._thread.submit(self._commit_all)
                 return
@@ -256,7 +280,7 @@ class Committer:
                 self._fail_all(failure)
 
     def _commit_all(self) -> None:
-        while self._has_more():
+        while self._continue_committing():
             self._gather()
             self._commit_next()
 
@@ -267,17 +291,19 @@ class Committer:
         the quickest caller and one for the other 15."""
         deadline_s = time.monotonic() + GATHER_GAPS * self._gap_s
         with self._gathered:
-            self._added_s = time.monotonic()
+            self._last_added_s = time.monotonic()
             while not self._has_gathered():
-                if (wait_s := min(self._added_s + self._gap_s, deadline_s) - time.monotonic()) <= 0:
+                if (wait_s := min(self._last_added_s + self._gap_s, deadline_s) - time.monotonic()) <= 0:
                     return
                 self._gathered.wait(wait_s)
 
     def _has_gathered(self) -> bool:
-        """Calls that share a snapshot have gathered before their checkpoint was queued."""
-        return len(self._queue) >= self._callers or any(each.sharers for each in islice(self._queue, 1))
+        """Whether enough calls wait. A first checkpoint with sharers is enough, since those calls have gathered
+        already."""
+        return len(self._queue) >= self._expected_callers or any(each.sharers for each in islice(self._queue, 1))
 
-    def _has_more(self) -> bool:
+    def _continue_committing(self) -> bool:
+        """Returns whether the queue has a checkpoint. If not, gives up the duty to commit, under the same lock."""
         with self._lock:
             self._is_committing = bool(self._queue)
             return self._is_committing
@@ -324,14 +350,14 @@ class Committer:
             self._remembered.apply(update)
             if update.endings:
                 self._is_store_full = update.reserve is not None
-            self._callers = min(len(self._queue), CALLS_AT_ONCE)
+            self._expected_callers = min(len(self._queue), CALLS_AT_ONCE)
             for checkpoint in checkpoints:
                 self._queue.popleft().is_committed = True
                 for author in checkpoint.authors:
                     author.note_committed()
                 for call_id, ending in checkpoint.endings.items():
-                    if self._queued.get(call_id) is ending:
-                        del self._queued[call_id]
+                    if self._queued_endings.get(call_id) is ending:
+                        del self._queued_endings[call_id]
         _wake(checkpoints)
         return None
 
@@ -360,7 +386,9 @@ class Committer:
 
         try:
             return write_with(self._remembered.prepare(endings, time.monotonic()))
-        except StoreFull:  # perhaps only the record does not fit, and then a call could not even drain the actor
+        # Perhaps only the record does not fit. A call that shrinks the state must succeed in a full store, so try again
+        # with only the calls' ids, in the key of fixed size that is reserved for them.
+        except StoreFull:
             if not endings or (in_reserve := self._remembered.prepare_in_reserve(endings)) is None:
                 raise
             return write_with(in_reserve)
@@ -374,14 +402,16 @@ class Committer:
                 assert checkpoint.call is not None
                 for call in (checkpoint.call, *checkpoint.sharers):
                     call.failure = failure
-            for _ in checkpoints if only_reads else ():  # then memory still matches the store
-                self._queue.popleft().is_committed = False
+            if only_reads:  # memory still matches the store, so the committer stays open
+                for _ in checkpoints:
+                    self._queue.popleft().is_committed = False
         if only_reads:
             _wake(checkpoints)
         else:
             self._undo_all(failure)
 
     def _undo_all(self, cause: Exception | None, in_doubt: Collection[StateCheckpoint] = ()) -> None:
+        """Closes the committer, and drops all queued checkpoints. `in_doubt`: those that may have been committed."""
         for checkpoint in in_doubt:
             for author in checkpoint.authors:
                 author.note_in_doubt()
@@ -389,7 +419,7 @@ class Committer:
         with self._lock:
             checkpoints = list(self._queue)
             self._queue.clear()
-            self._queued.clear()
+            self._queued_endings.clear()
             for checkpoint in checkpoints:
                 checkpoint.is_committed = False
         _wake(checkpoints)

@@ -25,7 +25,7 @@ def hash_of(call_id: str) -> bytes:
 
 
 def hashes_in(data: bytes) -> list[bytes]:
-    """Leaves out the zeros that pad a value."""
+    """Splits a stored value into its hashes, and leaves out the zeros that pad the value."""
     return [each for start in range(0, len(data), HASH_BYTES) if any(each := data[start : start + HASH_BYTES])]
 
 
@@ -47,16 +47,18 @@ class LargeCalls:
         return bool(self._hashes) and hash_of(call_id) in self._hashes
 
     def prepare(self, hashes: Iterable[bytes]) -> Changes:
-        """Returns the changes that add these hashes, and remove the oldest pages."""
+        """Returns the changes that add these hashes, and remove the oldest pages beyond `keep`. Changes no memory."""
         if not (new := [each for each in dict.fromkeys(hashes) if each not in self._hashes]):
             return {}
         first, last = next(iter(self._pages), 0), next(reversed(self._pages), 0)
-        tail, page_bytes = self._pages.get(last, b"") + b"".join(new), PAGE_CALLS * HASH_BYTES
+        page_bytes = PAGE_CALLS * HASH_BYTES
+        # The new hashes fill up the last page, and continue on new pages.
+        tail = self._pages.get(last, b"") + b"".join(new)
         pages: dict[int, Any] = {
             last + start // page_bytes: tail[start : start + page_bytes] for start in range(0, len(tail), page_bytes)
         }
-        surplus = (len(self._hashes) + len(new) - self._keep) // PAGE_CALLS
-        pages |= dict.fromkeys(range(first, first + min(surplus, REMOVED_AT_ONCE)), MISSING)
+        surplus_pages = (len(self._hashes) + len(new) - self._keep) // PAGE_CALLS
+        pages |= dict.fromkeys(range(first, first + min(surplus_pages, REMOVED_AT_ONCE)), MISSING)
         return {f"{LARGE_CALLS}{number:016x}": page for number, page in pages.items()}
 
     def apply(self, changes: Changes) -> None:

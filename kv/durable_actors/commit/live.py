@@ -1,13 +1,22 @@
 """The object on which a durable class's methods run, and the bookkeeping of which call has changed that object.
 
-Suppose that call A changes an attribute and awaits, and call B wants to run. `before_step` first takes a *snapshot*:
-it pickles the attributes, and notes A as the *author* of what has changed. When B ends, `end_call` takes another
-snapshot, and hands a *checkpoint* to the committer: all changes since the last checkpoint, with a record of each
-author. So no commit holds a change without the record that keeps its call from running twice.
+Suppose that call A changes an attribute and awaits, and call B wants to run. `before_step` first takes a *snapshot*: it
+pickles the attributes, and notes A as the *author* of what has changed. When B ends, `end_call` takes another snapshot,
+and hands a *checkpoint* to the committer: all changes since the last checkpoint, with a *record* of each author. B's
+record holds B's result. A is still open, so A's record is *partial*: it says only that A has changed something. So no
+commit holds a change without the record that keeps its call from running twice.
 
-If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store.
-A discarded object queues no further checkpoint. Two subclasses let several calls share one snapshot:
-shared.py has the default one, and write_behind.py the one whose calls answer before their commit.
+A *step* is the code between two suspensions of a call, and runs under the actor's mutex (scheduling/scheduler.py). Two
+kinds of code need more than the rule above:
+
+- *Unscheduled* code runs without the mutex, for example in a thread. It may change the state at any moment, so the
+  calls for which it runs are authors of every snapshot that it overlaps (`unscheduled`).
+- *Background work* belongs to no open call, like a task that has outlived its call. One `ActorCall` is the author of
+  all such work, and a timer commits its changes (`_autosave`).
+
+If a checkpoint cannot be committed, the object is *discarded*, and start/starting.py builds a new one from the store. A
+discarded object queues no further checkpoint. Two subclasses let several calls share one snapshot: shared.py has the
+default one, and write_behind.py the one whose calls answer before their commit.
 """
 
 from __future__ import annotations
@@ -43,7 +52,8 @@ AUTOSAVE_S: Final = 1.0
 """Seconds after which the changes of background work are committed, if no call has ended before."""
 
 _BY_ID: Final = weakref.WeakValueDictionary[int, "LiveObject"]()
-"""By the id of the object. An attribute of ours on the object would show in `vars(self)` and `__getstate__`."""
+"""The `LiveObject` of each object of a user's class, by `id()`. An attribute of ours on the user's object would show in
+`vars(self)` and `__getstate__`."""
 
 
 def live_object_of(actor: object) -> LiveObject | None:
@@ -53,6 +63,7 @@ def live_object_of(actor: object) -> LiveObject | None:
 class LiveObject:
     """One object of the user's class, from its `__init__` until it is discarded."""
 
+    # `open` sets these three, at the end of the start.
     committer: Committer
     _snapshots: ObjectSnapshots
     _class_containers: ClassContainers
@@ -63,27 +74,32 @@ class LiveObject:
         self.current: Final = current
         self.timers: Final = timers
         self.actor: Final[Any] = object.__new__(cls)
+        """The object of the user's class. start/starting.py runs its `__init__`."""
         self.is_async: Final = is_async
         self.scheduler: Final = Scheduler(self.actor, self, is_async=is_async)
         self.constructor: Final = ActorCall(f"{cls.__name__}.__init__")
-        """Open until the object has its state."""
+        """The call that stands for `__init__` and the load. It is open until the object has its state."""
         self._primitives = PrimitiveReducer(self.scheduler.coroutines, self._call_that_ran, self.has_threads)
         self.codec: Final = StateCodec(
             self.actor, allow_pickle=settings.allow_pickle, timeout_s=settings.timeout_s, primitives=self._primitives
         )
         self.is_discarded = False
         self.has_blocks_in_threads = False
+        """Whether a thread of the actor has entered a `kv.atomic` block."""
         self.made_again = resources.ResourceAttributes(cls.__name__, {})
+        """The attributes that hold only resources, such as threads. They are not saved: each `__init__` makes them
+        again."""
         self.kept_alive: list[Any] = []
         """Objects of `__init__` that a load has replaced, and whose end would kill a named child or delete a folder."""
         self.unsent = StateCheckpoint()
-        """Becomes the next checkpoint."""
+        """Collects the changes, records and queue items for the next checkpoint."""
         self.running: Final[set[ActorCall]] = set()
         """The calls whose bodies have begun and not ended."""
         self.running_once: Final[dict[str, asyncio.Event]] = {}
         """The nested async `once` methods that are running, by id."""
         self._settings = settings
-        self._deferred: Changes = {}
+        self._deferred_changes: Changes = {}
+        """Changes that the start could not write into a full store (see `open`). They join the next real change."""
         self._author: ActorCall | None = None
         """The call whose steps have run since the last snapshot."""
         self._ended_authors: Collection[ActorCall] | None = None
@@ -91,19 +107,23 @@ class LiveObject:
         self._in_threads: list[ActorCall] = []
         """The calls for which a method is running in a thread, without the mutex."""
         self._threads = ActorThreads(self.actor)
-        self._callers: dict[int, list[ActorCall]] = {}
-        """By thread: the calls that may have started its outermost method, if the thread does not know its call."""
+        """The threads of the process that refer to the object."""
+        self._possible_callers: dict[int, list[ActorCall]] = {}
+        """By thread id, while a method runs in a thread that does not know its call: the calls that were open when the
+        method began. Any of them may have started the method."""
         self._last_call = self.constructor
+        """The call whose step has begun most recently."""
         self._pool_starters: dict[int, ActorCall] = {}
-        """By thread of a pool: the call that ran last before the thread's outermost method began."""
+        """For the same threads: `_last_call` when the method began, as the best guess for a warning (`starters`)."""
         self._unscheduled: set[ActorCall] = set()
         """The calls for which code has run without the mutex since the last snapshot."""
-        self._is_autosave_due = False
+        self._is_autosave_scheduled = False
         self._is_poll_due = False
         """Whether the next snapshot polls all pending references, and not only those that it meets."""
         _BY_ID[id(self.actor)] = self
 
     def attributes(self) -> dict[str, Any]:
+        """Returns the attributes to save, by name, for a snapshot that begins now."""
         self._primitives.begin_snapshot()
         attributes = saved_attributes(self.actor, self._settings.transient)
         if self.made_again.names:
@@ -111,9 +131,11 @@ class LiveObject:
         return attributes
 
     def open(self, snapshots: ObjectSnapshots, committer: Committer, deferred: Changes) -> None:
-        """Ends the start. `deferred`: changes of the stored bytes that leave the state the same, and did not fit into a
-        full store. They have to precede any other change."""
-        self._snapshots, self.committer, self._deferred = snapshots, committer, deferred
+        """Ends the start, so that calls can run.
+
+        `deferred`: changes that the start could not write because the store was full. They only store the same state as
+        other bytes, but later snapshots build on those bytes. So they are committed with the first real change."""
+        self._snapshots, self.committer, self._deferred_changes = snapshots, committer, deferred
         self._class_containers = ClassContainers(type(self.actor))
         self.unsent, self._author = StateCheckpoint(), None
         self.constructor.close()
@@ -180,6 +202,8 @@ class LiveObject:
             self._schedule_autosave()
 
     def note_unscheduled(self) -> None:
+        """Notes that the running code may change the state without the mutex, and has the timer look for such
+        changes."""
         self._unscheduled.add(self.scheduler.call)
         self._schedule_autosave()
 
@@ -190,10 +214,12 @@ class LiveObject:
         `run_in_executor` and `Thread` pass no context on. Such a method counts as part of every call that is open when
         it begins, because the call that has started it would otherwise run again after a crash."""
         calls, is_thread, thread = [self.scheduler.call], not is_on_event_loop(), threading.get_ident()
-        if is_guessed := is_thread and not self.scheduler.has_scope and thread not in self._callers:
-            self._callers[thread] = self.scheduler.open_calls()
+        # Only the outermost method of a thread guesses. The methods that it invokes are covered by that guess.
+        guesses_callers = is_thread and not self.scheduler.has_scope and thread not in self._possible_callers
+        if guesses_callers:
+            self._possible_callers[thread] = self.scheduler.open_calls()
             self._pool_starters[thread] = self._last_call
-            calls += self._callers[thread]
+            calls += self._possible_callers[thread]
         if is_thread:
             self._in_threads += calls
         self._unscheduled.update(calls)
@@ -204,8 +230,8 @@ class LiveObject:
             self._unscheduled.update(calls)
             for call in calls if is_thread else ():
                 self._in_threads.remove(call)
-            if is_guessed:
-                del self._callers[thread], self._pool_starters[thread]
+            if guesses_callers:
+                del self._possible_callers[thread], self._pool_starters[thread]
             self._schedule_autosave()
 
     def snapshot(self, waiting: ActorCall) -> bool:
@@ -219,7 +245,8 @@ class LiveObject:
             return False
 
     def try_snapshot(self) -> bool:
-        """Like `snapshot`, but raises the error and discards nothing."""
+        """Adds what has changed to the next checkpoint, with a record of each author, and returns whether anything has.
+        If a value cannot be saved, raises the error and discards nothing."""
         if self.is_discarded or self.constructor.is_open:
             return False
         # A thread may change something after it was pickled, so its call is an author of the next snapshot too.
@@ -238,11 +265,13 @@ class LiveObject:
             raise
         self._class_containers.warn_of_changes()
         if changes:
-            self.unsent.changes |= self._deferred | changes
-            self._deferred = {}
+            self.unsent.changes |= self._deferred_changes | changes
+            self._deferred_changes = {}
+            # Ask again, because a thread may have begun a method during the pickling.
             for author in authors | self._authors():
                 self._note_change(author)
-            if had_threads and not (self._author or self._ended_authors) and not self._only_signals(changes):
+            has_call_run = self._author or self._ended_authors
+            if had_threads and not has_call_run and not self._only_signals(changes):
                 self._warn_of_threads()
         if self._ended_authors is not None:
             self._after_shared_snapshot(authors, has_changes=bool(changes))
@@ -270,34 +299,43 @@ class LiveObject:
         return changes
 
     def _save_ready_references(self) -> None:
-        """A snapshot of its own keeps a call that merely waits from becoming the author of a task's result."""
+        """Saves the values of the state's `ObjectRef`s that have become ready, in a second snapshot.
+
+        Such a value is a change by background work. In the first snapshot, a call that merely waits would have become
+        its author."""
         everywhere, self._is_poll_due = self._is_poll_due, False
         if self.codec.references.poll(everywhere=everywhere):
             for entries in self._snapshots.tables():
                 entries.note_ready_references()
             if changes := self.take_measured(self._snapshots, self._unscheduled.copy()):
-                self.unsent.changes |= self._deferred | changes
-                self._deferred = {}
+                self.unsent.changes |= self._deferred_changes | changes
+                self._deferred_changes = {}
                 for author in (self.scheduler.background, *self._unscheduled.copy()):
                     if author.is_open:
                         self._note_change(author)
         self._release_references()
 
     def _release_references(self) -> None:
+        """Ends the snapshot for the `ObjectRef`s, and sets the timer if one is pending or background work is
+        unsaved."""
         self.codec.references.end_snapshot()
         if self.codec.references.pending or self.scheduler.background in self.unsent.authors:
             self._schedule_autosave()
 
     def _only_signals(self, changes: Changes) -> bool:
-        """A thread may use a queue or an event without `kv.atomic`, inside which it could not wait."""
+        """Whether only the queues and events of threads have changed. That deserves no warning: a thread has to use
+        them outside `kv.atomic`, because it could not wait for them inside."""
         signals = {name for name, x in all_attributes(self.actor).items() if kind_of(x) is TypeKind.THREAD_SIGNAL}
         return all(path.removeprefix(ATTRIBUTES) in signals for path in changes)
 
     def _call_that_ran(self) -> ActorCall | None:
-        """The start is no author: a lock that it has loaded as acquired is state."""
+        """Returns the call that has run since the last snapshot, for the saving of locks (state/primitives.py). The
+        start does not count: a lock that the start has loaded as acquired is part of the state."""
         return None if self.constructor.is_open else self._author
 
     def _authors(self, earlier: Collection[ActorCall] = ()) -> set[ActorCall]:
+        """Returns the calls that may have changed the state since the last snapshot. `earlier`: further calls with
+        unscheduled code. Unscheduled code of a call that has ended counts as background work."""
         if not (earlier or self._unscheduled or self._ended_authors):
             return set() if self._author is None else {self._author}
         authors = {call if call.is_open else self.scheduler.background for call in self._unscheduled.union(earlier)}
@@ -305,7 +343,8 @@ class LiveObject:
         return authors if self._author is None else authors | {self._author}
 
     def _note_change(self, author: ActorCall) -> None:
-        """An open call is recorded with its first change, so that no commit holds a part of it without a record."""
+        """Notes that the next checkpoint holds a change by `author`. A call's first change also adds its partial
+        record, so that no commit holds a part of a call without a record."""
         self.unsent.authors.add(author)
         if not author.has_changed:
             self.record_part(author)
@@ -321,13 +360,14 @@ class LiveObject:
             )
 
     def _note_own_change(self) -> None:
-        """Notes a change of the running code that no snapshot shows."""
+        """Notes a change by the running code that no snapshot shows: a queue item, or a nested `once` method's
+        record."""
         for call in self.require_commit():
             self._note_change(call)
 
     def require_commit(self) -> list[ActorCall]:
         """Makes the calls of the running code wait for their commit even with write-behind, and returns them."""
-        calls = [x for x in (self.scheduler.call, *self._callers.get(threading.get_ident(), ())) if x.is_open]
+        calls = [x for x in (self.scheduler.call, *self._possible_callers.get(threading.get_ident(), ())) if x.is_open]
         for call in calls:
             call.needs_commit = True
         return calls
@@ -359,13 +399,18 @@ class LiveObject:
         self.unsent.items.append(item)
 
     def end_call(self, call: ActorCall, ending: BodyEnding, *, is_recorded: bool, is_stale: bool) -> StateCheckpoint:
-        """Returns the checkpoint after which the ending may leave. `is_recorded`: even if the call changed nothing."""
+        """Takes the call's last snapshot, records its result or exception (`ending`), and queues a checkpoint. Returns
+        that checkpoint, whose commit the answer must wait for.
+
+        `is_recorded`: record the ending even if the call has changed nothing. `is_stale`: the call need not check that
+        this process still owns the state."""
         call.close()
         self.snapshot(call)
         if call.id is not None and (call.has_changed or is_recorded):
             self.unsent.authors.add(call)
             self.unsent.endings[call.id] = call.final_record(ending, self.codec)
-        return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)  # an item has compared the head
+        # A generator that has sent an item has made that check for the item.
+        return self.checkpoint(call, is_stale=is_stale or call.has_sent_items)
 
     def may_send_uncommitted(self, stream: ActorCall) -> bool:
         """Whether the stream's next item needs no checkpoint. Asked directly after a snapshot."""
@@ -401,11 +446,12 @@ class LiveObject:
     # -- background work ----------------------------------------------------------------------------------------------
 
     def _schedule_autosave(self) -> None:
-        if not (self._is_autosave_due or self.is_discarded or self.constructor.is_open):
-            self._is_autosave_due = True
+        if not (self._is_autosave_scheduled or self.is_discarded or self.constructor.is_open):
+            self._is_autosave_scheduled = True
             self.timers.run_later(self.scheduler.loop, AUTOSAVE_S, self._autosave)
 
     async def _autosave(self, waiter: CallWaiter) -> None:
+        """The timer's job: commits the changes of background work, and sets the timer again if more may follow."""
         timer = ActorCall("the timer that saves background work")
         await self.scheduler.mutex.acquire(waiter, timer.name)
         try:
@@ -420,7 +466,7 @@ class LiveObject:
             self.scheduler.mutex.release()
         if checkpoint is not None:
             await self.committer.wait(waiter, checkpoint)
-        self._is_autosave_due = False
-        is_waiting = self._unscheduled or self.codec.references.pending
-        if is_waiting or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
+        self._is_autosave_scheduled = False
+        may_change_again = self._unscheduled or self.codec.references.pending
+        if may_change_again or self.scheduler.background in (self._author, *self.unsent.authors.copy()):
             self._schedule_autosave()

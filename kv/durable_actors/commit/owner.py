@@ -1,8 +1,26 @@
-"""The head key, which names an actor's current instance. Every write goes through here, and compares that key.
+"""Lets only one process of a durable actor write the actor's state, even if an old process outlives its restart.
 
-An *instance* is one process of a durable actor. When a restarted actor writes its own id to the head, every later
-commit of the old process fails its comparison. So two processes never both change the state.
-Each write also replaces the head's version, so a delayed duplicate of a commit can never apply after a later write.
+An *instance* is one process of the actor. The *head* is the key that names the current instance (layout.py), and is
+unrelated to Ray's head node. Every write of the state goes through `CurrentInstance`, which has two halves.
+
+**Taking the head.** An instance writes its own id to the head before each load of the state (start/loading.py).
+
+**Holding the head.** Each commit requires that the head still has the version of this instance's previous write, and
+writes the head again. So a commit of a replaced instance fails, and so does a delayed duplicate of any commit.
+
+For example, instance A stalls, and Ray starts instance B:
+
+    A takes the head                  head: A, began 10     version 10
+    A commits, if version is 10       head: A, began 10     version 14
+    B takes the head                  head: B, began 20     version 20
+    A commits, if version is 14       rejected: `HeadChanged`
+
+A now tries to load the state again, and first reads the head (`require_latest`). `began` is the version of an
+instance's first write of the head. The store's versions only grow, so `began` orders the instances without a clock. B
+began later than A, so A ends (`yield_to`). If the head were missing, or named A or an earlier instance, the cause would
+be a deletion or a restore of the store. Then A would take the head again (`take`).
+
+So a new instance replaces the running one, but a running instance never replaces a later one.
 
 The calls block, and one thread at a time makes them: the one that loads, and afterwards the one that commits.
 """
@@ -40,7 +58,8 @@ if TYPE_CHECKING:
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 OUTAGES: Final = (ServiceUnavailable, ClientClosed, AnswerMalformed)
-"""Failures that say nothing about what was asked. The last two pass only with a new client."""
+"""The errors which mean that the store gave no usable answer, and not that it rejected the request. `ClientClosed` and
+`AnswerMalformed` go away only with a new client."""
 WARN_EVERY_S: Final = 60.0
 
 
@@ -49,7 +68,7 @@ class HeadChanged(Exception):
 
     def __init__(self, *, is_in_doubt: bool = False) -> None:
         self.is_in_doubt = is_in_doubt
-        """Whether the write that found this out may have been applied before."""
+        """Whether the failed write may have been applied nevertheless, before the head changed."""
 
 
 class OutgoingItem(NamedTuple):
@@ -84,7 +103,7 @@ class OutageWait:
 
 
 class CurrentInstance:
-    """One instance, as the store knows it."""
+    """This process's connection to the store, and what the process has last written to the head."""
 
     def __init__(self, settings: DurableSettings, host: Host, key: str, meter: ActorMeter) -> None:
         """Raises what `kv.connect` does."""
@@ -94,30 +113,35 @@ class CurrentInstance:
         self._settings = settings
         self._host = host
         self.store: Final = discovery.connect(settings.store, timeout_s=settings.timeout_s, allow_pickle=False)
-        """Leaves pickles unopened: only the call that takes a value opens it."""
+        """The client for all reads and writes. It leaves pickles unopened: only the call that takes a value opens
+        it."""
         self._encoder = discovery.connect(settings.store, allow_pickle=settings.allow_pickle)
+        """A second client, which only encodes queue items, and may pickle them if the class allows that."""
         self.instance_id: Final = os.urandom(8).hex()
         self.committed_s = 0
-        """The time of the last commit, as the next write of the head gives it."""
-        self._head = ActorHead(self.instance_id, host.actor_id, began=0, serial=0)
-        """What this instance has sent last."""
-        self._written = Versioned("", 0)
-        """The head after this instance's last write that was applied."""
+        """The time of the last commit, in seconds since 1970. The next write of the head stores it for listings."""
+        self._last_sent = ActorHead(self.instance_id, host.actor_id, began=0, serial=0)
+        """The head that this instance has sent last, applied or not. Its `began` is 0 until `take` first succeeds."""
+        self._last_applied = Versioned("", 0)
+        """The head's value and version after the last write of this instance that is known to be applied."""
         self.last_op_id: str | None = None
         """In a recorded run, the operation that carried the changes of the last `write`."""
         self.has_gone_back = False
-        """Whether a load has found that the store no longer holds that write."""
+        """Whether `require_latest` has found that a restore or a deletion has undone that write. Only a warning depends
+        on this (calls/lifecycle.py)."""
         self.has_unsaved_answers: Callable[[], object] = bool
-        """Whether giving up in an outage would lose calls that write-behind has answered."""
-        self._tried_at = 0
-        """The argument of the first `note_attempt`; 0: there was none."""
-        self._replaced: str | None = None
-        """Why this instance has lost; None: it has not, as far as it knows."""
+        """Returns a true value if giving up in an outage would lose calls that write-behind has answered. The default,
+        `bool`, returns False."""
+        self._first_attempt_version = 0
+        """Takes the place of `began` after a start has failed to take the head (`note_attempt`). 0: no start has
+        failed."""
+        self._replaced_message: str | None = None
+        """The message of `ActorReplaced`, once this instance has yielded to a later one. None until then."""
 
     @property
     def has_begun(self) -> bool:
         """Whether this instance has ever taken the head."""
-        return bool(self._head.began)
+        return bool(self._last_sent.began)
 
     def encode_item(self, item: Any) -> Encoded:
         """Encodes an item for a queue. Any thread may call this."""
@@ -133,54 +157,80 @@ class CurrentInstance:
     # -- taking the head ----------------------------------------------------------------------------------------------
 
     def require_latest(self) -> int | None:
-        """Ends this instance if the head names a later one. Otherwise returns the head's version, for `take`; None at a
-        start. Raises `ActorReplaced`."""
-        if not (began := self._head.began or self._tried_at) and self._replaced is None:
-            return None
-        if self._replaced is None:
+        """Checks, before a load, that the head names no later instance. Otherwise ends this instance, and raises
+        `ActorReplaced`.
+
+        Returns the `head_version` to pass to `take`. That is None if this instance has never held the head. Otherwise
+        it is the head's present version, or 0 if the head is missing."""
+        own_began = self._last_sent.began or self._first_attempt_version
+        if not own_began and self._replaced_message is None:
+            return None  # a new instance counts as the latest, whatever the head says
+        if self._replaced_message is None:
             found = self.store.get_versioned(self.keys.head)
             head = None if found is None else ActorHead.decode(found)
-            if head is None or head.instance == self._head.instance or head.began < began:
-                if self._head.began and not self._holds_last_write(head):
+            if head is None or head.instance == self._last_sent.instance or head.began < own_began:
+                # The head is missing, or names this instance or an earlier one. So this instance may take the head.
+                if self.has_begun and not self._holds_last_write(head):
                     self.has_gone_back = True
-                return _version(found) if self._head.began else None
+                return _version(found) if self.has_begun else None
             self.yield_to(head)
-        raise ActorReplaced(str(self._replaced))
+        raise ActorReplaced(str(self._replaced_message))
 
     def _holds_last_write(self, head: ActorHead | None) -> bool:
-        last = ActorHead.decode(self._written)
-        return (
-            head is not None and head.instance == last.instance and (head.serial - last.serial) % SERIALS < SERIALS // 2
-        )
+        """Whether the stored `head` is this instance's last applied write, or a later write of this instance."""
+        last = ActorHead.decode(self._last_applied)
+        if head is None or head.instance != last.instance:
+            return False
+        # Serial numbers wrap around, so a head that is behind appears to be ahead by more than half of the range.
+        writes_ahead = (head.serial - last.serial) % SERIALS
+        return writes_ahead < SERIALS // 2
 
     def note_attempt(self, version: int) -> None:
-        """A start has failed in its trial, or has lost its answer. Its further tries must not supersede an actor that
-        starts later, such as one with a corrected class. `version` divides the earlier beginnings from the later
-        ones."""
-        self._tried_at = self._tried_at or version
+        """Gives this instance a place in the order of instances, after a start that has failed to take the head.
+
+        Suppose that actor A cannot load the state, because its migration is broken. A tries again at each call.
+        Meanwhile the user starts actor B with a corrected class. A has never written the head, so A would still count
+        as new, and its next try could replace B. The same holds if A's `take` got no answer.
+
+        `version` is above the `began` of the instance that held the head at the failed attempt, and not above the
+        `began` of any instance that starts afterwards. `require_latest` uses the first such version as A's `began`."""
+        self._first_attempt_version = self._first_attempt_version or version
 
     def yield_to(self, successor: ActorHead) -> NoReturn:
-        """Ends this instance, which has lost. Raises `ActorReplaced`."""
-        if successor.actor == self._head.actor:
+        """Ends this instance, because `successor` has taken the state.
+
+        If the successor is another process of the same Ray actor, this process exits at once. Otherwise the whole Ray
+        actor ends, and this method raises `ActorReplaced`."""
+        if successor.actor == self._last_sent.actor:
             LOG.warning(
                 "another process of the durable actor %r has taken over its state, so this process exits and Ray "
                 "retries its calls",
                 self.key,
             )
             self._host.restart()
-        self._replaced = (
+        self._replaced_message = (
             f"a later actor has taken over the durable state {self.key!r}, so this one has ended: call the later one, "
             "or give each actor a name or key of its own"
         )
-        LOG.error("%s", self._replaced)
+        LOG.error("%s", self._replaced_message)
         self._host.end()
-        raise ActorReplaced(self._replaced)
+        raise ActorReplaced(self._replaced_message)
 
     def take(self, head_version: int | None, manifest: Versioned[Any] | None) -> None:
-        """Names this instance in the head, provided that both keys are as they were read. Raises `HeadChanged`.
+        """Writes this instance's id to the head. Raises `HeadChanged` if a key that the write compares has changed.
 
-        It writes the manifest again, so a start that arrives late cannot supersede one that has come in between.
-        Without a manifest no instance is busy, and the head's own version serves."""
+        `head_version` is the result of `require_latest`. `manifest` has the value to write, and the version that the
+        caller has read; None: no state is stored. The write always compares the manifest's version. The rest depends on
+        the case:
+
+        - A new instance, and a stored state. The write does not compare the head, because a busy predecessor changes
+          the head with each commit, and the new instance might never succeed.
+        - A new instance, and no stored state. No predecessor can be busy with calls, so the write compares the head.
+        - An instance that has held the head before. The write compares the head with `head_version`, so it cannot
+          replace an instance that has started since `require_latest`.
+
+        A stored manifest is written again, which gives it a new version. So if this write is delayed until another
+        instance has taken the head, the write fails instead of replacing that instance."""
         if manifest is None and head_version is None:
             head_version = _version(self.store.get_versioned(self.keys.head))
         conditions = [version_of(self.keys.manifest) == _version(manifest)]
@@ -191,27 +241,32 @@ class CurrentInstance:
             self._commit_if(conditions, self._next_head(), changes)
         except OperationError as failure:
             if failure.outcome == "unknown":
-                self.note_attempt(_version(manifest) or (head_version or 0) + 1)
+                # Each take writes the manifest after the head, so either version is above the predecessor's `began`.
+                version_after_head = (head_version or 0) + 1
+                self.note_attempt(_version(manifest) or version_after_head)
             raise
-        self._head = self._head._replace(began=self._head.began or self._written.version)
+        self._last_sent = self._last_sent._replace(began=self._last_sent.began or self._last_applied.version)
 
     def _next_head(self) -> str:
-        instance, actor, began, serial, _ = self._head
-        self._head = ActorHead(instance, actor, began, (serial + 1) % SERIALS, self.committed_s)
-        return self._head.encode()
+        """Returns the head's value for the next write. Its new serial number tells that write from all others."""
+        instance, actor, began, serial, _ = self._last_sent
+        self._last_sent = ActorHead(instance, actor, began, (serial + 1) % SERIALS, self.committed_s)
+        return self._last_sent.encode()
 
     def _commit_if(self, conditions: list[Condition], head: str, changes: Mapping[str, Any]) -> None:
         committed = self.store.commit(compare=conditions, then={self.keys.head: head, **changes})
         if not committed.held:
             raise HeadChanged
-        self._written = Versioned(head, committed.versions[self.keys.head])
+        self._last_applied = Versioned(head, committed.versions[self.keys.head])
 
-    # -- holding it ---------------------------------------------------------------------------------------------------
+    # -- holding the head ---------------------------------------------------------------------------------------------
 
     def compare(self, *, is_for_a_call: bool = False) -> None:
-        """Raises `HeadChanged` unless the state is still this instance's, and the errors of a read.
+        """Reads the head, and raises `HeadChanged` unless it is this instance's last write. Raises the errors of a
+        read.
 
-        Only a call's answer may rest on the leader's lease. What is loaded or written never depends on clocks."""
+        `is_for_a_call`: the check is for a call that has changed nothing, and may use the class's `consistency`, such
+        as a lease read. Any other check is linearizable, so what is loaded or written never depends on clocks."""
         consistency = self._settings.consistency if is_for_a_call else "linearizable"
         outage = None
         while True:
@@ -220,7 +275,7 @@ class CurrentInstance:
                 break
             except OperationError as failure:
                 outage = self._pause_or_raise(failure, outage)
-        if found != self._written:
+        if found != self._last_applied:
             raise HeadChanged
 
     def _pause_or_raise(self, failure: OperationError, outage: OutageWait | None) -> OutageWait:
@@ -232,8 +287,10 @@ class CurrentInstance:
         return outage
 
     def write(self, changes: Mapping[str, Any], items: Sequence[OutgoingItem] = ()) -> None:
-        """Commits the changes and the items, provided that the state is still this instance's. Once they may have been
-        sent, it waits through any outage. Raises `HeadChanged`, or an `OperationError` that is definite."""
+        """Commits the changes and the queue items, provided that the head is still this instance's last write.
+
+        Once the commit may have been sent, this method waits through any outage to learn the outcome. Raises
+        `HeadChanged`, or an `OperationError` after which the commit is known not to be applied."""
         outage = None
         while True:
             head = self._next_head()
@@ -241,24 +298,25 @@ class CurrentInstance:
                 if items or Expiring in map(type, changes.values()):
                     self._transact(head, changes, items)
                 else:
-                    self._commit_if(self._is_unchanged(), head, changes)
+                    self._commit_if(self._if_head_unchanged(), head, changes)
                 self.last_op_id = LAST_OP_ID.get()
             except OperationError as failure:
                 self.last_op_id = LAST_OP_ID.get()
                 if failure.outcome == "not_done":
                     outage = self._pause_or_raise(failure, outage)
                     continue
-                if not self._settle(head):
+                if not self._settle_unknown_commit(head):
                     continue
             return
 
-    def _is_unchanged(self) -> list[Condition]:
-        return [version_of(self.keys.head) == self._written.version]
+    def _if_head_unchanged(self) -> list[Condition]:
+        return [version_of(self.keys.head) == self._last_applied.version]
 
     def _transact(self, head: str, changes: Mapping[str, Any], items: Sequence[OutgoingItem]) -> None:
+        """Commits through a transaction, because `store.commit` takes neither queue items nor expiring values."""
         try:
             with self.store.transaction() as transaction:
-                transaction.put(self.keys.head, head, if_version=self._written.version)
+                transaction.put(self.keys.head, head, if_version=self._last_applied.version)
                 for key, value in changes.items():
                     if value is MISSING:
                         transaction.delete(key)
@@ -271,16 +329,20 @@ class CurrentInstance:
                     transaction.enqueue(handle, value, key=item_key, delay_s=delay_s)
         except VersionMismatch:
             raise HeadChanged from None
-        self._written = Versioned(head, transaction.versions[self.keys.head])
+        self._last_applied = Versioned(head, transaction.versions[self.keys.head])
 
-    def _settle(self, sent: str) -> bool:
-        """Returns whether the commit that carried this head was applied. If not, a barrier write ensures that it never
-        will be."""
+    def _settle_unknown_commit(self, sent: str) -> bool:
+        """Returns whether a commit that got no answer was applied. `sent`: the head's value in that commit.
+
+        This method sends a *barrier write*: the head alone, under the same condition as the commit. So at most one of
+        the two writes applies. If the barrier succeeds, the commit can never apply, and the caller may send it again.
+        If the barrier fails, the head shows which write applied: the commit, or an earlier try of the barrier. If the
+        head shows neither, the outcome stays unknown, and this method raises `HeadChanged`."""
         barrier, outage = self._next_head(), OutageWait(self._settings.store)
         while True:
             try:
                 try:
-                    self._commit_if(self._is_unchanged(), barrier, {})
+                    self._commit_if(self._if_head_unchanged(), barrier, {})
                     return False
                 except HeadChanged:
                     found = self.store.get_versioned(self.keys.head)
@@ -293,7 +355,7 @@ class CurrentInstance:
                 outage.pause(failure)
         if found is None or found.value not in (sent, barrier):
             raise HeadChanged(is_in_doubt=True)
-        self._written = found
+        self._last_applied = found
         return bool(found.value == sent)
 
 

@@ -1,9 +1,18 @@
 """Remembers the results of a durable actor's recent calls, so that a repeated call does not run twice.
 
 For example, the actor commits `add(1)` and crashes before it answers. Ray repeats the call, and `RememberedCalls.find`
-returns the call's *ending*: its result or exception. Endings are stored in *records*, in the same commit as the calls'
-changes. `prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has
-succeeded. If the store is full, only the hash of a call's id is kept, in a key of fixed size: the *reserve*.
+returns the call's *ending*: its result or exception. A call that was still open at a commit has a *partial* ending.
+`prepare` lists the keys that a commit adds and removes, and `apply` updates the memory once the commit has succeeded.
+
+A call is remembered in up to three places of the key prefix that is called the *records' generation* (layout.py):
+
+- A *record* is a key with the endings of calls that were committed together, in the same commit as their changes. A
+  result above 256 bytes has separate keys, so that it can be dropped before its record (`keep_bytes`).
+- If the store is too full for a record, only the hash of the call's id is kept, in the *reserve*, a key of fixed size.
+- A call whose result Ray may have to rebuild days later also leaves its hash in `LargeCalls` (large_calls.py).
+
+Each commit removes old records, as long as `keep_calls` calls remain. But a record that a start has loaded stays for at
+least `keep_after_start_s`, because Ray's repeats may still be on their way.
 
 Calls are remembered by id and never by a highest number, because Ray repeats them in any order. Time here is the
 actor's *age*: for how long its processes (*instances*) have run, each up to its last record. So no wall clock is
@@ -30,6 +39,7 @@ from raft_actors.network.ray_internals import inline_limits
 SMALL_RESULT_BYTES: Final = 256
 """A result up to this size is part of its record. A larger one has keys of its own."""
 RESULT_TTL_S_MIN: Final = 60.0
+"""The shortest time after which the separate keys of a result expire."""
 RECORD_CALLS_MAX: Final = 200
 FORGOTTEN_AT_ONCE: Final = 16
 """The most records that a commit removes for each record that it adds, so a backlog shrinks."""
@@ -48,11 +58,13 @@ class RecordsUpdate:
     changes: Changes = field(default_factory=dict)
     """By path."""
     endings: Mapping[str, RecordedEnding] = field(default_factory=dict)
+    """The endings that the commit was asked to record, by the call's id."""
     added: list[CallsRecord] = field(default_factory=list)
     expired: list[CallsRecord] = field(default_factory=list)
     dropped: list[RecordedEnding] = field(default_factory=list)
-    """The endings that lose their results."""
+    """The endings whose separately stored results the commit removes."""
     reserve: dict[bytes, RecordedEnding] | None = None
+    """The new content of the reserve, if the endings go there instead of into records."""
     large_calls: Changes = field(default_factory=dict)
     """The part of `changes` that `LargeCalls` has prepared."""
 
@@ -73,12 +85,13 @@ class _Records:
         self.call_count -= len(record.endings)
 
     def surplus(self, age_ms: int, keep_calls: int, calls_max: float = math.inf) -> Iterator[CallsRecord]:
-        """Yields the oldest records whose time is over, while those that are left have `keep_calls` calls. Beyond
-        `calls_max` calls, the time does not count."""
+        """Yields the records that may be removed, oldest first. A record may go if its time is over, and the later
+        records hold at least `keep_calls` calls. If they hold at least `calls_max` calls, its time need not be over."""
         call_count = self.call_count
         for record, until_ms in self._records:
             call_count -= len(record.endings)
-            if (age_ms < until_ms and call_count < calls_max) or call_count < keep_calls:
+            is_too_young = age_ms < until_ms and call_count < calls_max
+            if is_too_young or call_count < keep_calls:
                 return
             yield record
 
@@ -90,7 +103,7 @@ class _Series:
         self.found = _Records()
         """The loaded records. Their repeats may still be on their way."""
         self.own = _Records()
-        """The later ones."""
+        """The records that this instance has committed since the load."""
 
     def surplus(self, age_ms: int, keep_calls: int) -> Iterator[CallsRecord]:
         yield from self.found.surplus(age_ms, keep_calls - self.own.call_count)
@@ -106,43 +119,48 @@ class RememberedCalls:
         names = sorted(path for path in stored if path != RESERVE and not path.startswith(RESULTS))
         found = [CallsRecord.decode(name, stored) for name in names]
         self._settings = settings
-        self._number = found[-1].number if found else 0
+        self._last_number = found[-1].number if found else 0
         self._start_ms = found[-1].age_ms + 1 if found else 0
         """The actor's age when this instance loaded."""
         self._loaded_s = now_s
         self._endings: dict[str, RecordedEnding] = {}
-        self._large: dict[RecordedEnding, int] = {}
-        """The sizes of the results that have keys of their own, oldest first."""
-        self._large_bytes = 0
-        self._open: dict[str, RecordedEnding] = {}
+        """The latest ending in the records, by the call's id."""
+        self._separate_results: dict[RecordedEnding, int] = {}
+        """The endings whose results have separate keys, oldest first, each with the result's size."""
+        self._separate_bytes = 0
+        self._open_endings: dict[str, RecordedEnding] = {}
         """The partial endings of this instance's calls, by id. These calls are still open, and are never forgotten."""
         self._reserve = {each: RecordedEnding("returned") for each in hashes_in(stored.get(RESERVE, b""))}
         """The calls for which a full store took no record, by the hash of their id, oldest first."""
         self._large_calls = LargeCalls(stored, settings.keep_large_calls)
         self._inline_bytes = inline_limits()[0] // 2
         """A result up to this size is surely not in Ray's object store, although Ray encodes it in another way."""
-        self._unlisted = deque(self._reserve, maxlen=settings.keep_large_calls)
-        """The hashes of the calls that may be large, and that a full store has kept out of `_large_calls`."""
+        self._pending_large_hashes = deque(self._reserve, maxlen=settings.keep_large_calls)
+        """The hashes of the calls that may have large results, and that a full store has kept out of `_large_calls`.
+        The next commit with a record adds them."""
         self._series = [_Series() for _ in range(1 if settings.write_behind_s is None else 2)]
-        """With write-behind, even reads have records. The `once` calls then form a second series, or a few seconds of
-        reads would push their ids out."""
-        # The time runs from the first start that found a record, or frequent restarts would keep it for ever.
-        next_start_ms = dict(pairwise([*dict.fromkeys(record.start_ms for record in found), self._start_ms]))
+        """One series, or two with write-behind: first the ordinary calls, then the `once` calls. With write-behind even
+        reads have records, so in a single series a few seconds of reads would push the `once` ids out."""
+        # `keep_after_start_s` counts from the start that followed the record's writer. If it counted from this start,
+        # frequent restarts would keep a record for ever. For starts at 0, 50 and 90, the mapping is {0: 50, 50: 90}.
+        starts_ms = [*dict.fromkeys(record.start_ms for record in found), self._start_ms]
+        next_start_ms = dict(pairwise(starts_ms))
         for record in found:
             self._queue_of(record).append(record, next_start_ms[record.start_ms] + 1000 * settings.keep_after_start_s)
             self._remember(record)
-        used = {path for ending in self._large for path in ending.paths}
+        used = {path for ending in self._separate_results for path in ending.paths}
         self.repairs: Final[Changes] = {
             path: MISSING
             for path in stored
             if path.startswith(RESULTS) and not path.startswith(LARGE_CALLS) and path not in used
         }
-        """What the start has to write, by path."""
+        """What the start has to write, by path: the removal of results that no record uses, and a missing reserve."""
         if RESERVE not in stored:
             self.repairs[RESERVE] = EMPTY_RESERVE
 
     def find(self, call_id: str) -> RecordedEnding | None:
-        """The reserve comes first: a record with the same id may be older, and permit another run."""
+        """Returns the ending of the call with this id, or None. If only a hash is known, the ending has no result."""
+        # The reserve comes first: a record with the same id may be older, and permit another run.
         found = (self._reserve and self._reserve.get(hash_of(call_id))) or self._endings.get(call_id)
         return RecordedEnding("returned") if found is None and call_id in self._large_calls else found
 
@@ -153,8 +171,12 @@ class RememberedCalls:
         age_ms, keep_calls = self._age_ms(now_s), self._settings.keep_calls
         surplus = chain(*[series.surplus(age_ms, keep_calls) for series in reversed(self._series)])
         expired = list(islice(surplus, FORGOTTEN_AT_ONCE * (1 + len(endings) // RECORD_CALLS_MAX)))
+        # A call that is still open must stay remembered, so its partial ending moves into a new record.
         still_open = {
-            each: replace(self._open[each]) for record in expired for each in record.endings if each in self._open
+            each: replace(self._open_endings[each])
+            for record in expired
+            for each in record.endings
+            if each in self._open_endings
         }
         update = RecordsUpdate(endings=endings, expired=expired)
         for record in expired:
@@ -162,12 +184,12 @@ class RememberedCalls:
             update.dropped += [ending for ending in record.endings.values() if ending.paths]
         free_bytes = self._settings.keep_bytes
         for batch in self._batches({**still_open, **endings}):
-            record = CallsRecord(self._number + 1 + len(update.added), age_ms, self._start_ms, batch)
-            free_bytes = self._move_large_results(record, free_bytes, update.changes)
+            record = CallsRecord(self._last_number + 1 + len(update.added), age_ms, self._start_ms, batch)
+            free_bytes = self._store_results_separately(record, free_bytes, update.changes)
             update.changes[record.name] = record.encode()
             update.added.append(record)
         self._drop_results(update, free_bytes)
-        if endings and (hashes := [*self._unlisted, *self._hashes_of_large(endings)]):
+        if endings and (hashes := [*self._pending_large_hashes, *self._hashes_of_large(endings)]):
             update.large_calls = self._large_calls.prepare(hashes)
             update.changes |= update.large_calls
         return update
@@ -175,18 +197,21 @@ class RememberedCalls:
     def _batches(self, endings: dict[str, RecordedEnding]) -> Iterator[dict[str, RecordedEnding]]:
         """Yields the endings of each new record. A record belongs to one series."""
         once_ids = [each for each, x in endings.items() if x.arguments is not None] if len(self._series) > 1 else []
-        for group in ({each: endings.pop(each) for each in once_ids}, endings) if once_ids else (endings,):
+        groups = ({each: endings.pop(each) for each in once_ids}, endings) if once_ids else (endings,)
+        for group in groups:
             pending = iter(group.items())
             while batch := dict(islice(pending, RECORD_CALLS_MAX)):
                 yield batch
 
     def _queue_of(self, record: CallsRecord) -> _Records:
-        is_apart = len(self._series) > 1 and any(x.arguments is not None for x in record.endings.values())
-        series = self._series[is_apart]
+        """Returns the list in which this record is kept."""
+        is_in_once_series = len(self._series) > 1 and any(x.arguments is not None for x in record.endings.values())
+        series = self._series[is_in_once_series]
         return series.own if record.start_ms == self._start_ms else series.found
 
     def _hashes_of_large(self, endings: Mapping[str, RecordedEnding]) -> list[bytes]:
-        """The items of a stream, and a result that could not be encoded, may have any size."""
+        """Returns the hashes of the calls whose results may be in Ray's object store. That includes generators, and
+        results that could not be encoded, because their sizes are unknown."""
         return [
             hash_of(call_id)
             for call_id, ending in endings.items()
@@ -194,8 +219,9 @@ class RememberedCalls:
             or (ending.kind != "partial" and (ending.data is None or len(ending.data) > self._inline_bytes))
         ]
 
-    def _move_large_results(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
-        """Gives each large result keys of its own, as far as `free_bytes` go. Returns what is left of them."""
+    def _store_results_separately(self, record: CallsRecord, free_bytes: int, changes: Changes) -> int:
+        """Gives each result above `SMALL_RESULT_BYTES` separate keys, which are added to `changes`. A result that does
+        not fit into `free_bytes` is not stored. Returns what is left of `free_bytes`."""
         ttl_s = max(self._settings.keep_after_start_s, RESULT_TTL_S_MIN)
         for position, (call_id, ending) in enumerate(record.endings.items()):
             if ending.data is None or len(ending.data) <= SMALL_RESULT_BYTES:
@@ -206,14 +232,15 @@ class RememberedCalls:
             free_bytes -= len(ending.data)
             pieces = {f"{RESULTS}{record.number:x}-{position}-{n}": x for n, x in enumerate(split(ending.data))}
             record.endings[call_id] = replace(ending, paths=tuple(pieces))
-            is_once = ending.arguments is not None  # any later actor may be asked for that result
+            # The result of a `once` call does not expire, because any later actor may be asked for it.
+            is_once = ending.arguments is not None
             changes.update({path: piece if is_once else Expiring(piece, ttl_s) for path, piece in pieces.items()})
         return free_bytes
 
     def _drop_results(self, update: RecordsUpdate, free_bytes: int) -> None:
         """Drops the oldest results until the others fit into `free_bytes`."""
-        size_bytes = self._large_bytes - sum(self._large[ending] for ending in update.dropped)
-        expired, candidates = set(update.dropped), iter(self._large)
+        size_bytes = self._separate_bytes - sum(self._separate_results[ending] for ending in update.dropped)
+        expired, candidates = set(update.dropped), iter(self._separate_results)
         if size_bytes > free_bytes and len(self._series) > 1:  # the results of `once` calls go last
             candidates = iter(sorted(candidates, key=lambda ending: ending.arguments is not None))
         for ending in candidates:
@@ -221,17 +248,21 @@ class RememberedCalls:
                 break
             if ending not in expired:
                 update.dropped.append(ending)
-                size_bytes -= self._large[ending]
+                size_bytes -= self._separate_results[ending]
         update.changes.update({path: MISSING for ending in update.dropped for path in ending.paths})
 
     def prepare_in_reserve(self, endings: Mapping[str, RecordedEnding]) -> RecordsUpdate | None:
-        """Returns an update that remembers the ids without growing the store. None: they are too many, or one is a
-        stream's, whose count of items the reserve cannot hold."""
+        """For a full store: returns an update that only writes the ids' hashes into the reserve, and so needs no space.
+        Returns None if the calls are too many, or if one is a generator's, whose count of items the reserve cannot
+        hold."""
         if any(ending.item_count is not None for ending in endings.values()):
             return None
-        # The other open calls keep their records, which say more than a hash does after a restart.
-        newest = {hash_of(each): ending for each, ending in self._open.items() if hash_of(each) in self._reserve}
-        # A restart takes a hash for a finished call. An open resumable call needs no record in order to run again.
+        # Open calls that are in the reserve become its newest entries, so they are not pushed out. The other open calls
+        # are not added: after a restart, their partial records say more than a hash does.
+        newest = {
+            hash_of(each): ending for each, ending in self._open_endings.items() if hash_of(each) in self._reserve
+        }
+        # An open resumable call is left out. A restart takes a hash for a finished call, and would not resume it.
         newest |= {hash_of(each): replace(x, data=None) for each, x in endings.items() if not x.is_resumable}
         if len(newest) > RESERVE_CALLS // 2:
             return None
@@ -242,8 +273,9 @@ class RememberedCalls:
     # -- after the commit ---------------------------------------------------------------------------------------------
 
     def apply(self, update: RecordsUpdate) -> None:
+        """Updates the memory, after the result of `prepare` or `prepare_in_reserve` has been committed."""
         for ending in update.dropped:
-            self._large_bytes -= self._large.pop(ending)
+            self._separate_bytes -= self._separate_results.pop(ending)
             ending.data, ending.paths = None, ()
         for record in update.expired:
             self._queue_of(record).drop_oldest()
@@ -251,21 +283,22 @@ class RememberedCalls:
                 if self._endings.get(call_id) is ending:
                     del self._endings[call_id]
         for record in update.added:
-            self._number = record.number
+            self._last_number = record.number
             until_ms = 0 if self._settings.write_behind_s is None else record.age_ms + 1000 * EARLY_KEEP_S
             self._queue_of(record).append(record, until_ms)
             self._remember(record)
         if update.reserve is not None:
             self._reserve = update.reserve
-            self._unlisted += self._hashes_of_large(update.endings)
+            self._pending_large_hashes += self._hashes_of_large(update.endings)
         elif update.endings:
             self._large_calls.apply(update.large_calls)
-            self._unlisted.clear()
+            self._pending_large_hashes.clear()
         for call_id, ending in update.endings.items():
             if ending.kind == "partial":
-                self._open[call_id] = ending
+                self._open_endings[call_id] = ending
             else:
-                self._open.pop(call_id, None)
+                self._open_endings.pop(call_id, None)
+            # `find` asks the reserve first, so the reserve must not hide a newer record of the same call.
             if update.added and self._reserve and hash_of(call_id) in self._reserve:
                 self._reserve[hash_of(call_id)] = self._endings[call_id]
 
@@ -273,8 +306,8 @@ class RememberedCalls:
         for call_id, ending in record.endings.items():
             self._endings[call_id] = ending
             if ending.paths:
-                self._large[ending] = len(ending.data or b"")
-                self._large_bytes += self._large[ending]
+                self._separate_results[ending] = len(ending.data or b"")
+                self._separate_bytes += self._separate_results[ending]
 
     def _age_ms(self, now_s: float) -> int:
         return self._start_ms + int(1000 * (now_s - self._loaded_s))

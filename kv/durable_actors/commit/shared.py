@@ -51,11 +51,13 @@ class SharingObject(LiveObject):
         return checkpoint
 
     def _should_share(self, call: ActorCall, ending: BodyEnding) -> bool:
+        """Whether the call, whose body has just ended, leaves its snapshot for later."""
         if not call.sharing.is_allowed or self._unscheduled or not sharing.is_cheap_to_record(ending):
             return False
         if self._shared is not None:
             return not self._shared.is_due
-        # An open call with a change in the same checkpoint would be blamed for a rejection of the sharers.
+        # Sharing begins only while a commit is pending, and only if no other call has a change in the next checkpoint.
+        # Such a call would get the error if the store rejected the changes of the sharing calls.
         return self.committer.is_busy and self.unsent.authors <= {call}
 
     def _leave_snapshot(self, call: ActorCall, ending: BodyEnding) -> StateCheckpoint:
@@ -74,6 +76,7 @@ class SharingObject(LiveObject):
         to find the record of its first run, and must not become an author."""
         is_repeat = call.id is not None and (call.id in shared.ids or self.find(call.id)[0] is not None)
         if call.sharing.is_allowed and not is_repeat and not self._unscheduled:
+            # No snapshot will separate this call's changes from those of the call that has ended before it.
             call.sharing = self.unsent.sharers[-1].sharing = HAS_SHARED
         else:
             self.take_shared()
@@ -89,7 +92,9 @@ class SharingObject(LiveObject):
         shared = self._shared
         assert shared is not None
         for call in authors:
-            if call.sharing.has_happened:  # even with the same bytes: one call may have put what another has popped
+            # A call that has shared counts as an author even if the bytes are unchanged: one call may have added an
+            # item that another call has removed.
+            if call.sharing.has_happened:
                 self._note_change(call)
         for call, recorded in shared.endings.items():
             if call.id is not None and call.has_changed:
@@ -103,7 +108,8 @@ class SharingObject(LiveObject):
             await waiter.wait(drained, sharing.DELAY_S_MAX)
         shared.is_due = True
         while not shared.queued.is_open:
-            # A place in the mutex's queue could be behind a long body. Whoever has the mutex takes a due snapshot too.
+            # Do not queue for the mutex, since a long method may be ahead. If another call has the mutex, that call
+            # takes the snapshot, because it is now due.
             if not self.scheduler.mutex.try_acquire("a shared snapshot"):
                 self.scheduler.mutex.check_holder()
                 await waiter.wait(shared.queued, sharing.DELAY_S_MAX)

@@ -53,6 +53,7 @@ class StagingArea:
         self.marker: Final = self._prefix + "marker"
         self._values = self._prefix + "values/"
         self._lists = self._prefix + "removals/"
+        """The prefix of the lists of keys to remove."""
 
     def stage(self, values: Mapping[str, Any], removals: Sequence[str]) -> Changes:
         """Returns the writes of step 1."""
@@ -63,7 +64,8 @@ class StagingArea:
         return staged
 
     def remaining_steps(self, stored: Mapping[str, Any]) -> Iterator[Changes]:
-        """Yields the commits that complete a change whose marker is among the keys, or else remove its remains."""
+        """Yields the commits of step 3 if the marker is among the `stored` keys. Otherwise yields the commits that
+        remove what an interrupted step 1 has left."""
         staged = {key: value for key, value in stored.items() if key.startswith(self._prefix)}
         if self.marker in staged:
             for step in in_steps((key, value) for key, value in staged.items() if key.startswith(self._values)):
@@ -111,7 +113,8 @@ def _size_bytes(value: Any) -> int:
 def write_atomically(
     current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem] = ()
 ) -> None:
-    """Like `CurrentInstance.write`, for changes of any size."""
+    """Commits changes of any size and the queue items, all or nothing, provided that this process still owns the state.
+    Raises `HeadChanged`, or an `OperationError` after which the change has not taken effect."""
     if probing.probe is not None:
         probing.probe.before_commit()
     _write(current, area, changes, items)
@@ -120,6 +123,7 @@ def write_atomically(
 
 
 def _write(current: CurrentInstance, area: StagingArea, changes: Changes, items: Sequence[OutgoingItem]) -> None:
+    """Tries a single commit, and stages the change if that commit is too large."""
     if len(changes) + len(items) <= COMMIT_KEYS_MAX:
         try:
             current.write(changes, items)
@@ -171,7 +175,8 @@ def _remove(current: CurrentInstance, keys: list[str]) -> None:
     except OUTAGES:
         raise
     except OperationError:
-        raise HeadChanged from None  # so that nothing is written before the next load has removed them
+        # `HeadChanged` forces a load, which removes the staged keys before anything else is written.
+        raise HeadChanged from None
 
 
 def _try_write(current: CurrentInstance, step: Changes, outage: OutageWait) -> bool:

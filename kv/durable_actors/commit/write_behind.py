@@ -5,6 +5,16 @@ A timer then takes one *snapshot*, which pickles the state to find what has chan
 
 No checkpoint may hold a record without the call's changes, so `checkpoint` takes any snapshot that is still owed.
 So a crash loses a call's record and its changes together, and no retry applies a call twice.
+
+A call takes one of three paths (`end_call`):
+
+- Usually it *shares* the timer's snapshot, and answers at once. Nobody knows yet whether the call has changed anything,
+  so even a read gets a record.
+- A generator, or a method with large results, takes its own snapshot first, and needs no record if it has only read.
+- The call waits for its commit, as without write-behind, if it uses `kv.once` or `kv.enqueue`, if it is a generator
+  that has changed something, or if answering early is too risky at present (`_admit_answer`).
+
+The *authors* of a snapshot are the calls whose changes it may hold. *Unscheduled* code runs without the actor's mutex.
 """
 
 from __future__ import annotations
@@ -40,7 +50,8 @@ UNSENT_RESULT_BYTES_MAX: Final = 1024 * 1024
 
 
 class WriteBehindObject(LiveObject):
-    """Only the holder of the mutex changes the attributes, except where a method says otherwise."""
+    """A live object with write-behind. Only the holder of the actor's mutex changes the attributes below, except where
+    a docstring says otherwise."""
 
     def __init__(
         self, cls: type, settings: DurableSettings, current: CurrentInstance, timers: Timers, *, is_async: bool
@@ -48,48 +59,63 @@ class WriteBehindObject(LiveObject):
         super().__init__(cls, settings, current, timers, is_async=is_async)
         assert settings.write_behind_s is not None
         self.id: Final = os.urandom(16).hex()
-        """No other object has this id, in any process."""
+        """Identifies this object to a `kv.committed` block. No other object has this id, in any process."""
         self.age_s_max: Final = settings.write_behind_s + GRACE_S
+        """Calls wait once the oldest unsaved answer is older than this."""
         self.pause_until_s = 0.0
         """Until then, by the monotonic clock, each call waits for its commit. Any thread may set this."""
         self._delay_s = settings.write_behind_s
         self._paced_delay_s = 0.0
-        self._answered = (ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED),)
-        """Stands for the answered calls as an author, so that no other call gets the error that they have caused."""
+        """The timer's least delay, from the duration of its last snapshot (`PACE_FACTOR`)."""
+        self._answered_authors = (ActorCall(f"the answered calls of {cls.__name__}", stage=ENDED),)
+        """One placeholder call, which is the author of the changes of all answered calls. If those changes cannot be
+        saved, the placeholder gets the error, and not a call that happens to be running."""
         self._possible_read: str | None = None
         """The id of the only call since the last snapshot. Its record is dropped if nothing has changed."""
         self._result_bytes = 0
         """The size of the results in `unsent`."""
-        self._needs_commit: dict[str, bool] = {}
+        self._method_needs_commit: dict[str, bool] = {}
         """By name: whether a method is known to use `kv.once` or `kv.enqueue`."""
-        self._has_large_results: set[str] = set()
+        self._methods_with_large_results: set[str] = set()
         """The methods that have returned a large result, or one that cannot be stored."""
         self._is_timer_set = False
         self._timer_loop: asyncio.AbstractEventLoop | None = None
+        """The event loop on which the timer is set. None: the timer is a thread."""
 
     def learn_from(self, discarded: WriteBehindObject) -> None:
         """Takes over what the previous object of this process has found out about the methods."""
-        self._needs_commit, self._has_large_results = discarded._needs_commit, discarded._has_large_results
+        self._method_needs_commit, self._methods_with_large_results = (
+            discarded._method_needs_commit,
+            discarded._methods_with_large_results,
+        )
 
     # -- before a body ------------------------------------------------------------------------------------------------
 
     def may_share(self, method: Method) -> bool:
-        """Whether a call needs no snapshot before its body. One that may stay open does: if it only waits, it must not
-        count as an author. Any thread may ask."""
+        """Whether a call of this method may run without a snapshot before it. Any thread may ask.
+
+        A method that can let other calls run in its middle may not. Without that snapshot, a call that only waits would
+        count as an author of the earlier calls' changes, and a crash would interrupt it."""
         if method.may_commit_midway or (method.may_suspend and not method.is_exclusive):
             return False
-        return not (method.name in self._has_large_results or self._expects_commit(method) or self._is_paused())
+        return not (
+            method.name in self._methods_with_large_results or self._expects_commit(method) or self._must_calls_wait()
+        )
 
-    def _is_paused(self) -> bool:
+    def _must_calls_wait(self) -> bool:
+        """Whether all calls wait for their commit at present: a rejection is likely, or `pause_until_s` says so."""
         return bool(self.unsent.items) or self.committer.expects_rejection() or time.monotonic() < self.pause_until_s
 
     def _expects_commit(self, method: Method) -> bool:
-        if (known := self._needs_commit.get(method.name)) is None:
+        """Whether the method's calls will probably wait for their commit. The first guess comes from the method's
+        code."""
+        if (known := self._method_needs_commit.get(method.name)) is None:
             guess = method.once_by is not None or cpython.uses_name(method.function, "enqueue")
-            known = self._needs_commit.setdefault(method.name, guess)
+            known = self._method_needs_commit.setdefault(method.name, guess)
         return known
 
     def before_step(self, call: ActorCall) -> None:
+        """Lets a call that may share run without a snapshot. Before any other call, takes the snapshot that is owed."""
         unscheduled = self._unscheduled
         has_no_author = self._author is None and (not unscheduled or unscheduled == {self.scheduler.background})
         if call.sharing.is_allowed and has_no_author:
@@ -98,8 +124,9 @@ class WriteBehindObject(LiveObject):
             self._possible_read = None
             return
         if call.method is not None and self._expects_commit(call.method):
-            self.take_shared()  # a full queue then rejects this call alone
-        elif self._ended_authors and not unscheduled:  # or else the base class takes this snapshot
+            # The answered calls get a checkpoint of their own, so a full queue's rejection undoes only this call.
+            self.take_shared()
+        elif self._ended_authors and not unscheduled:  # with unscheduled code, the base class takes this snapshot
             self.snapshot(call)
         super().before_step(call)
 
@@ -110,27 +137,32 @@ class WriteBehindObject(LiveObject):
         method = call.method
         assert method is not None
         call.close()
-        is_recorded |= call.sharing.has_happened  # even with the same bytes: one call may put what the next one pops
-        is_compared = not call.sharing.is_allowed and (method.is_generator or method.name in self._has_large_results)
-        if is_compared:
+        # A call that has shared needs a record even if the bytes stay the same: one call may add an item that the next
+        # call removes.
+        is_recorded |= call.sharing.has_happened
+        has_own_snapshot = not call.sharing.is_allowed and (
+            method.is_generator or method.name in self._methods_with_large_results
+        )
+        if has_own_snapshot:
             self.snapshot(call)
         if call.needs_commit:
-            self._needs_commit[method.name] = True
+            self._method_needs_commit[method.name] = True
         if isinstance(ending.failure, ACTOR_EXITS):
             self.pause_until_s = math.inf
         waits = call.needs_commit or method.once_by is not None or (method.is_generator and call.has_changed)
         if waits or not self._admit_answer():
             return super().end_call(call, ending, is_recorded=is_recorded, is_stale=is_stale)
         is_recorded |= call.has_changed
-        if not is_compared:
-            self._ended_authors, self._possible_read = self._answered, None if is_recorded else call.id
+        if not has_own_snapshot:
+            self._ended_authors = self._answered_authors  # a snapshot is owed from now on
+            self._possible_read = None if is_recorded else call.id
             self._threads.poll(call)
-        if call.id is not None and (is_recorded or not is_compared):
+        if call.id is not None and (is_recorded or not has_own_snapshot):
             recorded = self.unsent.endings[call.id] = call.final_record(ending, self.codec)
             recorded.was_raised = ending.failure is not None
             self._result_bytes += len(recorded.data or b"")
             if ending.failure is None and (recorded.data is None or len(recorded.data) > RESULT_BYTES_MAX):
-                self._has_large_results.add(method.name)
+                self._methods_with_large_results.add(method.name)
         call.measured.answers_early()
         return ANSWER_NOW
 
@@ -139,7 +171,7 @@ class WriteBehindObject(LiveObject):
 
     def _admit_answer(self) -> bool:
         """Returns whether an answer may leave now, and if so makes sure that a commit follows."""
-        if self.is_discarded or self._is_paused() or self._result_bytes > UNSENT_RESULT_BYTES_MAX:
+        if self.is_discarded or self._must_calls_wait() or self._result_bytes > UNSENT_RESULT_BYTES_MAX:
             return False
         if not self._is_timer_set or (self._timer_loop is not None and self._timer_loop.is_closed()):
             self._timer_loop = cpython.running_loop() if self.is_async else None
@@ -159,20 +191,24 @@ class WriteBehindObject(LiveObject):
 
     def checkpoint(self, waiting: ActorCall, *, is_stale: bool = False) -> StateCheckpoint:
         if self._ended_authors:
-            self._author = None  # a call that has run takes a snapshot first, so this is at most a repeat
+            # A call that has run its body takes a snapshot before its checkpoint. So if `_author` is set here, it is a
+            # repeat that was answered from its record, and has changed nothing.
+            self._author = None
             self.snapshot(waiting)
         self._result_bytes = 0
         return super().checkpoint(waiting, is_stale=is_stale)
 
     def take_shared(self) -> None:
+        """Queues a checkpoint for the answered calls, if there are any, and starts its commit."""
         if self.committer.answered_s is not None:
-            if self._author is not None or self._unscheduled:  # their records and items must not go without changes
-                self.snapshot(self._answered[0])
-            self.checkpoint(self._answered[0])
+            # Other code may have added records or items to the checkpoint, so its changes must be included too.
+            if self._author is not None or self._unscheduled:
+                self.snapshot(self._answered_authors[0])
+            self.checkpoint(self._answered_authors[0])
             self.committer.commit_in_background()
 
     async def _commit_on_time(self, waiter: CallWaiter) -> None:
-        """Waits for the commit in flight first, so that checkpoints do not pile up in an outage."""
+        """The timer's job. It first waits for the commit in flight, so that checkpoints do not pile up in an outage."""
         await self.committer.drain(waiter)
         async with self._between_steps(waiter):
             self._is_timer_set, began_s = False, time.monotonic()
@@ -185,6 +221,7 @@ class WriteBehindObject(LiveObject):
         if compares or self.committer.answered_s is not None:
             async with self._between_steps(waiter):
                 if compares:
+                    # Count this request as an answered call, so that `take_shared` queues a checkpoint.
                     self.committer.admit_answer(math.inf)
                 self.take_shared()
         await self.committer.drain(waiter)

@@ -107,7 +107,7 @@ class TestTheListing:
         assert read_with_sizes(kv.connect(allow_pickle=False), "it")[1].keys() == set(state.fields)
         kv.delete_durable(store, "it")
         current = live(shelf := Shelf()).current
-        current._head = current._head._replace(serial=SERIALS - 1)
+        current._last_sent = current._last_sent._replace(serial=SERIALS - 1)
         shelf.set(count=1)
         assert len(store.get(KEYS.head)) == len(old_head)
 
