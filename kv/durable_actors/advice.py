@@ -26,7 +26,8 @@ RESUME: Final = (
     "mark the method with @kv.resumable, so that Ray's retry starts it again on the saved state, and in __setstate__ "
     "repair the counts, slots and flags that an unfinished call leaves behind"
 )
-"""The mark is never advised without the repair: alone, it can give wrong results without any error."""
+"""Advice for several messages. It always includes the repair, because `@kv.resumable` alone can give wrong results
+without any error."""
 RESTART_THE_WORK: Final = (
     "note in an attribute that the work is running, and start it again in __setstate__(self, state), after "
     "self.__dict__.update(state). A crash loses the work's local variables, so also keep its position, and any item "
@@ -38,7 +39,7 @@ RESUME_A_LOOP: Final = (
 )
 
 GIVEN: Final[dict[tuple[str, str], tuple[object, ...]]] = {}
-"""The arguments of this process's warnings, by message and subject."""
+"""The warnings that `warn_once` has logged in this process: their arguments, by message and subject."""
 LOGGED: Final[dict[str, tuple[float, str, bool]]] = {}
 """This process's warnings, and its latest error of each kind, as the fields of `layout.LoggedWarning`."""
 HAS_NEWS: Final = threading.Event()

@@ -356,7 +356,7 @@ class atomic:
         self._actor = actor
         self._function = cpython.caller_name()
         self._block: nested.AtomicBlock | nested.InnerBlock | None = None
-        """None: the block is an `async with` inside a hold."""
+        """None: this is an `async with` in code that already runs alone, so the block has nothing to do."""
 
     def __enter__(self) -> None:
         live = run(_live_object(self._actor, Blocking()))
@@ -387,5 +387,5 @@ class atomic:
                 await self._block.end(failure)
         except Conflict:
             if isinstance(instance := target_of(self._actor), DurableInstance):
-                await instance.ready(waiter, ActorCall("kv.atomic"))  # an instance that has lost raises that instead
+                await instance.ready(waiter, ActorCall("kv.atomic"))  # raises `ActorReplaced` if that is the cause
             raise

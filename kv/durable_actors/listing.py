@@ -27,6 +27,7 @@ from raft_actors.network.actors import connection, head_timeout
 
 ACTORS_AT_ONCE: Final = 100
 HEAD_SILENCE_S: Final = 3.0
+"""Seconds without an answer from Ray's head node, after which the listing continues without the actors' status."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +87,7 @@ def listed_actors(store: Client, prefix: str = "", until_s: float | None = None)
 
     prefix, after = MANIFESTS + checked_key(prefix), None
     while manifests := store.scan(prefix, start_after=after, limit=ACTORS_AT_ONCE, timeout_s=left_s()):
-        *_, after = manifests
+        *_, after = manifests  # the next page begins after this page's last key
         page = {name.removeprefix(MANIFESTS): value for name, value in manifests.items()}
         names = [name for keys in map(ActorKeys, page) for name in (keys.head, keys.notes)]
         found = store.get_many(names, timeout_s=left_s())

@@ -84,6 +84,8 @@ class WriteBehindInstance(DurableInstance):
             await waiter.wait(drained, finite_s(left_s))
 
     async def confirm(self, waiter: CallWaiter, object_id: str | None) -> str | None:
+        """Serves a `kv.committed` block. At the entry, `object_id` is None, and the result is the present object's id.
+        At the exit, that same object must commit its answered calls. Raises `ChangesLost`."""
         if object_id is None:
             ready = await super().ready(waiter, ActorCall("kv.committed"))
             assert isinstance(ready, WriteBehindObject)
@@ -111,7 +113,10 @@ class WriteBehindInstance(DurableInstance):
 
 
 def _note_loss(crashes: CrashHistory, class_name: str, failure: Exception | None) -> None:
-    if failure is None:  # as at a SIGTERM: that is a crash, unless this process lives to take another call
+    """Notes why answered calls were not committed, so that the next caller gets `ChangesLost`."""
+    if failure is None:
+        # As at a SIGTERM, which is an ordinary crash. So the cause is only kept in memory, in case this process
+        # lives to take another call.
         crashes.loss = "a method or a commit was abandoned half-way"
         return
     is_replaced = isinstance(failure, HeadChanged)

@@ -1,8 +1,11 @@
 """The *crash history*: what an actor's process tells its successor, so that crashes do not repeat without end.
 
 Suppose that `parse(bad_file)` runs out of memory. Ray restarts the actor and retries the call, which kills the next
-process too. So a retried call is noted before its body begins, and the next process counts a death against it. At three
-deaths the call raises instead. Any other series of crashes only slows down, because no call can be blamed for it.
+process too. So a retried call is noted as a *suspect* before its method begins, and the next process counts a death
+against each suspect. At three deaths the call raises instead of running.
+
+Any other crash loop is only slowed down, because no call can be blamed for it. A *series* is a run of restarts in which
+no process has lived for a minute. From the fifth restart of a series on, each start pauses, for up to 30 s.
 
 With write-behind, the history also says why answered calls were lost, until a caller has been told.
 
@@ -28,6 +31,7 @@ LOG: Final = logging.getLogger("raft_actors.kv")
 
 DEATHS_MAX: Final = 3
 COUNTED_CALLS_MAX: Final = 256
+"""The most calls whose deaths the history keeps."""
 CAUSE_LENGTH_MAX: Final = 2000
 QUICK_RESTARTS: Final = 4
 """So many restarts in a row have no pause."""
@@ -49,10 +53,11 @@ class CrashHistory:
         self.was_planned: bool = found.get("is_planned", False)
         """Whether the previous process has exited on purpose."""
         self._is_planned = False
+        """Whether this process is about to exit on purpose."""
         self.loss: str | None = found.get("loss")
         """Why answered calls could not be committed. None: there were none, or a caller has been told."""
-        self._restarts: int = found.get("restarts", 0) + self.is_restarted
-        """The length of the present series."""
+        self._restarts_in_series: int = found.get("restarts", 0) + self.is_restarted
+        """The number of restarts in the present series, this one included."""
         self.restarts_s: Final = (
             [*found.get("restarts_s", ()), int(time.time())][-TIMES_MAX:] if self.is_restarted else []
         )
@@ -60,9 +65,11 @@ class CrashHistory:
         suspects = {} if self.was_planned else found.get("suspects", {})
         deaths = found.get("deaths", {}) | {task_id: count + 1 for task_id, count in suspects.items()}
         self._deaths: dict[str, int] = dict(list(deaths.items())[-COUNTED_CALLS_MAX:])
-        """By Ray's task id. A call stays here after its error, because that answer may be lost."""
-        self._unexplained = 0 if suspects or self.was_planned else 1
-        """First attempts are not noted. So a death without a suspect counts against each call that is retried."""
+        """The deaths counted against each call, by Ray's task id. A call stays here after it has raised its error,
+        because that answer may be lost."""
+        self._unexplained_deaths = 0 if suspects or self.was_planned else 1
+        """The deaths to assume for a retried call that is not in `_deaths`. A call's first attempt is never noted as a
+        suspect. So if the previous process has died without a suspect, that death counts against each retried call."""
         self._suspects: dict[ActorCall, tuple[str, int]] = {}
         """The task id and the deaths so far of each call that a death now would count against. A call stays here until
         the next one begins, because the process may still die of its commit or its result."""
@@ -71,7 +78,7 @@ class CrashHistory:
 
     @property
     def pause_s(self) -> float:
-        doublings = min(self._restarts - QUICK_RESTARTS - 1, 32)
+        doublings = min(self._restarts_in_series - QUICK_RESTARTS - 1, 32)
         return 0.0 if doublings < 0 else min(PAUSE_S_MIN * 2.0**doublings, PAUSE_S_MAX)
 
     async def before_start(self, waiter: CallWaiter) -> None:
@@ -96,7 +103,7 @@ class CrashHistory:
 
     def _end_series(self) -> None:
         with self._lock:
-            self._restarts, self._unexplained = 0, 0
+            self._restarts_in_series, self._unexplained_deaths = 0, 0
             self._clear_ended_suspects()
             self._save()
 
@@ -116,13 +123,13 @@ class CrashHistory:
         if task_id is None and not self._suspects:
             return None
         with self._lock:
-            has_changed = self._clear_ended_suspects()
-            deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained)
+            must_save = self._clear_ended_suspects()
+            deaths = 0 if task_id is None else self._deaths.get(task_id, self._unexplained_deaths)
             may_run = deaths < DEATHS_MAX
             if task_id is not None and may_run:
                 call.on_progress = self._note_progress
-                self._suspects[call], has_changed = (task_id, deaths), True
-            if has_changed:
+                self._suspects[call], must_save = (task_id, deaths), True
+            if must_save:
                 self._save()
         return None if may_run else _deadly(call.name, has_progress=has_progress)
 
@@ -137,11 +144,13 @@ class CrashHistory:
         self.note_answer(call)
 
     def note_answer(self, call: ActorCall) -> None:
-        """An actor that does useful work between its crashes gets the shortest pause. After a failed commit only a
-        write is such a sign, because a full store still answers reads."""
-        if self._restarts > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
+        """Shortens the next restart's pause to the minimum, because the actor does useful work between its crashes.
+
+        If the previous process has exited on purpose, as after a failed commit, only a call that has committed
+        something counts: a full store still answers reads."""
+        if self._restarts_in_series > QUICK_RESTARTS and (call.commit.has_part or not self.was_planned):
             with self._lock:
-                self._restarts = min(self._restarts, QUICK_RESTARTS)
+                self._restarts_in_series = min(self._restarts_in_series, QUICK_RESTARTS)
                 self._save()
 
     def note_loss(self, cause: str) -> None:
@@ -174,7 +183,7 @@ class CrashHistory:
 
     def _save(self) -> None:
         history = {
-            "restarts": self._restarts,
+            "restarts": self._restarts_in_series,
             "restarts_s": self.restarts_s,
             "is_planned": self._is_planned,
             "suspects": dict(self._suspects.values()),

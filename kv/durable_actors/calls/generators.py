@@ -33,7 +33,7 @@ def emit(item: Any) -> Generator[Any, BodyEnding, BodyEnding]:
 _SUSPENDED: Final[set[object]] = set()
 """The coroutines that wait for a reply. The garbage collector must not close one before its generator has ended it."""
 _COLLECTING: Final[set[int]] = set()
-"""The thread in which the garbage collector is running, if any."""
+"""The id of the thread in which the garbage collector is running, if any."""
 
 
 def _note_collection(phase: str, _: object) -> None:
@@ -41,16 +41,21 @@ def _note_collection(phase: str, _: object) -> None:
 
 
 class _Driver:
+    """Runs a call's coroutine step by step, in a context of its own."""
+
     def __init__(self, coroutine: Coroutine[Any, Any, BodyEnding]) -> None:
         self._coroutine, self._context, self._has_begun = coroutine, copy_context(), False
 
     def _reply(self, reply: BodyEnding) -> Any:
+        """Resumes the coroutine with `reply` as the result of its `emit`, or starts it. Returns what `_step`
+        returns."""
         has_begun, self._has_begun = self._has_begun, True
         _SUSPENDED.discard(self._coroutine)
         return self._step(BodyEnding(reply if has_begun else None))
 
     def _step(self, given: BodyEnding) -> Any:
-        """Returns an `_Emitted`, the coroutine's `BodyEnding`, or what the coroutine awaits."""
+        """Sends or throws `given` into the coroutine, and runs the coroutine until it stops. Returns an `_Emitted` if
+        it has an item, its `BodyEnding` if it has ended, and otherwise whatever it awaits."""
         try:
             outcome = self._context.run(given.pass_to, self._coroutine.send, self._coroutine.throw)
         except StopIteration as end:
@@ -61,7 +66,7 @@ class _Driver:
 
 
 class SyncItems(_Driver):
-    """For a coroutine that suspends only in `emit`."""
+    """Yields the items of a coroutine that suspends only in `emit`."""
 
     def __iter__(self) -> Generator[Any, Any, Any]:
         if _note_collection not in gc.callbacks:
@@ -74,7 +79,9 @@ class SyncItems(_Driver):
                 reply = BodyEnding(failure=failure)
                 if sys.is_finalizing():  # no commit is possible any more, so the call ends as in a crash
                     raise
-                if threading.get_ident() in _COLLECTING:  # the interrupted code may hold the mutex that the call needs
+                # The garbage collector is closing this generator, and may have interrupted code that holds the actor's
+                # mutex. The call needs that mutex to end, so it ends in another thread.
+                if threading.get_ident() in _COLLECTING:
                     threading.Thread(target=self._reply, args=(reply,), name="kv-durable-close", daemon=True).start()
                     raise
         return outcome.unwrap()

@@ -1,9 +1,19 @@
 """The path of a durable actor's call: run the method, queue its changes as a *checkpoint*, and answer after the commit.
 
-An *instance* is one durable actor in one process. If a checkpoint cannot be committed, the instance discards the user's
-object, builds a new one from the store, and runs the calls again that were not at fault. A call's *ending* is its
-result or exception. methods.py sends the calls here. The safety argument is in
-docs/internals/design/durable-actors.md.
+An *instance* is one durable actor in one process. The *body* is the user's method, and a call's *ending* is its result
+or exception. methods.py sends each call here, where it passes through these methods:
+
+1. `_admit` gives the call its id. A repeat of a call that is still open waits for that call.
+2. `_attempt` acquires the actor's mutex. If the id has a *record*, the stored ending of an earlier run, the call gets
+   that ending. Otherwise the body runs, and a *snapshot* pickles the state to find the changes. Either way, a
+   checkpoint is queued, and the mutex is released.
+3. `_commit` waits until the checkpoint is committed, and then the ending leaves.
+
+If a checkpoint cannot be committed, the instance discards the user's object, and builds a new one from the store
+(lifecycle.py). `_call` then repeats steps 2 and 3 for each call that was not at fault. An async call may have a *part*
+of its changes in an earlier commit, with a *partial* record, and then runs again only if it is `kv.resumable`.
+
+The safety argument is in docs/internals/design/durable-actors.md.
 """
 
 from __future__ import annotations
@@ -52,11 +62,14 @@ class DurableInstance(ObjectLifecycle):
         self, construction: Construction, settings: DurableSettings, host: Host, on_built: Callable[[Any], None]
     ) -> None:
         super().__init__(construction, settings, host, on_built)
-        self._hint = ConcurrencyHint(self._class_name)
+        self._concurrency_hint = ConcurrencyHint(self._class_name)
         self._sharing = SharingPolicy()
         self._counts_deaths = self._crashes.is_restarted and not construction.is_async
-        self._open: dict[str, Latch] = {}
-        """The ids of the open calls that let others run, each with what its repeats wait for."""
+        """Whether retried calls are noted in the crash history (crashes.py). Only a sync actor can recognise a
+        retry."""
+        self._open_calls: dict[str, Latch] = {}
+        """By id, the open calls that may release the mutex before their end. Each latch opens when its call has
+        ended."""
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
@@ -94,28 +107,31 @@ class DurableInstance(ObjectLifecycle):
             return await self._call(waiter, method, call, arguments)
         call = ActorCall(name, self._host.call_id(method.name), None, method, items, measured)
         measured.identified(call.id, is_once=False)
-        if call.id is None or (method.runs_alone and not method.may_commit_midway):  # the mutex keeps a repeat waiting
+        # A call without an id has no repeats. If a call keeps the mutex to its end, the mutex makes a repeat wait.
+        if call.id is None or (method.runs_alone and not method.may_commit_midway):
             return await self._call(waiter, method, call, arguments)
         ended = Latch()
-        while (first := self._open.setdefault(call.id, ended)) is not ended:
+        while (first := self._open_calls.setdefault(call.id, ended)) is not ended:
             call.is_duplicate = True
             await waiter.wait(first)
         try:
             return await self._call(waiter, method, call, arguments)
         finally:
-            self._open.pop(call.id).open()
+            self._open_calls.pop(call.id).open()
 
     async def stream(
         self, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> BodyEnding:
-        """Like `call` for a generator, whose items it emits (generators.py)."""
+        """Runs a generator method as one call, and hands each item to `emit` (generators.py). Returns the ending."""
         items = StreamItems()
         try:
             ending = await self.call(waiter, method, args, kwargs, items)
         except Exception as failure:
             ending = BodyEnding(failure=failure)
         if isinstance(ending.failure, Exception):
-            # Ray drops as many results of a retry as the caller already has, even an error, and then ends normally.
+            # Suppose that the caller got five items before a crash. Ray then drops the first five results of the
+            # retry, even an error, and the caller would see a normal end. If the count of those items is unknown, fail
+            # the whole task. Otherwise send the error in place of each such item, before it is raised.
             if not items.is_admitted and self._crashes.is_restarted and self._host.call_id(method.name) is not None:
                 return BodyEnding(failure=self._host.failed_stream(ending.failure))
             for _ in range(items.sent, items.earlier):
@@ -125,33 +141,36 @@ class DurableInstance(ObjectLifecycle):
 
     async def _call(self, waiter: CallWaiter, method: Method, call: ActorCall, arguments: Arguments) -> BodyEnding:
         """Runs the call until it is committed, or fails. Each pass after the first follows a discarded object."""
-        spare: Arguments | None = arguments
+        next_arguments: Arguments | None = arguments
         """The arguments for the next run of the body; None: there can be none."""
         while True:
             live = await (self.ready_to_resume if method.is_resumable else self.ready)(waiter, call)
-            given, spare = spare, self._prepare(live, method, call, spare)
+            given = next_arguments
+            next_arguments = self._prepare(live, method, call, given)
             ending, checkpoint = await self._attempt(waiter, live, method, call, given)
             if checkpoint is ANSWER_NOW or await self._commit(waiter, live, call, checkpoint):
                 _note_raised(live, call, ending)
                 self._crashes.note_answer(call)
                 return ending
+            # The checkpoint was not committed. `call.failure` is set if this call has to report the cause.
             if isinstance(ending.failure, _STOPS) and not live.scheduler.has_cancelled(call):
-                return ending
+                return ending  # the call was stopped from outside, and not because its object was discarded
             if call.failure is not None and call.commit.has_part and not call.stage.has_run:
-                return ending  # a repeat, which must not fail as not done
+                return ending  # a repeat of a committed call, which must not fail as not done
             resumes = method.is_resumable and call.commit.has_part and isinstance(call.failure, NO_STORE)
             if (call.failure is not None and not resumes) or call.has_sent_items:
                 raise _final_error(call)
-            spare = spare if call.stage.has_run else given
+            # If the body has not run, the arguments of this pass are still untouched.
+            next_arguments = next_arguments if call.stage.has_run else given
             call = call.next_run()
 
     def _prepare(self, live: LiveObject, method: Method, call: ActorCall, given: Arguments | None) -> Arguments | None:
         """Decides whether the call may share a snapshot. Returns the arguments for another run, if there can be one."""
-        spare = given and copy_arguments(given, may_pickle=method.is_resumable)
+        next_arguments = given and copy_arguments(given, may_pickle=method.is_resumable)
         is_candidate = live.is_costly_to_pickle and not call.earlier_runs.exist
-        if is_candidate and spare is not None and self._sharing.allows(method, spare):
+        if is_candidate and next_arguments is not None and self._sharing.allows(method, next_arguments):
             call.sharing = MAY_SHARE
-        return spare
+        return next_arguments
 
     async def _commit(self, waiter: CallWaiter, live: LiveObject, call: ActorCall, checkpoint: StateCheckpoint) -> bool:
         """Returns whether the call's last checkpoint is committed. Either way, `call.commit` is then final."""
@@ -174,7 +193,7 @@ class DurableInstance(ObjectLifecycle):
             raise
         is_committed = await live.committer.wait(waiter, checkpoint)
         if self._host.takes_one_call_at_a_time():
-            self._hint.note_wait(began_s, time.monotonic())
+            self._concurrency_hint.note_wait(began_s, time.monotonic())
         return is_committed
 
     async def _attempt(
@@ -186,7 +205,8 @@ class DurableInstance(ObjectLifecycle):
         with scheduler.scoped(Scope(call, None, frozenset() if call.arguments is None else frozenset({str(call.id)}))):
             await scheduler.mutex.acquire(waiter, call.name, call)
             try:
-                if call.earlier_runs.exist:  # at the front of the queue, no other call's rejection can undo it again
+                # A call that runs again waits for an empty queue, so no other call's rejection can undo it twice.
+                if call.earlier_runs.exist:
                     with scheduler.as_holder():
                         live.take_shared()
                     await live.committer.drain(waiter)
@@ -205,9 +225,13 @@ class DurableInstance(ObjectLifecycle):
                 if recorded is not None and (resumes or not _may_run_again(call, recorded)):
                     if is_committed:
                         call.note_committed()
-                    if not resumes:  # the checkpoint still compares the head: a restore may have undone the record
+                    if not resumes:
+                        # A repeat gets the recorded ending. Its checkpoint still checks that this process owns the
+                        # state, because a restore may have undone the record.
                         call.measured.replayed()
                         return replay(recorded, live.codec, call.name, call.arguments), live.checkpoint(call)
+                # With write-behind, the next new call reports lost calls. The commit for `__ray_call__` has no name,
+                # and does not report them.
                 if self._crashes.loss is not None and recorded is None and method.name:
                     self._crashes.raise_loss(f"this call of {call.name}", is_in_doubt=call.earlier_runs.may_have_part)
                 _require_runnable(call, arguments)
@@ -219,6 +243,7 @@ class DurableInstance(ObjectLifecycle):
                 began_s = time.monotonic()
                 ending = await self._run_body(waiter, live, method, call, arguments)
                 took_s = time.monotonic() - began_s
+                # Even a call without changes needs a record, if it replaces an earlier one or is a `once` call.
                 is_recorded = recorded is not None or (method.once_by is not None and ending.failure is None)
                 checkpoint = live.end_call(call, ending, is_recorded=is_recorded, is_stale=method.is_stale)
                 if live.is_costly_to_pickle:
@@ -231,6 +256,7 @@ class DurableInstance(ObjectLifecycle):
     async def _run_body(
         self, waiter: CallWaiter, live: LiveObject, method: Method, call: ActorCall, arguments: Arguments
     ) -> BodyEnding:
+        """Runs the user's method, and returns a copy of its ending, which later calls cannot change."""
         call.begin_body()
         live.running.add(call)
         try:
@@ -288,12 +314,15 @@ def _is_a_crash(failure: BaseException) -> bool:
 
 
 def _may_run_again(call: ActorCall, recorded: RecordedEnding) -> bool:
-    """Ray's `retry_exceptions` repeats a call under its old id. Only the process that has raised the exception knows
-    that this is such a retry, and not a repeat after a lost answer."""
+    """Whether a call runs although it has a record, because Ray's `retry_exceptions` repeats it under its old id.
+
+    Only the process that has raised the exception knows that this is such a retry, and not a repeat after a lost
+    answer."""
     return recorded.was_raised and call.arguments is None and not call.is_duplicate
 
 
 def _note_raised(live: LiveObject, call: ActorCall, ending: BodyEnding) -> None:
+    """Marks the call's committed record if this process is about to raise its exception, for `_may_run_again`."""
     if ending.failure is not None and call.id is not None:
         recorded, is_committed = live.committer.find(call.id)
         if recorded is None or not is_committed:
@@ -303,7 +332,8 @@ def _note_raised(live: LiveObject, call: ActorCall, ending: BodyEnding) -> None:
 
 
 def _require_runnable(call: ActorCall, arguments: Arguments | None) -> None:
-    """A call without an id has no record that could show what became of its earlier run."""
+    """Raises if an undone call cannot run again: it has no copy of its arguments, or a part of it may be committed and
+    it has no id, so no record could tell."""
     if arguments is None or (call.id is None and call.earlier_runs.may_have_part):
         raise _final_error(call)
 

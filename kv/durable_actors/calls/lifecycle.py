@@ -46,6 +46,7 @@ EXIT_AFTER_S: Final = 1.0
 FAILED_START_S: Final = 5.0
 """Seconds for which calls get the error of a failed start, if trying again takes a new process."""
 NO_STORE: Final = (*OUTAGES, UnknownStore, Superseded)
+"""The errors which mean that the store is down, gone or superseded."""
 MAY_BE_COMMITTED: Final = "an earlier attempt of this call may have been committed"
 
 
@@ -69,10 +70,12 @@ class ObjectLifecycle:
         self._builder = ObjectBuilder(self._object_class, construction, settings, host)
         self._monitor = ActorMonitor(settings, host, self._class_name, construction.key, self._builder.meter)
         self._build_mutex = BodyMutex(is_used_on_a_loop=construction.is_async)
+        """Lets one call at a time build an object."""
         self._outage: tuple[float, Exception] | None = None
         """When a build last failed because the store was down, and how."""
         self._start_failure: Exception | None = None
-        """Why the start has failed, if it has left resources behind."""
+        """Why the start has failed. After `start`, this stays set only if `__init__` has left threads, tasks or child
+        actors behind, so that another try needs a new process."""
         self._first_raised_s: float | None = None
         """When a call first got that failure."""
 
@@ -87,6 +90,8 @@ class ObjectLifecycle:
         except ClassFailed as failed:
             failure = self._start_failure = failed.failure
             is_ours = isinstance(failure, RaftActorsError)
+            # An `__init__` that has failed for lack of a store is not the class's fault. Neither is one of our errors
+            # at a restart. Any other failure is raised.
             if not (isinstance(failure, NO_STORE) or (is_ours and self._host.is_restarted())):
                 raise failure from failure.__cause__
         except Exception as error:
@@ -115,13 +120,15 @@ class ObjectLifecycle:
                 await old.committer.drain(waiter)
             may_have_run = self._may_have_run(call)
             if not may_have_run and self._outage is not None and self._outage[0] > arrived_s:
-                raise own_copy(self._outage[1])  # the call has waited for that build, and does not wait again
+                # Another call's build has met an outage while this call waited. Do not wait for a second timeout.
+                raise own_copy(self._outage[1])
             return await self._build_for_a_call(waiter, may_have_run=may_have_run)
         finally:
             self._build_mutex.release()
 
     async def ready_to_resume(self, waiter: CallWaiter, call: ActorCall) -> LiveObject:
-        """Like `ready`, for a resumable call. A loop that may have begun waits for the store, like background work."""
+        """Returns an object for a `kv.resumable` call, as `ready` does. But if the call may have begun before, this
+        method keeps trying while the store is missing, so that an outage does not end a long loop."""
         while True:
             try:
                 return await self.ready(waiter, call)
@@ -162,22 +169,25 @@ class ObjectLifecycle:
             raise
 
     def _restart_if_stuck(self, failure: BaseException) -> None:
-        """An `__init__` that has worked once may fail the second time because the discarded object still has its port,
-        or its memory. Only a new process helps then."""
+        """Restarts the process if `__init__` has worked once and now fails. The discarded object may still have a port
+        or memory that `__init__` needs, and only a new process frees those."""
         if self.live is not None and not isinstance(failure, RaftActorsError) and self._host.will_restart():
             LOG.error("%s.__init__ has failed to run a second time in this process: %r", self._class_name, failure)
             self._crashes.exit_as_planned()
 
     async def _before_init(self, waiter: CallWaiter) -> None:
-        """Restarts the process if `__init__` would run beside the threads or children of an earlier object. The store
-        has just answered, so that the next process does not keep the calls waiting through an outage."""
+        """Restarts the process if `__init__` would run beside the threads or child actors of an earlier object.
+
+        The builder calls this just after the store has answered. During an outage, calls therefore fail in this
+        process, instead of waiting for a new process that could not start."""
         if not self._host.has_own_process:
             return
         if not (self._builder.has_left_resources or (self.live is not None and self.live.has_resources)):
             return
         will_restart = self._host.will_restart()
         if self._start_failure is not None:
-            # The next start may fail in the same way, and then no call would ever be answered.
+            # Give the calls the error for a while first. The next start may fail in the same way, and with immediate
+            # restarts no call would ever be answered.
             self._first_raised_s = self._first_raised_s or time.monotonic()
             if not will_restart or time.monotonic() < self._first_raised_s + FAILED_START_S:
                 raise own_copy(self._start_failure).with_traceback(None)

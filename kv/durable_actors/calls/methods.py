@@ -41,7 +41,8 @@ def is_async_function(function: object) -> bool:
 
 
 def wrap(method: Method, *, is_async: bool) -> Callable[..., Any]:
-    """`is_async`: whether the wrapper is. In an async Ray actor, that of a sync method is too."""
+    """Returns the wrapper of a method. `is_async`: whether the wrapper is async, which in an async Ray actor also holds
+    for the wrapper of a sync method."""
     if method.is_generator:
         wrapper = _suspending_stream(method) if is_async else _blocking_stream(method)
     else:
@@ -80,7 +81,7 @@ def _suspending(method: Method) -> Callable[..., Any]:
             return (await target.call(Suspending(), method, args, kwargs)).unwrap()
         if target is None:
             return await method.function(self, *args, **kwargs)
-        if not method.is_async:  # in Ray's subclass
+        if not method.is_async:  # a sync method, to which Ray's subclass gives an async wrapper
             return nested.run_sync(target, method, args, kwargs)
         return await nested.run_async(target, method, args, kwargs)
 

@@ -29,6 +29,7 @@ from raft_actors.kv.durable_actors.settings import Method
 
 
 def run_sync(live: LiveObject, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    """Runs a sync method that the actor's own code has invoked."""
     if method.once_by is not None:
         return run(_run_once(live, Blocking(), method, args, kwargs)).unwrap()
     if method.is_exclusive:
@@ -50,19 +51,19 @@ async def run_async(live: LiveObject, method: Method, args: tuple[Any, ...], kwa
         return await live.scheduler.run_task(method.function(live.actor, *args, **kwargs))
 
 
-async def _alone(live: LiveObject, waiter: CallWaiter, name: str) -> contextlib.ExitStack:
+async def _begin_hold(live: LiveObject, waiter: CallWaiter, name: str) -> contextlib.ExitStack:
     """Begins a hold, whether or not the running code has the mutex already. Closing the result ends the hold."""
     stack = contextlib.ExitStack()
     if not live.scheduler.holds_mutex():
         await live.scheduler.enter(waiter, name)
         stack.callback(live.scheduler.leave)
     stack.enter_context(live.scheduler.hold())
-    stack.enter_context(_counted(live.scheduler.call))
+    stack.enter_context(_counting_open_block(live.scheduler.call))
     return stack
 
 
 @contextlib.contextmanager
-def _counted(call: ActorCall) -> Iterator[None]:
+def _counting_open_block(call: ActorCall) -> Iterator[None]:
     call.open_blocks += 1
     try:
         yield
@@ -81,23 +82,24 @@ async def _invoke(live: LiveObject, method: Method, args: tuple[Any, ...], kwarg
 async def _run_alone(
     live: LiveObject, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> BodyEnding:
-    with await _alone(live, waiter, method.name):
+    with await _begin_hold(live, waiter, method.name):
         return await _invoke(live, method, args, kwargs)
 
 
 async def _run_once(
     live: LiveObject, waiter: CallWaiter, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]
 ) -> BodyEnding:
+    """Runs a nested `kv.once` method, unless its id has a record. The new record joins the running call's changes."""
     call_id, arguments = identify(method, args, kwargs)
     if call_id in live.scheduler.scope.once_ids:  # as in `super().pay(id)`
         return await _invoke(live, method, args, kwargs)
-    with await _alone(live, waiter, method.name):
+    with await _begin_hold(live, waiter, method.name):
         while method.is_async and call_id in live.running_once:  # another task of the same hold
             await live.running_once[call_id].wait()
         if (recorded := live.find(call_id)[0]) is not None:
             live.require_commit()  # the first run may not be committed yet
             return replay(recorded, live.codec, method.name, arguments)
-        _has_changed(live)  # what has changed so far is not this method's doing
+        _has_changed(live)  # takes a snapshot, so that the next one shows only this method's changes
         scope, unsent = live.scheduler.scope, live.unsent
         count_before = len(unsent.items) + len(unsent.endings)
         live.running_once[call_id] = ended = asyncio.Event()
@@ -107,14 +109,17 @@ async def _run_once(
         finally:
             del live.running_once[call_id]
             ended.set()
+        # A method that has raised gets no record, and so may run again, unless it has changed, enqueued or recorded
+        # something.
         if ending.failure is None or _has_changed(live) or len(unsent.items) + len(unsent.endings) > count_before:
             live.record(call_id, ending.record(live.codec, arguments))
         return ending
 
 
 def _has_changed(live: LiveObject) -> bool:
-    """Takes a snapshot, which becomes no checkpoint before the hold ends. In the middle of a body an attribute may hold
-    what cannot be saved, and then the answer is the safe one."""
+    """Takes a snapshot, and returns whether the state has changed. Nothing is committed before the hold ends.
+
+    In the middle of a method, an attribute may hold what cannot be saved. The result is then True, the safe answer."""
     try:
         return live.try_snapshot()
     except Exception:  # `__getstate__` may raise anything
@@ -122,7 +127,7 @@ def _has_changed(live: LiveObject) -> bool:
 
 
 async def enqueue(live: LiveObject, item: OutgoingItem) -> None:
-    with await _alone(live, Blocking(), "kv.enqueue"):
+    with await _begin_hold(live, Blocking(), "kv.enqueue"):
         live.enqueue(item)
 
 
@@ -159,7 +164,7 @@ class AtomicBlock:
 
     async def begin(self) -> None:
         """Raises `Conflict` if the object is discarded."""
-        self._hold = await _alone(self._live, self._waiter, self._name)
+        self._hold = await _begin_hold(self._live, self._waiter, self._name)
         self._live.scheduler.call.has_blocks = True
         if self._live.is_discarded:
             self._hold.close()
@@ -171,7 +176,9 @@ class AtomicBlock:
         with self._hold:
             if not isinstance(failure, (*ENDINGS, type(None))):
                 return
-            if isinstance(self._waiter, Suspending):  # a snapshot sees the `async with` blocks of a suspended task only
+            # A snapshot can see the open `async with` blocks of a task only while the task is suspended. So another
+            # task takes the snapshot.
+            if isinstance(self._waiter, Suspending):
                 checkpoint = await asyncio.create_task(self._checkpoint(block))
             else:
                 checkpoint = await self._checkpoint(block)
@@ -183,5 +190,5 @@ class AtomicBlock:
 
     async def _checkpoint(self, block: ActorCall) -> StateCheckpoint:
         self._live.snapshot(block)
-        # An outage must not end a resumable loop at a step that has changed nothing.
+        # In a resumable call, a block without changes does not ask the store, so an outage cannot end the loop there.
         return self._live.checkpoint(block, is_stale=self._live.scheduler.call.is_resumable)

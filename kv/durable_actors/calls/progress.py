@@ -26,7 +26,8 @@ class ObjectDiscarded(BaseException):
 
 async def commit_block(live: LiveObject, call: ActorCall) -> None:
     """Commits what a sync resumable call has changed so far. Raises `ObjectDiscarded`."""
-    block, waiter = ActorCall(call.name), Blocking()  # an outage fails only the block, so the call resumes after it
+    # The block waits as a call of its own. An outage then fails only the block, and the real call can resume later.
+    block, waiter = ActorCall(call.name), Blocking()
     live.snapshot(block)
     checkpoint = live.checkpoint(block, is_stale=True)
     blocks_the_loop = live.is_async and not waiter.may_call_store
@@ -41,8 +42,10 @@ async def commit_block(live: LiveObject, call: ActorCall) -> None:
 
 @contextlib.asynccontextmanager
 async def letting_others_run(live: LiveObject, waiter: CallWaiter, call: ActorCall) -> AsyncIterator[None]:
-    """Gives up the mutex for the block, directly after a snapshot. Sync code keeps the mutex while it may hold a lock:
-    a call that waited for that lock would never give the mutex back."""
+    """Releases the actor's mutex during the `with` block. Call this directly after the call's changes were pickled.
+
+    Sync code keeps the mutex if one of the actor's `threading` locks is held. Otherwise another call could take the
+    mutex, wait for that lock, and never give the mutex back."""
     scheduler = live.scheduler
     if scheduler.is_alone() and live.has_held_lock():
         if scheduler.mutex.is_contended_for_long():

@@ -39,7 +39,8 @@ def add_ray_methods(cls: Any, *, is_async: bool) -> None:
 
 
 async def confirm(facade: object, waiter: CallWaiter, object_id: str | None) -> str | None:
-    """See `DurableInstance.confirm`. The plain class in a crash test has no instance."""
+    """Serves the entry or the exit of a `kv.committed` block (answering_early.py). Returns None for an object that is
+    not durable, as in the run of a crash test that uses the plain class."""
     instance = INSTANCES.get(id(facade))
     return None if instance is None else await instance.confirm(waiter, object_id)
 
@@ -62,8 +63,9 @@ def before_exit(facade: object) -> None:
 
 
 def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[..., Any]:
-    """Wraps `__ray_call__`. Its function may change attributes directly, which are then committed as in any call. It
-    is no call of its own, because a compiled graph sends an endless loop of calls that way."""
+    """Wraps `__ray_call__`, whose function may change attributes directly, so that those changes are committed.
+
+    The function does not run as one call, because a compiled graph sends a function that loops over calls for ever."""
 
     @functools.wraps(ray_call)
     def call(self: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -85,12 +87,14 @@ def _committing(ray_call: Callable[..., Any], *, is_async: bool) -> Callable[...
 
 
 async def commit_direct_changes(facade: object, waiter: CallWaiter) -> None:
+    """Commits what the function has changed, by making a call whose method (`id`) does nothing."""
     instance = INSTANCES.get(id(facade))
     if instance is not None and instance.live is not None and not instance.live.is_discarded:
         await instance.call(waiter, Method(name="", function=id, is_async=False, is_stale=True), (), {})
 
 
 async def before_direct_changes(facade: object, waiter: CallWaiter) -> None:
-    """The function runs without the mutex, so the timer of write-behind must find nothing to pickle meanwhile."""
+    """Commits the calls that write-behind has answered. The function runs without the mutex, so the timer of
+    write-behind must find nothing to pickle meanwhile."""
     if (instance := INSTANCES.get(id(facade))) is not None:
         await instance.commit_answered(waiter)

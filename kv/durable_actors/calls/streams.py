@@ -31,6 +31,7 @@ class StreamBody:
         self._live, self._waiter, self._call, self._generator = live, waiter, call, generator
         self._method, self._items = call.method, call.items
         self._compare_at_s = 0.0
+        """From this time on, by the monotonic clock, the next item checks that this process still owns the state."""
 
     async def run(self) -> BodyEnding:
         """Returns the generator's result, or the `GeneratorExit` of a consumer that has left. Raises what the generator
@@ -67,10 +68,13 @@ class StreamBody:
                 "move the `yield` after the block"
             )
         item = BodyEnding(item).copy().result
+        # The stream's record must count every item that may have left, so that a retry after a crash can report its
+        # error past those items (`DurableInstance.stream`).
         if self._items.cover_next() and call.has_changed:
             live.record_part(call)
         live.snapshot(call)
-        if compares := not self._method.is_stale and time.monotonic() >= self._compare_at_s:
+        compares = not self._method.is_stale and time.monotonic() >= self._compare_at_s
+        if compares:
             self._compare_at_s = time.monotonic() + COMPARE_EVERY_S
         checkpoint = None if live.may_send_uncommitted(call) else live.checkpoint(call, is_stale=not compares)
         reply = None

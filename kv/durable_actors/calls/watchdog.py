@@ -26,6 +26,8 @@ CHECK_EVERY_S: Final = 0.5
 
 
 class _Stopwatches(Generic[K]):
+    """Measures for how long each key has been present without a break."""
+
     def __init__(self) -> None:
         self._since_s: dict[K, float] = {}
 
@@ -42,7 +44,9 @@ class _Watch:
 
     def __init__(self) -> None:
         self._calls = _Stopwatches[tuple[ActorCall, int]]()
+        """By call and its number of checkpoints, so that each checkpoint starts the call's time again."""
         self._starters = _Stopwatches[ActorCall]()
+        """The calls that have ended, and whose tasks or threads still run."""
 
     def check(self, live: LiveObject, now_s: float) -> None:
         running = [(call, call.checkpoints) for call in live.running.copy() if _could_commit_sooner(call)]
@@ -70,7 +74,7 @@ def _could_commit_sooner(call: ActorCall) -> bool:
 
 
 async def _warn_if_changed(live: LiveObject, calls: list[ActorCall], waiter: CallWaiter) -> None:
-    """An async call that only waits has nothing to lose. A snapshot tells it from one that has changed something."""
+    """Warns of those long async calls that have unsaved changes. A call that only waits has nothing to lose."""
     if not live.scheduler.mutex.try_acquire("the check for long calls"):
         return
     try:

@@ -6,6 +6,13 @@ call (instance.py), and a method that is invoked on `self` is part of one (neste
 
 Ray pickles a class with its methods, and takes only real functions as methods. So each wrapper is a function with its
 method's signature, and refers to nothing but what can be imported.
+
+The file has two halves:
+
+- When the class is defined, `make_durable` replaces `__init__` and each method by a wrapper (methods.py). A hook does
+  the same for each subclass. `@ray.remote` also derives two classes from the user's class, and `_adapt_subclass` adapts
+  those.
+- When an object is created, the wrapper of `__init__` (`_constructor`) starts a `DurableInstance` for the facade.
 """
 
 from __future__ import annotations
@@ -40,9 +47,10 @@ T = TypeVar("T")
 SETTINGS: Final = "_kv_durable_settings"
 """The attribute of a durable class that holds its `DurableSettings`."""
 MARKS: Final = "_kv_durable_marks"
-"""The attribute of a function that holds its marks, as fields of `Method`."""
+"""The attribute in which a decorator such as `kv.once` leaves its *mark* on a function: a dict of fields of
+`Method`."""
 FORWARDS: Final = "_kv_durable_forwards"
-"""The attribute of an inherited method's wrapper that holds that method."""
+"""The attribute of a forwarder (`_forwarder`), and of its wrapper, that holds the inherited method."""
 FINALIZED: Final = "_kv_durable_finalized"
 """The attribute that a facade's `__del__` leaves in the `__dict__` that it shares."""
 SPECIAL_METHODS: Final = frozenset(
@@ -56,6 +64,7 @@ def instance_of(facade: object) -> DurableInstance | None:
 
 
 def choose_host(facade: object) -> Host:
+    """Returns a `RayHost` if the facade is this process's Ray actor, and otherwise a `LocalHost`."""
     libraries.require_own_process(cls := type(facade))
     if not ray_internals.is_actor_class(cls):
         return LocalHost(cls.__name__)
@@ -87,6 +96,8 @@ def _extend_to_subclasses(cls: type[Any]) -> None:
 
 
 def _adapt_subclass(cls: Any) -> None:
+    """Adapts a new subclass of a durable class. That is the class of what `ray.remote` returns, or a subclass of the
+    user's own, or the subclass that Ray instantiates in the actor's process."""
     if ray_host.is_actor_factory(cls):
         creation.adapt_factory(cls)
         return
@@ -118,8 +129,10 @@ def _with_sync_methods(cls: type) -> type:
 
 
 def _with_fallback(method: Callable[[Any], T], fallback: T) -> Callable[[Any], T]:
-    """Ray takes the actor's `repr` after a start, and its truth after any exception. An error there ends the process.
-    But the constructor may have been put off, and the attributes be missing."""
+    """Wraps `__repr__` or `__bool__`, so that it returns `fallback` if an attribute is missing.
+
+    Ray takes the actor's `repr` after a start, and its truth value after any exception, and an error there ends the
+    process. But if the state could not be loaded yet, the object has no attributes."""
 
     def guarded(self: Any) -> T:
         try:
@@ -160,7 +173,7 @@ def _wrap_methods(cls: type[Any]) -> None:
     for name, present in {**_functions(cls), "__init__": cls.__init__}.items():
         definition = _definition(cls, name)
         if hasattr(present, WRAPPED) and getattr(present, FORWARDS, present) is definition:
-            continue
+            continue  # the class has a wrapper of this very definition already
         function = definition if vars(cls).get(name) is definition else _forwarder(cls, name, definition)
         if name == "__init__":
             setattr(cls, name, _constructor(function, is_async=inspect.iscoroutinefunction(definition)))
@@ -178,7 +191,8 @@ def _wrap_methods(cls: type[Any]) -> None:
 
 
 def _replace_descriptors(cls: type) -> None:
-    """Ray also takes a descriptor such as `functools.partialmethod` as a method, if the class returns a function."""
+    """Replaces each descriptor that Ray would take as a method, such as a `functools.partialmethod`, by a real
+    function, which can then be wrapped."""
     for name in dir(cls):
         member = inspect.getattr_static(cls, name, None)
         if name.startswith("__") or inspect.isfunction(member) or isinstance(member, staticmethod | classmethod):
@@ -226,8 +240,8 @@ def _definition(cls: type, name: str) -> Any:
 
 
 def _forwarder(cls: type, name: str, definition: Any) -> Callable[..., Any]:
-    """Stands for an inherited method. It goes through `super`, so that a subclass with further bases keeps its
-    order."""
+    """Returns a function that calls an inherited method, so that this class has something to wrap. The function goes
+    through `super`, so a subclass with further bases keeps its method resolution order."""
 
     @functools.wraps(_no_constructor if definition is object.__init__ else definition)
     def forward(self: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -266,8 +280,11 @@ def _constructor(init: Callable[..., Any], *, is_async: bool) -> Callable[..., A
 
 
 def _is_facade(new: object) -> bool:
-    """An inner object is none, and neither is what a method creates with `type(self)(...)`: like a copy, that is an
-    ordinary object, or it would take the state from its creator. Only a key from the arguments can be another one."""
+    """Whether the object whose `__init__` begins is a facade, and so gets a durable state.
+
+    An inner object is no facade. Neither is an object that a method creates with `type(self)(...)`, which would take
+    the state from its creator. The exception is a class whose `key=` is a function: that object can have its own
+    key."""
     if live_object_of(new) is not None or (probing.probe is not None and probing.probe.is_plain):
         return False
     creator = live_object_of(running_object())

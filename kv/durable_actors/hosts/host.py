@@ -41,8 +41,8 @@ class Host(Protocol):
         """True only if Ray's head answers that it has no such actor."""
 
     def is_other_tenant(self, actor_id: str) -> bool:
-        """Whether that actor lives in another namespace, and shares the default key only because the key leaves the
-        namespace out. Raises `HeadUnreachable`."""
+        """Whether that actor is alive in another namespace, and has this actor's default key only because the key
+        leaves out an anonymous namespace. Raises `HeadUnreachable`."""
 
     def call_id(self, method: str) -> str | None:
         """Returns the id that a repeat of the present call would have too; None: it cannot be repeated."""
@@ -60,7 +60,8 @@ class Host(Protocol):
         """Whether the next call cannot begin before the present one has returned. Asked during a call."""
 
     def failed_item(self, name: str, failure: Exception) -> object:
-        """Returns the item of a stream for which the caller gets this error. `name`: the generator method."""
+        """Returns an item to yield from a *stream*, the call of a generator method, so that the caller gets this error
+        in the item's place. `name`: the method."""
 
     def failed_stream(self, failure: Exception) -> BaseException:
         """Returns what a stream raises before its first item, so that the caller gets this error after any number of

@@ -27,6 +27,7 @@ POLL_S: Final = 2.0
 class _Kept(NamedTuple):
     handle: weakref.ref[Any]
     connection: str | None
+    """This process's connection to Ray when the actor was created. The references end with that connection."""
     references: list[Any]
 
 

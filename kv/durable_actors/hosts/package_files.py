@@ -27,4 +27,5 @@ def with_installer(cls: type) -> object:
     """Returns an object that is unpickled as `cls`, after any missing package has been installed."""
     from raft_actors.cluster import release  # noqa: PLC0415 - only a creator needs it, and every start would pay
 
+    # Unpickling evaluates `(install(), cls)[1]`, so the installer runs before the class is unpickled.
     return _CallOnLoad(operator.getitem, (_CallOnLoad(release.installer(release.upload())), cls), 1)

@@ -70,7 +70,8 @@ class RayHost:
         self.cluster: str | None = self._context.get_session_name()
         self.has_own_process = True
         self._history_key = f"durable-crashes-{self.actor_id[:5]}"
-        """No process could delete the key after the actor's end. So actors share a bounded number of keys."""
+        """The key of the crash history on Ray's head. No process could delete the key after the actor's end, so all
+        actors whose ids begin with the same five digits share one key. The value names the actor that wrote it."""
         self._omitted_namespace: str | None = None
         """The actor's namespace, if the default key leaves it out."""
 
@@ -80,6 +81,8 @@ class RayHost:
             return UNNAMED + self.actor_id
         with head_timeout():
             namespace = self._find_namespace(name)
+        # The next job gets another anonymous namespace, and must find the state. So the key leaves that namespace out,
+        # unless the user has chosen it for this actor.
         if ANONYMOUS_NAMESPACE.fullmatch(namespace):
             if namespace == self._context.namespace:
                 self._omitted_namespace = namespace
@@ -105,7 +108,9 @@ class RayHost:
 
     def will_restart(self) -> bool:
         with contextlib.suppress(HeadUnreachable):
-            return (row := _actor_row(self.actor_id)) is None or not 0 <= row.max_restarts <= row.restarts
+            row = _actor_row(self.actor_id)
+            has_used_all_restarts = row is not None and 0 <= row.max_restarts <= row.restarts  # -1 means no limit
+            return not has_used_all_restarts
         return True
 
     def is_dead(self, actor_id: str) -> bool:
@@ -124,6 +129,7 @@ class RayHost:
         return bool(row.state != "DEAD" and row.namespace != self._omitted_namespace)
 
     def call_id(self, method: str) -> str | None:
+        # Only the method that Ray has invoked gets the task's id. `__ray_call__` may run several methods in one task.
         is_invoked = self._context.get_task_function_name().rpartition(".")[2] == method
         return self._context.get_task_id() if is_invoked else None  # `__ray_call__` may call several under one id
 

@@ -90,6 +90,7 @@ class CallMeasurement(CallEvents):
         self.method = method
         self._meter = meter
         self.seconds = [0.0, 0.0, 0.0, 0.0]
+        """The time spent in each phase: `WAIT`, `RUN`, `PICKLE` and `COMMIT`."""
         self._phase = WAIT
         self._since_s = perf_counter()
 
@@ -223,6 +224,7 @@ class ActorMeter:
         self.is_recording = False
         """Whether snapshots are measured too. Otherwise only the snapshot at a call's end counts as pickling."""
         self.next_checkpoint = 1
+        """The number that the next checkpoint gets. The numbers link a recorded call to its commit."""
         self._recording: RecordingObserver | None = None
 
     def record_with(self, recording: RecordingObserver) -> None:

@@ -37,7 +37,8 @@ ACTOR_METRICS: Final = {
 }
 """Each metric's description, and its labels after `group` and `class_name`."""
 _PHASES: Final = {WAIT: "wait", RUN: "run", PICKLE: "pickle", COMMIT: "commit"}
-_COUNT: Final = len(_PHASES)
+_CALL_COUNT: Final = len(_PHASES)
+"""The position of the number of calls in a list of sums, after the seconds of the phases."""
 
 
 class ActorMetrics:
@@ -60,7 +61,7 @@ class ActorMetrics:
                 return
             for phase in _PHASES:
                 sums[phase] += seconds[phase]
-            sums[_COUNT] += 1
+            sums[_CALL_COUNT] += 1
 
     def committed(self, commit: CommitMeasurement) -> None:
         with self._lock:
@@ -87,7 +88,7 @@ class ActorMetrics:
             calls, commits, written_bytes = self._calls, self._commits, self._written_bytes
             self._calls, self._commits, self._written_bytes = {}, RequestTimes(), 0
         for (method, outcome), sums in calls.items():
-            yield "raft_durable_calls_total", (method, outcome), sums[_COUNT]
+            yield "raft_durable_calls_total", (method, outcome), sums[_CALL_COUNT]
             for phase, phase_name in _PHASES.items():
                 yield "raft_durable_call_seconds_total", (method, phase_name), sums[phase]
         yield "raft_durable_commits_total", (), commits.operations

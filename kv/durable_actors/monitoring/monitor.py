@@ -29,12 +29,13 @@ from raft_actors.network.actors import head_timeout
 LOG: Final = logging.getLogger("raft_actors.kv")
 
 PERIOD_S: Final = 5.0
-"""Ray drops a gauge 20 s after its last `set`."""
+"""Seconds between two exports of the metrics, and between two checks of the notes. Ray drops a gauge 20 s after its
+last `set`."""
 NOTES_GAP_S: Final = 0.2
 """The least time between two writes of the notes."""
 HEAD_TIMEOUT_S: Final = 2.0
 REPEAT_PAUSES_S: Final = (0.1, 1.0, 5.0, 20.0)
-"""The longest pause before each check that no other actor has overwritten the report of a restart."""
+"""The longest pauses between the repeats of a start's report. Another actor's report may have overwritten it."""
 
 
 class ActorMonitor:

@@ -29,12 +29,15 @@ class NotesWriter:
     def __init__(self, transient: Collection[str]) -> None:
         self._transient = transient
         self._written: tuple[object, ...] = ()
+        """The object, its unsaved attributes and the warnings at the last write. Empty: nothing was written yet."""
 
     def update(self, live: LiveObject) -> bool:
         """Returns whether there was anything to write. Raises the store's errors, and the next call tries again."""
         unsaved, logged = self._unsaved(live), advice.LOGGED.copy()
-        present = weakref.ref(live), unsaved, logged  # a new object follows a deletion or a restore of the notes
-        if present == self._written or not (self._written or unsaved or logged):
+        # A new object counts as a change, because it may follow a deletion or a restore, which has undone the notes.
+        present = weakref.ref(live), unsaved, logged
+        has_never_had_notes = not (self._written or unsaved or logged)
+        if present == self._written or has_never_had_notes:
             return False
         warnings = {
             name: LoggedWarning(time_s, _storable(text), is_event) for name, (time_s, text, is_event) in logged.items()
@@ -62,8 +65,11 @@ def _storable(text: str) -> str:
 
 
 def _write(current: CurrentInstance, unsaved: dict[str, str], warnings: dict[str, LoggedWarning]) -> None:
-    """Writes nothing if the state is no longer this process's. The head changes with every call, so the write compares
-    the manifest instead, which each start changes. Each deletion begins by removing the head."""
+    """Adds the warnings to the stored notes, unless the state is no longer this process's.
+
+    The head key names the process that owns the state, but changes with every commit. So the write requires instead
+    that the manifest key is unchanged, since each start rewrites it, and that the head exists, since a deletion removes
+    it."""
     store, keys = current.store, current.keys
     manifest, found = store.get_versioned(keys.manifest), store.get_versioned(keys.head)
     if manifest is None or found is None or (head := ActorHead.decode(found)).instance != current.instance_id:

@@ -81,6 +81,8 @@ class ActorRecording:
             self._send_now()
 
     def record_open(self) -> None:
+        """Records each call that has been open for `OPEN_FOR_NS` as unfinished. The recorder calls this from time to
+        time."""
         before_ns = self._recorder.now_ns() - OPEN_FOR_NS
         for call, began_ns in self._open.copy().items():
             if began_ns < before_ns:

@@ -55,20 +55,24 @@ from raft_actors.kv.protocol.type_rules import reducers_of
 ENDINGS: Final = (Exception, asyncio.CancelledError, KeyboardInterrupt, SystemExit)
 """What ends a body like a result does. Ray cancels a call, and exits an actor, by raising the last three."""
 COUNT_AHEAD_MAX: Final = 1000
-"""The most items by which a stream's record is ahead, so that not every item needs a new record."""
+"""The most items by which the count in a stream's record runs ahead, so that not every item needs a new record."""
 
 
 @dataclass(slots=True)
 class StreamItems:
-    """How many items of a stream its caller may have."""
+    """Counts the items of a stream that its caller may have received.
+
+    Ray drops that many results of a retry, even errors. So the stream's *record*, which is stored with its changes,
+    holds the count, and a retry knows how often to send its error (calls/instance.py)."""
 
     sent: int = 0
+    """The items that this process has handed over."""
     earlier: int = 0
     """The count in the record of an earlier run."""
     covered: int = 0
-    """The count for a partial record. It is never below the other two."""
+    """The count to store while the stream is open. It is never below `sent` or `earlier`."""
     is_admitted: bool = False
-    """Whether the call has found its record, or has begun its body."""
+    """Whether `earlier` is known, because the call has found its record or has begun its body."""
 
     def cover_next(self) -> bool:
         """Makes `covered` include the next item, and returns whether it had to grow."""
@@ -104,7 +108,7 @@ class ActorCall:
     is_duplicate: bool = False
     """Whether the call arrived while a call with its id was open."""
     has_changed: bool = False
-    """Whether a snapshot or a queue item holds a part of the call."""
+    """Whether the call has changed the state, as a snapshot has found, or has added a queue item or a nested record."""
     needs_commit: bool = False
     """Whether the call has used `kv.enqueue` or a nested `once` method, so that write-behind does not apply."""
     has_blocks: bool = False
@@ -141,7 +145,7 @@ class ActorCall:
 
     @property
     def commits_in_steps(self) -> bool:
-        """Whether the call follows the advice for a loop. Its first block may be yet to come."""
+        """Whether this is a resumable call that uses `kv.atomic` blocks, or whose code shows that it will."""
         return self.method is not None and self.method.is_resumable and (self.has_blocks or self.method.names_atomic)
 
     @property
@@ -178,6 +182,8 @@ class ActorCall:
         self.commit = CommitState.REST_IN_DOUBT if self.commit.has_part else CommitState.IN_DOUBT
 
     def note_partial_checkpoint(self) -> None:
+        """Notes that a part of this open call is queued for a commit, and warns if a crash would then interrupt the
+        call."""
         self.checkpoints += 1
         if self.lacks_resumable:
             warn_once(
@@ -306,11 +312,12 @@ def interrupted(name: str, cause: Exception | None = None, *, advises: bool) -> 
 
 
 def own_copy(failure: Exception) -> Exception:
-    """Several calls may fail for one reason, and each gives the error its own traceback."""
+    """Returns a copy of one of our errors, if possible, so that several calls that fail with it share no traceback."""
     return copy.copy(failure) if isinstance(failure, OperationError) and not failure.__cause__ else failure
 
 
 def undone(*, is_in_doubt: bool) -> Conflict:
+    """Returns the error of a call or block that was undone, or may have been, through no fault of its own."""
     if is_in_doubt:
         return Conflict(
             "the actor's state was restored, deleted or taken over during this commit, which may have been applied "
@@ -326,7 +333,8 @@ def undone(*, is_in_doubt: bool) -> Conflict:
 # -- copies -----------------------------------------------------------------------------------------------------------
 
 _SHARED: Final[ContextVar[tuple[list[Any], set[type]]]] = ContextVar("durable copy")
-"""The objects that a copy shares with its original, and the classes whose objects it is known to copy."""
+"""During a `pickled_copy`: the objects that the copy shares with the original, and the classes whose objects were found
+to need no sharing."""
 
 
 def pickled_copy(value: Any, new_file: type[io.BytesIO] = io.BytesIO) -> Any:
@@ -353,6 +361,8 @@ def _reduce_without_rules(obj: Any) -> Any:
 
 
 def _reduce_shared(obj: Any) -> Any:
+    """Pickles an object that must not be copied, such as an `ObjectRef` or a local class, as its position in `_SHARED`.
+    Unpickling then returns the very same object. Returns `NotImplemented` for any other object."""
     shared, copied_classes = _SHARED.get()
     if (cls := type(obj)) in copied_classes or obj is _shared:
         return NotImplemented

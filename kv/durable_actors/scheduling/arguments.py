@@ -56,9 +56,10 @@ def are_scalars(arguments: Arguments) -> bool:
 
 
 def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Arguments | None:
-    """Returns a copy that the body cannot change; None if an argument may change and is no plain container. Such an
-    object may be large, or mean something else as a copy. `may_pickle`: for a resumable method, which expects to start
-    again with copies, as in Ray's retry."""
+    """Returns a copy of the arguments that the method's run cannot change, or None if there is no safe copy.
+
+    Only constants and plain containers are copied. Any other object may be large, or mean something else as a copy.
+    With `may_pickle`, such objects are copied by pickling: a resumable method expects copies, as in Ray's retry."""
     if are_scalars(arguments):
         return arguments
     try:
@@ -70,6 +71,8 @@ def copy_arguments(arguments: Arguments, *, may_pickle: bool = False) -> Argumen
 
 
 class _SmallFile(io.BytesIO):
+    """Makes the pickling fail once it exceeds `PICKLED_BYTES_MAX`."""
+
     def write(self, data: Any, /) -> int:
         if self.tell() + memoryview(data).nbytes > PICKLED_BYTES_MAX:
             raise BufferError

@@ -1,7 +1,8 @@
 """The states of a call of a durable actor (actor_call.py), as four small tables.
 
-Each table lists the combinations of facts that can occur, so no other combination can be written. For example, a call
-that has shared a snapshot was allowed to, and an earlier run that has committed a part may have done so.
+Each table is an enum whose values are rows of booleans, which the enum's `__init__` names. For example,
+`Sharing.ALLOWED = True, False` means `is_allowed` and not `has_happened`. A table lists only the combinations that can
+occur, so nobody can write a state such as "has shared, but was not allowed to".
 
 The tables are separate because different threads write them, and share no lock:
 
@@ -23,6 +24,7 @@ from typing import Final
 class CallStage(Enum):
     """How far the call has come. `OPEN` becomes `RUNNING` and then `ENDED`, or else `SKIPPED`."""
 
+    # is_open, has_run, is_background
     OPEN = True, False, False
     """No method's body has begun, so the call's arguments are untouched."""
     RUNNING = True, True, False
@@ -42,6 +44,7 @@ class CommitState(Enum):
 
     A commit with an unknown outcome is the object's last, so no state follows the two that are in doubt."""
 
+    # has_part, is_in_doubt
     UNCOMMITTED = False, False
     COMMITTED = True, False
     """At least a part of the run is committed. For a repeat: the record of the first run is committed."""
@@ -57,6 +60,7 @@ class CommitState(Enum):
 class Sharing(Enum):
     """Whether one snapshot covers the changes of both this call and other calls (sharing.py)."""
 
+    # is_allowed, has_happened
     FORBIDDEN = False, False
     """The state of every call that runs again, so that a snapshot of its own shows whether the call is at fault."""
     ALLOWED = True, False
@@ -70,6 +74,7 @@ class Sharing(Enum):
 class EarlierRuns(Enum):
     """What the store holds of the call's earlier runs in this process, on objects that were then discarded."""
 
+    # exist, may_have_part, have_part
     NONE = False, False, False
     UNDONE = True, False, False
     IN_DOUBT = True, True, False

@@ -29,7 +29,7 @@ class _Ticket:
     name: str
     call: ActorCall | None
     granted: Latch | None = None
-    """None: the mutex was free."""
+    """Opens when this ticket gets the mutex. None: the mutex was free, so the ticket never waited."""
     blocks_since_s: float | None = None
     """Since when this ticket has held the mutex while others wait."""
 

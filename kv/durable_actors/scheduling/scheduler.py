@@ -7,6 +7,10 @@ on the event loop gives the tasks that a method starts the same treatment.
 
 An ordinary async method gives the mutex up at each suspension, so calls overlap as in the plain class. A *hold* keeps
 the mutex across suspensions, for one call and the tasks that it starts meanwhile, as `@kv.exclusive` requires.
+
+A *scope* is a context variable that names the call and the hold to which the running code belongs, so tasks inherit
+both. A task that outlives its call is *background work*. A task is *foreign* if its coroutine does not refer to the
+actor, like the task of a client library. Foreign background work runs without the mutex.
 """
 
 from __future__ import annotations
@@ -45,6 +49,7 @@ class Scope:
 
     call: ActorCall
     hold: object | None = None
+    """A token that identifies the hold to which the code belongs; None: the code belongs to none."""
     once_ids: frozenset[str] = frozenset()
     """The ids of the `once` methods that the code is in."""
 
@@ -63,6 +68,7 @@ class Scheduler:
     def __init__(self, actor: object, observer: StepObserver, *, is_async: bool) -> None:
         self.mutex: Final = BodyMutex(is_used_on_a_loop=is_async)
         self.background: Final = ActorCall(f"the background work of {type(actor).__name__}", stage=CallStage.BACKGROUND)
+        """The call that stands for all background work."""
         self.loop: asyncio.AbstractEventLoop | None = None
         """The event loop on which an async object's code has run last."""
         self.generators: Final[dict[ActorCall, Any]] = {}
@@ -75,11 +81,16 @@ class Scheduler:
         self._thread_id: int | None = None
         """The thread that runs the present step."""
         self._hold: object | None = None
+        """The token of the hold that has the mutex now; None: there is no hold."""
         self._bodies: dict[asyncio.Task[Any], _Task] = {}
         """The tasks in which Ray runs the async methods, while their bodies run."""
         self._children: dict[asyncio.Task[Any], _Task] = {}
+        """The running tasks that the object's code has started."""
         self._cancelled: set[ActorCall] = set()
+        """The calls whose bodies `cancel_all` has cancelled."""
         self._has_ended = False
+        """Whether `cancel_all` was called. Bodies and tasks that begin later are cancelled too, except foreign
+        tasks."""
 
     # -- what the running code is part of -----------------------------------------------------------------------------
 
@@ -129,10 +140,10 @@ class Scheduler:
 
     def scoped(self, scope: Scope) -> _Scoped:
         """Runs the block in this scope, and makes the tasks that it starts this scheduler's."""
-        self._watch_tasks()
+        self._install_task_factory()
         return _Scoped(self, scope)
 
-    def _watch_tasks(self) -> None:
+    def _install_task_factory(self) -> None:
         if (loop := cpython.running_loop()) is not None:
             self.loop = loop if self._is_async else None
             if not isinstance(factory := loop.get_task_factory(), _TaskFactory):
@@ -152,7 +163,8 @@ class Scheduler:
 
     @contextlib.contextmanager
     def as_holder(self) -> Iterator[None]:
-        """For a snapshot under the mutex but outside any step, because `__getstate__` may invoke methods."""
+        """Marks this thread as the holder of the mutex, which it has acquired, without beginning a step. A snapshot
+        needs that, because `__getstate__` may invoke the actor's methods."""
         self._thread_id = threading.get_ident()
         try:
             yield
@@ -169,7 +181,7 @@ class Scheduler:
         """Keeps the mutex, which the running step has, until the block ends."""
         if self._hold is not None:
             return contextlib.nullcontext()
-        self._watch_tasks()
+        self._install_task_factory()
         outer = self.scope
         return _Hold(self, Scope(outer.call, object(), outer.once_ids))
 
@@ -200,13 +212,14 @@ class Scheduler:
         task, call = asyncio.current_task(), self.scope.call
         assert task is not None
         self._bodies[task] = _Task(coroutine, call, is_foreign=False)
-        if self._has_ended:  # in another thread, since this step began
+        if self._has_ended:  # another thread has called `cancel_all` since this step began
             self._cancel_soon(task)
         try:
             return await self._steps(coroutine, call.name)
         finally:
             del self._bodies[task]
-            if call in self._cancelled and task.uncancel():  # the caller has cancelled it too
+            # Take back our own cancellation. If another one remains, the caller has cancelled the call too.
+            if call in self._cancelled and task.uncancel():
                 self._cancelled.remove(call)
 
     async def run_task(self, coroutine: Coroutine[Any, Any, T], *, is_foreign: bool = False) -> T:
@@ -247,7 +260,8 @@ class Scheduler:
                     thrown = cancelled
 
     def _needs_mutex(self, is_foreign: bool) -> bool:
-        """A library's background task runs freely: a method that runs alone may depend on it."""
+        """Whether the running code must acquire the mutex before its next step. Foreign background work need not,
+        because a method that keeps the mutex may be waiting for that work."""
         if self.holds_mutex():
             return False
         if is_foreign and self.call.is_background:
@@ -276,6 +290,7 @@ class Scheduler:
         """Cancels the running bodies, and the tasks that belong to this object. Any thread may call this."""
         self._has_ended = True
         for task, each in (*self._bodies.copy().items(), *self._children.copy().items()):
+            # Only a foreign task that belongs to neither `__init__` nor an open call is left running.
             if not each.is_foreign or each.call is constructor or (each.call.is_open and not each.call.is_background):
                 self._cancel_soon(task)
 
@@ -302,6 +317,7 @@ def _refers_to(coroutine: Any, actor: object) -> bool:
 
 
 _SCHEDULER: Final[ContextVar[Scheduler | None]] = ContextVar("durable scheduler", default=None)
+"""The scheduler of the object whose code is running, for the task factory."""
 
 
 def running_object() -> object:
@@ -317,12 +333,15 @@ class _Scoped:
         self._scheduler, self._scope = scheduler, scope
 
     def __enter__(self) -> None:
-        self._own, self._starting = self._scheduler._scope.set(self._scope), _SCHEDULER.set(self._scheduler)
+        self._scope_token, self._scheduler_token = (
+            self._scheduler._scope.set(self._scope),
+            _SCHEDULER.set(self._scheduler),
+        )
 
     def __exit__(self, *_: object) -> None:
         try:
-            self._scheduler._scope.reset(self._own)
-            _SCHEDULER.reset(self._starting)
+            self._scheduler._scope.reset(self._scope_token)
+            _SCHEDULER.reset(self._scheduler_token)
         except ValueError:  # the garbage collector closes a coroutine in another context
             return
 

@@ -52,10 +52,13 @@ class SharingPolicy:
 
     def __init__(self) -> None:
         self._suitable: set[str] = set()
+        """The names of the methods whose last call was short, returned a small result, and may have changed the
+        state."""
 
     def allows(self, method: Method, arguments: Arguments) -> bool:
-        # A call that waits, and a `once` call that raises, may run again only if they are known to have changed
-        # nothing. A stale call that has changed nothing needs no commit.
+        # A shared snapshot counts each of its calls as having changed the state. But a call that waits, and a `once`
+        # call that raises, may run again only if they have changed nothing. And a stale call without changes needs no
+        # commit.
         needs_own_snapshot = (
             method.may_suspend or method.may_commit_midway or method.once_by is not None or method.is_stale
         )

@@ -23,12 +23,14 @@ class ActorThreads:
     def __init__(self, actor: object) -> None:
         self._actor = actor
         self._known = threading.enumerate()
+        """All threads of the process at the last poll."""
         self.running: dict[threading.Thread, ActorCall | None] = {}
         """The threads whose target, arguments or attributes refer to the actor, as of the last poll. Each has
         the call that has started it, if one has."""
 
     def poll(self, author: ActorCall | None = None) -> bool:
-        """Returns whether such a thread is running, or was at the last poll. `author`: who has run since."""
+        """Returns whether a thread that refers to the actor is running, or was at the last poll. `author`: the call
+        that has run since the last poll, and so counts as the starter of any new thread."""
         earlier = self.running
         if (threads := threading.enumerate()) != self._known:
             new, self._known = set(threads).difference(self._known), threads

@@ -40,6 +40,7 @@ class Latch:
     def __init__(self) -> None:
         self.is_open = False
         self.waiters: list[threading.Lock | asyncio.Future[None]] = []
+        """A locked `Lock` for each waiting thread, and a future for each waiting coroutine."""
 
     def open(self) -> None:
         open_all((self,))

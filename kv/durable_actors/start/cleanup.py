@@ -23,6 +23,7 @@ from raft_actors.kv.durable_actors.layout import KEYS_AT_ONCE, MANIFESTS, UNNAME
 from raft_actors.kv.protocol.conditions import MISSING
 
 ASKED_MAX: Final = 32
+"""The most actors about which one round of `delete_abandoned` asks Ray."""
 
 
 def in_background(job: Callable[[], None]) -> None:
@@ -32,18 +33,20 @@ def in_background(job: Callable[[], None]) -> None:
 def delete_abandoned(store: Client, host: Host) -> None:
     """Deletes the states of unnamed actors that are dead, or were on an earlier Ray cluster.
 
-    It asks Ray about a few actors at a time, those after its own random id, and stops when none of them has ended. So
-    many actors that start together do not all ask about each other."""
+    Each round asks Ray about the actors whose ids follow this actor's own random id, and the rounds stop when none of
+    those actors has ended. So many actors that start together do not all ask about each other."""
     prefix, has_deleted = MANIFESTS + UNNAMED, True
     with contextlib.suppress(RaftActorsError):  # the next unnamed actor tries again
         while has_deleted:
             has_deleted = False
             after = store.scan_iter(prefix, start_after=prefix + host.actor_id, limit=ASKED_MAX)
-            every = chain(after, store.scan_iter(prefix, limit=ASKED_MAX))
+            every = chain(after, store.scan_iter(prefix, limit=ASKED_MAX))  # wraps around to the first ids
+            # The key of an unnamed object outside Ray has the same prefix, but is no actor id.
             of_actors = (each for each in every if re.fullmatch("[0-9a-f]{32}", each[0].removeprefix(prefix)))
             for name, value in dict(islice(of_actors, ASKED_MAX)).items():
-                actor_id, is_foreign = name.removeprefix(prefix), ActorManifest.decode(value).cluster != host.cluster
-                if host.is_dead(actor_id) or (is_foreign and host.is_unknown(actor_id)):
+                actor_id = name.removeprefix(prefix)
+                is_of_other_cluster = ActorManifest.decode(value).cluster != host.cluster
+                if host.is_dead(actor_id) or (is_of_other_cluster and host.is_unknown(actor_id)):
                     _delete(store, ActorKeys(UNNAMED + actor_id))
                     has_deleted = True
 
@@ -59,7 +62,7 @@ def delete_with(owner: object, store: Client, key: str) -> None:
 
     keys = ActorKeys(key)
     atexit.register(delete)  # it runs before Ray's own handler, which is older
-    # The garbage collector may run in the thread that would have to deliver the store's answer.
+    # Delete in a new thread: the garbage collector may run in the very thread that has to deliver the store's answer.
     weakref.finalize(owner, in_background, delete).atexit = False
 
 

@@ -1,9 +1,14 @@
-"""The check that nothing still uses an object which a load has replaced.
+"""Checks that nothing still uses an object which the load of a durable actor's state has replaced.
 
-`__init__` creates a model, and gives its parameters to an optimizer that is transient. Then the load replaces the
-model. The optimizer would continue to train the old one, without any error. The same happens to a list that `__init__`
-has handed to a task, a thread or a callback. Each of those is a *holder*. The first start replaces nothing, and runs
-the check all the same, so that the user learns of a holder before the first crash.
+`__init__` creates a model, and gives its parameters to an optimizer that is not saved (`transient=`). Then the load
+replaces the model. The optimizer would continue to train the old one, without any error. The same happens to a list
+that `__init__` has handed to a task, a thread or a callback. Each of those is a *holder*. The first start replaces
+nothing, and runs the check all the same, so that the user learns of a holder before the first crash.
+
+A *part* of an attribute is its value, or any object that is saved with that value. `HolderSearch.find` lists the parts
+of the replaced attributes, and walks from each possible holder to see whether it reaches a mutable part. The unsaved
+attributes, the tasks and the threads are known. A callback could be anywhere, so `_callbacks` first compares reference
+counts, and searches the whole process only if a part has a reference from outside the state.
 """
 
 from __future__ import annotations
@@ -28,6 +33,8 @@ from raft_actors.kv.durable_actors.state.parts import NO_STATE, reachable, saved
 
 _CALLBACKS: Final = frozenset({MethodType, BuiltinMethodType, MethodWrapperType, CellType, FunctionType, partial})
 _HARMLESS: Final = (*NO_STATE, *FROZEN, *RESOURCES, TypeKind.FUTURE)
+"""The kinds of objects of which a holder may keep the old one (`can_be_replaced`)."""
+# The first words of a holder's description, by which `require_none` recognises the kind of holder.
 _THREAD: Final = "the thread"
 _RESOURCE: Final = "the resource in"
 _CALLBACK: Final = "a callback"
@@ -51,7 +58,10 @@ class HolderSearch:
         *,
         is_restart: bool,
     ) -> None:
-        """Raises `DurableActorError` if `find` finds the holder of a part that is not also a part of `state`."""
+        """Raises `DurableActorError` if a holder has a mutable part of the `replaced` attributes.
+
+        `saved`: the names of the attributes that are no holders. `staying`: the ids of the objects that the load fills
+        in place instead of replacing them. `state`: the attributes' present values, whose parts anything may hold."""
         actor, found = self._live.actor, list(self.find(replaced, saved, staying))
         current = parts_of(state, actor) if found else {}
         reported = set[str]()
@@ -66,15 +76,15 @@ class HolderSearch:
                 "connect the two in __setstate__, let a task or thread reach the attribute through self, or make both "
                 "attributes saved"
             )
-            # What a thread holds depends on its timing, and a state that was committed must load.
-            if not (is_restart and self._threads and holder.startswith((_THREAD, _RESOURCE, _CALLBACK))):
+            # What a thread holds depends on its timing. A committed state must load, so a restart only warns of that.
+            only_warns = is_restart and self._threads and holder.startswith((_THREAD, _RESOURCE, _CALLBACK))
+            if not only_warns:
                 raise DurableActorError(problem)
             warn_once("%s", problem)
 
     def find(self, replaced: dict[str, Any], saved: Container[str], staying: set[int]) -> Iterator[tuple[str, Any]]:
-        """Yields the description of each holder of a mutable part of the `replaced` attributes, with that part.
-
-        `saved`: the attributes that are no holders. `staying`: the ids of the parts that are loaded in place."""
+        """Yields the description of each holder of a mutable part of the `replaced` attributes, with that part. `saved`
+        and `staying` are as in `require_none`."""
         actor = self._live.actor
         parts = parts_of(replaced.values(), actor)
         if not any(map(can_be_replaced, parts.values())):
@@ -94,38 +104,45 @@ class HolderSearch:
 
 
 def can_be_replaced(part: Any) -> bool:
-    """Whether it matters that a holder has this object, and the state a copy. Its own parts are judged apart."""
+    """Whether it would matter if a holder kept this object while the state got a copy of it. The objects inside this
+    one are not considered."""
     return kind_of(part) not in _HARMLESS and type(part) is not CellType
 
 
 def parts_of(values: Iterable[Any], actor: object) -> dict[int, Any]:
-    """Like `saved_parts`, with the arrays inside data frames, of which a holder may have a view."""
+    """Returns the objects that are saved with these values, by id. That includes the arrays inside data frames, of
+    which a holder may have a view."""
     parts = saved_parts(list(values), skipped=[actor])
     frames = [part.__getstate__() for part in parts.values() if kind_of(part) is TypeKind.DATA_FRAME]
     return parts | saved_parts(frames, skipped=[actor]) if frames else parts
 
 
 def _enclosed(cls: type) -> list[Any]:
-    """Returns what the constructors take from an enclosing function. Like an argument, it has a holder already."""
+    """Returns the values in the closures of the class's `__init__` methods. Like the arguments, those values existed
+    before `__init__`, so references to them from outside the state are expected."""
     constructors = [inspect.unwrap(vars(base)["__init__"]) for base in cls.__mro__ if "__init__" in vars(base)]
     return cpython.referents(*(cell for each in constructors for cell in getattr(each, "__closure__", None) or ()))
 
 
 def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any], arguments: list[Any]) -> list[Any]:
-    """Returns the parts that a callback anywhere in the process holds. That search takes some milliseconds, so it runs
-    only for parts with references that the state itself does not explain."""
+    """Returns the `parts` that a callback anywhere in the process holds. `created`: the attributes with those parts.
+
+    That search takes some milliseconds, so it runs only for parts with references from outside the state."""
     attributes = set(map(id, created.values()))
     shared = _unexplained(actor, created, parts) - set(map(id, arguments))
+    # An object inside an argument has references from outside anyway, so it counts only if it is itself an attribute.
     if shared - attributes:
         shared -= set(map(id, reachable(arguments, leaves=_CALLBACKS))) - attributes
     if not shared or not _find_callbacks(shared, parts):
         return []
     gc.collect()  # a function that `__init__` has only used may be waiting in a cycle
-    # Deep in an attribute, a library's object may keep callbacks to its own parts, or use a global random generator.
+    # The rest drops the harmless callbacks. A part deep inside an attribute may be held by a callback that the
+    # attributes reach, as inside a library's object. Or it may be a global, such as a random generator.
     internal = set(map(id, reachable(created.values(), actor)))
     modules = [module for module in sys.modules.copy().values() if type(module) is ModuleType]
     variables = {id(value) for module in modules for value in vars(module).copy().values()}
-    # So may an attribute itself, but not through an object that was there before, such as an argument.
+    # An attribute's value itself may be held only by a callback that the attributes reach without passing through an
+    # older object, such as an argument or a global.
     own = set(map(id, reachable(created.values(), actor, skipped=variables.union(map(id, arguments)))))
     return [
         parts[part]
@@ -135,7 +152,8 @@ def _callbacks(actor: object, created: dict[str, Any], parts: Mapping[int, Any],
 
 
 def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any]) -> set[int]:
-    """Returns the ids of the mutable parts to which something outside the state refers."""
+    """Returns the ids of the mutable parts to which something outside the state refers: the parts whose reference count
+    is higher than the number of references that the state explains."""
     unpickled = [  # such as the `__dict__` of an object whose pickle has a copy of it
         each for each in cpython.referents(*parts.values()) if type(each) is dict and id(each) not in parts
     ]
@@ -149,7 +167,7 @@ def _unexplained(actor: object, created: dict[str, Any], parts: Mapping[int, Any
 
 
 def _find_callbacks(shared: Container[int], parts: Container[int]) -> list[tuple[int, int]]:
-    """Returns the ids of each unsaved callback and of the shared part that it holds."""
+    """Returns a pair of ids, (callback, part), for each unsaved callback that holds one of the `shared` parts."""
     callbacks = [each for each in cpython.all_objects() if type(each) in _CALLBACKS and id(each) not in parts]
     return [(id(each), id(held)) for each in callbacks for held in _held_by(each) if id(held) in shared]
 

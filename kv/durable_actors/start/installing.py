@@ -6,6 +6,9 @@ restart, the saved list replaces it (`install_saved`), directly or through the c
 If `__init__` has also given the list to a thread, the thread would go on using the old list. Such a thread is a
 *holder*, and both methods raise an error if they find one (holders.py), so the mistake shows before the first crash.
 The queues, events and locks of threads are not replaced, but filled in place (state/in_place.py).
+
+A *part* of an attribute is its value, or any object that is saved with that value. A *primitive* is a queue, event or
+lock of threads. The *originals* are the primitives that `__init__` has put directly into attributes.
 """
 
 from __future__ import annotations
@@ -30,10 +33,11 @@ from raft_actors.kv.durable_actors.stored_names import EndedTask
 from raft_actors.kv.protocol.conditions import MISSING
 
 _NEVER_COPIED: Final = (*RESOURCES, TypeKind.FUTURE, TypeKind.REFERENCE, TypeKind.HANDLE)
+"""The kinds of objects that `_copy` shares with the original, because a copy would not work as the original does."""
 
 
 class StateInstaller:
-    """For one object, whose `__init__` has just returned."""
+    """Gives its state to one object, whose `__init__` has just returned."""
 
     def __init__(
         self, live: LiveObject, transient: Collection[str], threads: list[threading.Thread], arguments: Iterable[Any]
@@ -45,6 +49,7 @@ class StateInstaller:
         self._has_setstate = hasattr(type(live.actor), "__setstate__")
         self.in_place: Final = InPlaceLoad(_without(all_attributes(live.actor), transient))
         live.made_again = ResourceAttributes(self._class_name, live.attributes())
+        # Pickle the attributes once, only to raise now if one of them cannot be saved.
         ObjectSnapshots(self._class_name, live.codec, {}).take(live.attributes(), is_trial=True)
         self.created: Final = CreatedState.of(live.attributes(), live.made_again.names)
         self._holders = HolderSearch(live, threads, arguments)
@@ -52,15 +57,17 @@ class StateInstaller:
     # -- the first start ----------------------------------------------------------------------------------------------
 
     def keep_created(self) -> None:
-        """Raises `DurableActorError` if a restart would fail, and whatever `__setstate__` raises."""
+        """Keeps the attributes of `__init__`, and checks that a restart could replace them. Calls `__setstate__` if the
+        class has one. Raises `DurableActorError` if a restart would fail, and whatever `__setstate__` raises."""
         created, staying = dict(self.created.attributes), _with_insides(self.in_place.originals.values())
         if not self._has_setstate:
             self._holders.require_none(created, created, staying, is_restart=False)
             return
-        # Only a copy shows whether `__setstate__` connects a holder to the object that it is given.
+        # `__setstate__` may connect a holder to the loaded object. To see whether it does, give it copies of the
+        # attributes that have holders, as a restart would, and check that the old objects are released.
         held = {id(part) for _, part in self._holders.find(created, created, staying)}
         replaced = self._attributes_around(held, staying) if held else {}
-        self._set(self._live.attributes() | (replaced and self._copy(replaced)))
+        self._set(self._live.attributes() | (self._copy(replaced) if replaced else {}))
         if replaced:
             self._require_released(replaced, self._live.attributes(), is_restart=False)
 
@@ -75,7 +82,8 @@ class StateInstaller:
         return [x if changing.isdisjoint(map(id, reachable([x], actor))) else pickled_copy(x) for x in arguments]
 
     def _attributes_around(self, ids: set[int], staying: set[int]) -> dict[str, Any]:
-        """Returns the attributes with one of these parts, and all attributes that share something with those."""
+        """Returns the attributes that have a part with one of these `ids`, and all attributes that share a mutable part
+        with those, directly or through others. These attributes must be copied together, to keep what they share."""
         others = {
             name: {key for key, part in parts_of([value], self._live.actor).items() if can_be_replaced(part)} - staying
             for name, value in self.created.attributes.items()
@@ -105,7 +113,7 @@ class StateInstaller:
         if not self._has_setstate:
             attributes = self._with_originals(attributes, snapshots)
             snapshots.take(attributes)
-            new = self._new_among(attributes)
+            new = self._not_replaced(attributes)
             self._require_released(_without(self.created.attributes, new), _without(attributes, new), is_restart=True)
 
     def install_saved(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> None:
@@ -118,7 +126,7 @@ class StateInstaller:
             if kind_of(part) is TypeKind.HANDLE or releases_something(part)
         ]
         attributes = self._with_originals(attributes, snapshots)
-        new = self._new_among(attributes)
+        new = self._not_replaced(attributes)
         self._set(attributes)
         self._require_released(_without(created, new), _without(live.attributes(), new), is_restart=True)
         if not self._has_setstate:
@@ -135,8 +143,11 @@ class StateInstaller:
                 )
 
     def _with_originals(self, attributes: dict[str, Any], snapshots: ObjectSnapshots) -> dict[str, Any]:
-        """A migration, or a pickle of release 1.0.0, gives a new queue where `__init__`'s should stay. That one can
-        still stay if no other attribute refers to the new queue."""
+        """Returns the attributes, with the original in place of each loaded primitive where that is safe.
+
+        Usually the load has done that already. But a migration, or a pickle of release 1.0.0, gives a new queue where
+        `__init__`'s queue should stay. `__init__`'s queue can then stay only if no other attribute refers to the new
+        one."""
         attributes, tables = dict(attributes), {id(entries.table) for entries in snapshots.tables()}
         originals = self.in_place.originals
         for name in originals.keys() & attributes.keys():
@@ -151,14 +162,16 @@ class StateInstaller:
                 attributes[name] = self.in_place.resolve(name, value)
         return attributes
 
-    def _new_among(self, attributes: dict[str, Any]) -> set[str]:
-        """Returns the attributes that no saved value has replaced."""
+    def _not_replaced(self, attributes: dict[str, Any]) -> set[str]:
+        """Returns the names of the attributes that still have their value from `__init__`, because none was saved. An
+        original does not count, since the load fills it with saved contents."""
         same = {name for name, value in attributes.items() if self.created.attributes.get(name, MISSING) is value}
         return same - self.in_place.originals.keys()
 
     # -- both ---------------------------------------------------------------------------------------------------------
 
     def _set(self, attributes: dict[str, Any]) -> None:
+        """Sets the object's attributes, through `__setstate__` if there is one, and fills the originals."""
         actor = self._live.actor
         if self._has_setstate:  # the method may read a queue, and may replace the whole `__dict__`
             self.in_place.fill()
@@ -169,6 +182,8 @@ class StateInstaller:
             self.in_place.fill()
 
     def _require_released(self, replaced: dict[str, Any], state: dict[str, Any], *, is_restart: bool) -> None:
+        """Raises `DurableActorError` if a holder still has a part of the `replaced` attributes. `state`: the new
+        ones."""
         in_state = {id(value) for value in state.values()}
         staying = _with_insides(each for each in self.in_place.originals.values() if id(each) in in_state)
         self._holders.require_none(replaced, {*replaced, *state}, staying, state.values(), is_restart=is_restart)

@@ -4,7 +4,8 @@ Two keys decide this (layout.py). The *manifest* names the state's class, versio
 The *head* names the one process which may write the state. `Loader.load` takes these steps:
 
 1. Check that this actor may have the state: its class fits, and no later actor has replaced it (`admit`).
-2. If the state has another owner or version, load it on trial, so that a broken class replaces no running actor.
+2. If the state belongs to another Ray actor or class version, try whether it loads (a *trial*), and drop the result.
+   So a broken class replaces no running actor.
 3. Write this process's id to the head. From now on, every commit of the previous process fails (`_take`).
 4. Read all keys, and complete or remove what an interrupted commit has left (`_read`).
 
@@ -60,10 +61,13 @@ class _Admission:
     """What a start has read before it takes the head."""
 
     found: Versioned[Any] | None
+    """The manifest key as it is stored; None: there is no state."""
     manifest: ActorManifest | None
+    """The decoded value of `found`."""
     head_version: int | None
+    """The version that the head must still have when it is taken; None: this process has never held the head."""
     predecessor: str | None
-    """The other Ray actor that the head names."""
+    """The id of the Ray actor that the head names; None: there is no head, or it names this actor."""
     committed_s: int
     """The head's time of the last commit, which a start keeps."""
 
@@ -81,7 +85,9 @@ class Loader:
         """Checks that this actor may take the state, and changes nothing. Raises `ActorReplaced`, `DurableActorError`,
         and the store's errors."""
         found = self.current.store.get_versioned(self.current.keys.manifest)
-        head_version = self.current.require_latest()  # second, so that a start which this misses changes `found`
+        # Read the head after the manifest. If another start comes too late for this check, it has then rewritten the
+        # manifest since `found` was read, so taking the head will fail.
+        head_version = self.current.require_latest()
         manifest = None if found is None else ActorManifest.decode(found.value)
         head = self.current.store.get_versioned(self.current.keys.head)
         owner = None if head is None else ActorHead.decode(head)
@@ -92,7 +98,7 @@ class Loader:
             self._require_successor(owner, manifest)
         admission = _Admission(found, manifest, head_version, owner and owner.actor, committed_s)
         if manifest is not None:
-            self._check(
+            self._check_noting_attempt(
                 admission, lambda: require_compatible(manifest, self.settings, self.class_name, self.current.key)
             )
         elif self.host.former_key is not None:
@@ -111,8 +117,12 @@ class Loader:
             )
 
     def _require_successor(self, owner: ActorHead, manifest: ActorManifest | None) -> None:
-        """A start normally replaces the owner. But Ray also restarts an idle actor that was replaced long ago."""
+        """Checks that this actor may take the state from `owner`, which is another Ray actor.
+
+        A start normally replaces the owner. But Ray also restarts an idle actor that was replaced long ago, and that
+        actor must end instead of taking the state back."""
         if manifest is not None:
+            # A list without padding is full, so this actor may have been pushed out of it.
             may_be_unlisted = NO_ACTOR not in manifest.replaced and self.host.is_restarted()
             if self.host.actor_id in manifest.replaced or (may_be_unlisted and not self.host.is_dead(owner.actor)):
                 self.current.yield_to(owner)
@@ -122,7 +132,9 @@ class Loader:
                 "that looks like an anonymous one is not part of the key: give each of them its own key= in kv.durable"
             )
 
-    def _check(self, admission: _Admission, check: Callable[[], object]) -> None:
+    def _check_noting_attempt(self, admission: _Admission, check: Callable[[], object]) -> None:
+        """Runs `check`. If the class cannot use the state, notes the attempt, so that this process's later attempts do
+        not replace an actor that starts in between."""
         try:
             check()
         except MigrationFailed:
@@ -131,8 +143,10 @@ class Loader:
             raise
 
     def load(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
-        """`trial` raises `MigrationFailed` if the class cannot use these attributes. Raises that, and what `admit`
-        does."""
+        """Takes the head, and returns the stored state.
+
+        `trial` gets the manifest and the stored keys of the attributes, and raises `MigrationFailed` if the class
+        cannot use them. Raises that error, and what `admit` raises."""
         while True:
             try:
                 state = self._read(self._take(trial))
@@ -142,13 +156,14 @@ class Loader:
                 continue
 
     def _take(self, trial: Callable[[ActorManifest, dict[str, Any]], object]) -> StoredState:
-        """Takes the head, unless this class could not use the state: it would supersede an instance that can."""
+        """Steps 1 to 3. Returns the state without its keys, which `_read` fills in."""
         admission = self.admit()
         found, old = admission.found, admission.manifest
         if old is not None and (admission.predecessor is not None or old.version != self.settings.version):
             if (attributes := read_generation(self.current.store, self.current.keys, old)) is None:
                 raise HeadChanged
-            self._check(admission, lambda: trial(old, attributes))  # the current instance may still change them
+            # The running instance may still change these attributes, so `_read` reads them again.
+            self._check_noting_attempt(admission, lambda: trial(old, attributes))
         manifest = old or ActorManifest(
             class_name=self.class_name,
             version=self.settings.version,
@@ -156,6 +171,7 @@ class Loader:
             records_generation=new_generation(),
             cluster=self.host.cluster,
         )
+        # Put the predecessor at the front of the replaced actors, and take this actor out. The length stays the same.
         replaced = [
             each for each in (admission.predecessor, *manifest.replaced) if each not in (None, self.host.actor_id)
         ]

@@ -7,6 +7,9 @@ The steps, in `ObjectBuilder._give_state`:
 3. Take the *head*, the key that names the one process which may write the state, and read the state (loading.py).
 4. Give the object its saved attributes, if any (installing.py). Only now may `__setstate__` run: it can start threads.
 5. Commit what has changed, with the class's version.
+
+An *instance* is one process of the actor. The *manifest* is the key that names the state's class, version and key
+prefixes (layout.py). A *snapshot* pickles the attributes, to find what differs from the stored bytes.
 """
 
 from __future__ import annotations
@@ -54,6 +57,7 @@ _ROLL_BACK: Final = (
     "this actor had already replaced the earlier one, but the saved state and its version are unchanged: create the "
     "actor again, from the earlier class or a fixed one"
 )
+"""The note on an error of step 4, when this actor has taken the state from another one."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,12 +99,14 @@ class ObjectBuilder:
         self.timers: Final = Timers()
         self._thread = BackgroundThread()
         self._store_lock = threading.Lock()
-        """Needed because a load continues after the call that started it is cancelled."""
+        """Lets one job at a time use the store. A load continues even after the call that started it is cancelled."""
         self.current: CurrentInstance | None = None
+        """The connection to the store; None until the first connection succeeds."""
         self.meter: Final = ActorMeter()
         self.has_left_resources = False
         """Whether a build has failed after `__init__` had started threads, tasks or child actors."""
         self._has_reported = False
+        """Whether a build of this process has come as far as `_report`, which logs only once."""
         register_types(*settings.types)
 
     async def build(
@@ -111,8 +117,11 @@ class ObjectBuilder:
         *,
         waits: bool,
     ) -> LiveObject:
-        """`before_init`: awaited before each run of `__init__`. `waits`: whether to wait through any outage. Raises
-        `ClassFailed`, `DurableActorError`, and the store's errors."""
+        """Returns a new object with its state. Begins again if the head changes meanwhile.
+
+        `on_close`: called when the object's memory no longer matches the store. `before_init`: awaited before each run
+        of `__init__`. `waits`: whether to wait through any outage. Raises `ClassFailed`, `DurableActorError`, and the
+        store's errors."""
         while True:
             await self._in_store(waiter, lambda: self._loader().admit(), waits=waits)
             await before_init(waiter)
@@ -136,20 +145,23 @@ class ObjectBuilder:
     async def _give_state(
         self, waiter: CallWaiter, live: LiveObject, on_close: Callable[[], None], *, waits: bool
     ) -> None:
-        """Each step is a hold of its own, so that the tasks which one step starts do not run during the next."""
+        """Takes the five steps at the head of this file, in three *holds* of the actor's mutex.
+
+        A hold admits only the tasks that were started inside it. So a task that `__init__` or `__setstate__` has
+        started does not run during the later steps."""
         began_s, is_first = time.monotonic(), not self._has_reported
         threads = set(threading.enumerate())
-        with live.scheduler.hold(), _blaming_the_class():
+        with live.scheduler.hold(), _blaming_the_class():  # step 1
             await self._construct(live)
             new_threads = [thread for thread in threading.enumerate() if thread not in threads]
             arguments = (*self._construction.args, *self._construction.kwargs.values())
             installer = StateInstaller(live, self._settings.transient, new_threads, arguments)
         created = installer.created
-        with live.scheduler.hold():
+        with live.scheduler.hold():  # steps 2 to 4
             trial = partial(self._try_state, live, installer)
             stored = await self._in_store(waiter, lambda: self._loader().load(trial), waits=waits)
             if stored.exists:
-                snapshots, attributes = self._open(live, installer, stored.manifest, stored.attributes)
+                snapshots, attributes = self._load_attributes(live, installer, stored.manifest, stored.attributes)
             with _blaming_the_class(_ROLL_BACK if stored.is_inherited else None):
                 if stored.exists:
                     installer.install_saved(attributes, snapshots)
@@ -158,7 +170,7 @@ class ObjectBuilder:
                     self._detach_arguments(installer)
                     installer.keep_created()
                 changes = live.take_measured(snapshots, set())
-        with live.scheduler.hold():
+        with live.scheduler.hold():  # step 5
             manifest = self._next_manifest(created, stored)
             remembered = RememberedCalls(self._settings, stored.records, time.monotonic())
             write = partial(
@@ -181,6 +193,7 @@ class ObjectBuilder:
             await result
 
     def _detach_arguments(self, installer: StateInstaller) -> None:
+        """Keeps copies of the arguments that have become part of the state, for a later run of `__init__`."""
         old = self._construction
         kwargs = dict(zip(old.kwargs, installer.detached(old.kwargs.values()), strict=True))
         self._construction = replace(old, args=tuple(installer.detached(old.args)), kwargs=kwargs)
@@ -188,12 +201,12 @@ class ObjectBuilder:
     def _try_state(
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> None:
-        """Raises what the load of this state would."""
-        snapshots, attributes = self._open(live, installer, manifest, stored)
+        """Step 2: raises what the load of this state would raise, without changing the object."""
+        snapshots, attributes = self._load_attributes(live, installer, manifest, stored)
         with _blaming_the_class():
             installer.try_saved(attributes, snapshots)
 
-    def _open(
+    def _load_attributes(
         self, live: LiveObject, installer: StateInstaller, manifest: ActorManifest, stored: dict[str, Any]
     ) -> tuple[ObjectSnapshots, dict[str, Any]]:
         """Returns the stored snapshot, and its attributes as they fit the class. Raises `MigrationFailed`."""
@@ -208,7 +221,7 @@ class ObjectBuilder:
                 snapshots.load(saved, in_place=installer.in_place)
             attributes = fit(saved, installer.created, manifest, self._settings)
             if migrates:
-                live.codec.dump(attributes.values(), lambda _: 0)
+                live.codec.dump(attributes.values(), lambda _: 0)  # only to raise if the result cannot be saved
         except OUTAGES:
             raise
         except Exception as failure:  # `migrate` and the pickles run the user's code, which may raise anything
@@ -307,12 +320,13 @@ class ObjectBuilder:
         records = calls.repairs
         writes = {keys.prefix(manifest.fields_generation) + path: value for path, value in changes.items()}
         writes |= {keys.prefix(manifest.records_generation) + path: value for path, value in records.items()}
-        is_needed = manifest != replace(old, format=FORMAT) or not stored.exists
-        if is_needed or old.format != FORMAT:
+        must_write_manifest = manifest != replace(old, format=FORMAT) or not stored.exists
+        if must_write_manifest or old.format != FORMAT:
             writes[keys.manifest] = manifest.encode()
         if manifest.version != old.version:
             self.current.committed_s = int(time.time())
-        # What `__init__` has enqueued or recorded belongs to the state that it has created, and shares its fate.
+        # What `__init__` has enqueued or recorded belongs to the state that it has created. So it is committed only by
+        # the start that creates the state, and dropped at a restart.
         unsent = None if stored.exists else live.unsent
         update = calls.prepare(unsent.endings, time.monotonic()) if unsent and unsent.endings else None
         if update is not None:
@@ -325,9 +339,14 @@ class ObjectBuilder:
                 took_s, size_bytes = time.monotonic() - began_s, stored_bytes(changes.values())
                 self.meter.committed(CommitMeasurement(took_s, size_bytes, 0, None, costs, self.current.last_op_id))
         except StoreFull:
-            if is_needed or has_new_fields:  # an answer could show a default that the next start would draw again
+            # A full store should not keep an existing state from loading, so the changes may wait. That is impossible
+            # if the manifest has to change, or if the load has given a new field its default: an answer could show that
+            # default, and the next start might compute another one.
+            if must_write_manifest or has_new_fields:
                 raise
-            if old.format != FORMAT:  # before any call writes what an earlier release would misread; the size stays
+            # Raise the format number now, before a call writes what an earlier release would misread. The manifest
+            # keeps its size, so the full store accepts this.
+            if old.format != FORMAT:
                 self.current.write({keys.manifest: manifest.encode()})
             return changes
         if update is not None:
@@ -359,6 +378,7 @@ class ObjectBuilder:
 
 @contextlib.contextmanager
 def _blaming_the_class(note: str | None = None) -> Iterator[None]:
+    """Wraps any exception of the block in `ClassFailed`, after adding the `note` to that exception."""
     try:
         yield
     except Exception as failure:

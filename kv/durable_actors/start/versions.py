@@ -51,6 +51,7 @@ class CreatedState:
 
     attributes: dict[str, Any]
     fingerprints: dict[str, str]
+    """A hash of each attribute's value, or `A_TABLE`."""
     made_again: frozenset[str]
     """The further attributes, which hold only resources and are not saved."""
 
@@ -64,7 +65,8 @@ class CreatedState:
         return [name for name, each in self.fingerprints.items() if each != A_TABLE and differ(each, earlier.get(name))]
 
     def initial(self, manifest: ActorManifest, settings: DurableSettings) -> dict[str, str]:
-        """Returns `initial` for the manifest after this start."""
+        """Returns the manifest's `initial` after this start. An attribute keeps the hash of its earliest value, unless
+        it is now a table. A migration resets all hashes."""
         if has_to_migrate(manifest, settings):
             return self.fingerprints
         unsaved = settings.transient | self.made_again
@@ -97,6 +99,7 @@ def _migrated(
     saved: dict[str, Any], created: CreatedState, manifest: ActorManifest, settings: DurableSettings
 ) -> dict[str, Any]:
     assert settings.migrate is not None
+    # `migrate` must return every saved attribute, except those that `__init__` has stopped creating.
     retired = manifest.initial.keys() - created.attributes.keys()
     needed = saved.keys() - retired
     unreadable = [value for value in saved.values() if type(value) is Encoded]
